@@ -65,9 +65,8 @@ PAGES = {
         "Instance Record Change ResolveResult ServiceList ServiceSummary Drained Checked "
         "CheckState LoadReport Choice Candidate Split SplitList Rollout RolloutPlan "
         "WatchEvent RolloutStatus RolloutList VersionFigures InstanceOverride "
-        "OverrideList NodeStatus NodeProblem SiteStatus Build Description description_of "
-        "Cause Silence SilenceSource "
-        "DescriptionKind AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
+        "OverrideList NodeStatus NodeProblem SiteStatus Build Cause Silence SilenceSource "
+        "AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
         "OverrideField PolicyName RegistrationState RolloutFailureAction RolloutLabel RolloutState "
         "Role Severity Source TrafficSource",
         "model",

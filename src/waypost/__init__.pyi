@@ -19,8 +19,6 @@ from waypost._client.registry import Registry, ResolveResult, ServiceList
 from waypost._client.settings.lanes import current_lane, lane
 from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
-from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, description_of
-from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.native.commands import OverrideField
 from waypost._protocol.native.provider_wire import Checked, Drained
 from waypost._protocol.native.wire import Consistency, NodeStatus, ServiceSummary, SiteStatus
@@ -112,8 +110,6 @@ __all__ = [
     "Consistency",
     "CorruptData",
     "Denied",
-    "Description",
-    "DescriptionKind",
     "Drained",
     "Health",
     "HealthFilter",
@@ -181,7 +177,6 @@ __all__ = [
     "WaypostError",
     "connect",
     "current_lane",
-    "description_of",
     "explain",
     "instrument",
     "lane",

@@ -21,12 +21,11 @@ CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 def described() -> dict[str, Any]:
     """Return the OpenAPI document without the inputs whose rules a schema cannot express.
 
-    These are check targets, MCP and A2A descriptions, and site names. They have their own tests.
+    These are check targets and site names. They have their own tests.
     """
     schema: dict[str, Any] = msgspec.json.decode(document(OPERATIONS))
     for body in ("Registration", "RegisterItem"):
-        for field in ("checks", "mcp", "a2a"):
-            del schema["components"]["schemas"][body]["properties"][field]
+        del schema["components"]["schemas"][body]["properties"]["checks"]
     # Steps must increase, and webhooks resemble check targets.
     plan = schema["components"]["schemas"]["RolloutBody"]["properties"]
     plan["steps"]["enum"] = [[1e-9], [1, 10, 50, 100], list(range(1, RULE_ITEMS_MAX + 1))]

@@ -52,8 +52,6 @@ _METADATA: tuple[dict[str, str], ...] = (
     {"@class": "x", "$": "\0\ufffe", "<a b>": "]]>", "1": "", "metadata": "x", "a:b": "_.zzzz"},
     {"\u00e9" * 200: "a key that is long when it is escaped"},
     {"waypost-site": "\n", "waypost-site-as-of": "9" * 400, "waypost-sync": ",", "weight": "nan"},
-    {"mcp": "/[", "a2a-0": "{", "public_base_url": "?"},
-    {"mcp-0": "[]"},
 )
 INSTANCES = (
     *(Instance(name, "o", "127.6.6.6", 1) for name in NAMES),

@@ -65,7 +65,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "run": (
         Needs("--check-interval --check-timeout", "--check"),
-        Needs("--port --host --id --weight --tag --meta --ttl --check --mcp --a2a", "NAME"),
+        Needs("--port --host --id --weight --tag --meta --ttl --check", "NAME"),
         Needs("--drain --linger --stop-signal --load-from --ready-port", "NAME"),
         Needs("--allow-host --upstream-ca", "--upstream"),
     ),

@@ -28,7 +28,6 @@ from waypost._client.settings.options import ConnectOptions
 from waypost._os.client_thread import OnClientLoop, client_loop_of
 from waypost._os.crashes import crash_of
 from waypost._os.fork_safe import ForkSafeClient
-from waypost._protocol.mcp_a2a.keys import Description
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent
 
@@ -326,8 +325,6 @@ class BlockingRegistry:
         health: Health = "passing",
         checks: Sequence[Check] | None = None,
         wait: float | None = None,
-        mcp: Description | None = None,
-        a2a: Description | None = None,
     ) -> "BlockingRegistration":
         """Register an instance of a service, and keep it registered.
 
@@ -363,10 +360,6 @@ class BlockingRegistry:
             wait: How long to wait for an unreachable registry before raising, in seconds. If None,
                 a warning is logged instead, and the registration stays "pending" until the registry
                 is back. Permanent instances are never left pending.
-            mcp: The fields of an MCP server's ``server.json``. Unless ``checks`` is empty, this
-                also adds an MCP health check.
-            a2a: The fields of an A2A agent card. Unless ``checks`` is empty, this also adds an A2A
-                health check.
 
         Returns:
             The registration. Use it in a ``with`` statement to deregister at the end of the block.
@@ -397,8 +390,6 @@ class BlockingRegistry:
             health=health,
             checks=checks,
             wait=wait,
-            mcp=mcp,
-            a2a=a2a,
         )
         request = request_of(pending)
         try:

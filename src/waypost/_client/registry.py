@@ -53,7 +53,6 @@ from waypost._os.client_thread import (
 )
 from waypost._os.crashes import crash_of
 from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import (
@@ -184,8 +183,6 @@ class Registry:
         health: Health = "passing",
         checks: Sequence[Check] | None = None,
         wait: float | None = None,
-        mcp: Description | None = None,
-        a2a: Description | None = None,
     ) -> PendingRegistration:
         """Register an instance of a service, and keep it registered.
 
@@ -223,10 +220,6 @@ class Registry:
             wait: How long to wait for an unreachable registry before raising, in seconds. If None,
                 a warning is logged instead, and the registration stays "pending" until the registry
                 is back. Permanent instances are never left pending.
-            mcp: The fields of an MCP server's ``server.json``. Unless ``checks`` is empty, this
-                also adds an MCP health check.
-            a2a: The fields of an A2A agent card. Unless ``checks`` is empty, this also adds an A2A
-                health check.
 
         Returns:
             An awaitable and asynchronous context manager that yields the ``Registration``.
@@ -243,11 +236,6 @@ class Registry:
         validate_types(port=port, host=host, id=id, weight=weight, zone=zone, version=version)
         validate_types(lane=lane)
         service = name_in_lane(service, lane)
-        meta = validate_meta(meta)
-        if mcp is not None or a2a is not None:
-            from waypost._protocol.mcp_a2a.descriptions import as_meta
-
-            meta = meta | as_meta(mcp, a2a)
         instance = Instance(
             service,
             id or "to-be-made-up",
@@ -257,7 +245,7 @@ class Registry:
             zone,
             version or os.environ.get(VERSION_VARIABLE, ""),
             validate_tags(tags),
-            meta,
+            validate_meta(meta),
             validate_ports(ports),
         )
         request = RegistrationRequest(

@@ -102,16 +102,6 @@ Checks may not set them, because that would enable request smuggling.
 _URL: Final = re.compile(
     r"(?i:https?)://(?:[^/?#]*@)?(?:\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))(?::(\d{0,5}))?(?:[/?#].*)?"
 )
-_GETS_TASK: Final = re.compile(r'"GetTask"|"tasks/get"|/tasks/')
-_FINDINGS: Final = re.compile(
-    r"(?<=: )(it needs a token|it refuses its address as Host|this node may not connect|timed out"
-    r"|[Cc]onnection refused|(?!40[13]|421)[1-5]\d\d\b)"
-)
-"""Matches the known failure phrases in a probe's output, such as "timed out".
-
-Only these phrases are copied into an instance's ``why`` field. That field is part of the replicated
-state, so all versions must match the same phrases.
-"""
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -258,7 +248,7 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
             health = found
             of_node = f" of node {state.node!r}" if state.node else ""
             result = "has not run yet" if found == "starting" else f"is {found}"
-            why = f"check {state.check.id!r}{of_node} {result}{_why_unlisted(state)}"
+            why = f"check {state.check.id!r}{of_node} {result}"
     return health, why
 
 
@@ -296,15 +286,6 @@ def agent_session(node_checks: Iterable[CheckState]) -> CheckState | None:
     return next(filter(is_agent_session, node_checks), None)
 
 
-def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:
-    """Return "mcp" or "a2a" if the check sends a request in that protocol, or "" otherwise."""
-    if check.kind != "http":
-        return ""
-    if "a2a-version" in check.headers:
-        return "a2a" if _GETS_TASK.search(check.body or check.target) else ""
-    return "mcp" if check.headers.get("mcp-method") in ("server/discover", "initialize") else ""
-
-
 def alias_target(check: Check) -> InstanceKey:
     """Return the service name and instance id that an alias check refers to.
 
@@ -314,21 +295,6 @@ def alias_target(check: Check) -> InstanceKey:
     with contextlib.suppress(Invalid):
         service = validate_service(service)
     return service, instance_id
-
-
-def _why_unlisted(state: CheckState) -> str:
-    """Explain why a failing check keeps an MCP server or A2A agent out of the listings.
-
-    Return "" if the check is not an MCP or A2A check. Clients without permission to read checks can
-    see the result, so it contains only fixed phrases and never the target's response.
-    """
-    protocol = protocol_of(state.check).upper()
-    if not protocol:
-        return ""
-    found = _FINDINGS.search(state.output.partition("Output:")[0])
-    finding = f" ({found[0]})" if found else ""
-    # This text becomes part of the replicated state, so all versions must produce identical text.
-    return f": not listed until it answers a call of {protocol}{finding}"
 
 
 def abbreviated(text: str) -> str:

@@ -11,7 +11,6 @@ from waypost._client.settings.arguments import (
     validate_types,
 )
 from waypost._os.concealed import conceal
-from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.routing.readiness import REASONS, is_readiness_url
 from waypost._serving.settings import given, service_of
 from waypost.errors import Invalid, did_you_mean
@@ -49,8 +48,6 @@ class ServeOptions(TypedDict, total=False):
         checks: Health checks for the registry to run against the instance.
         wait: How long to wait for an unreachable registry, in seconds, before logging an error and
             serving unregistered. By default, the hook keeps retrying.
-        mcp: The fields of an MCP server's ``server.json``.
-        a2a: The fields of an A2A agent card.
     """
 
     registry: str | None
@@ -71,8 +68,6 @@ class ServeOptions(TypedDict, total=False):
     health: Health
     checks: Sequence[Check] | None
     wait: float | None
-    mcp: Description | None
-    a2a: Description | None
 
 
 class HookOptions(ServeOptions, total=False):
@@ -111,10 +106,6 @@ def validate_hook_options(options: HookOptions) -> None:
     validate_choice("health", details.get("health", "passing"), HEALTHS)
     validate_tags(details.get("tags", ()))
     validate_meta(details.get("meta"))
-    if "mcp" in details or "a2a" in details:
-        from waypost._protocol.mcp_a2a.descriptions import as_meta
-
-        as_meta(details.get("mcp"), details.get("a2a"))
     if any(is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()):
         raise Invalid(REASONS["circular"], field="checks")
 

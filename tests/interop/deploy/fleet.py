@@ -27,7 +27,6 @@ PAGE = "".join(
 )
 FILES = dict(re.findall(r'^```\w+ title="(\S+)"\n(.*?)^```', PAGE, re.MULTILINE | re.DOTALL))
 COMMANDS = {name: line for line, name in re.findall(r"^([a-z].*?) {3,}# (.*)$", PAGE, re.MULTILINE)}
-MCP_SERVER = "uvicorn shop.tools:app --port 8000"
 PROGRAMS = Path(sys.executable).parent
 START_TIMEOUT_S = 90
 """Several servers that start at once on an overloaded machine can need this long."""

@@ -27,7 +27,7 @@ agent: --name --advertise --host --http-port --dns-port --default-token-file --d
 register: --port --host --id --weight --tag --meta --version --ttl
     --check --check-interval --check-timeout --zone --lane --ready-port
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
-    --stop-signal --check --check-interval --mcp --a2a --load-from --lane --ready-port --no-patch
+    --stop-signal --check --check-interval --load-from --lane --ready-port --no-patch
     --check-timeout --zone --upstream --allow-host --upstream-ca
 proxy: --host --name --allow-host --upstream-ca
 resolve: --one --health --lane --tag --zone --meta --version

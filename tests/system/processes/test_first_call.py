@@ -14,8 +14,6 @@ HEAVY = (
     "statistics",
     "waypost._cli",
     "waypost._consensus",
-    "waypost._protocol.mcp_a2a.descriptions",
-    "waypost._protocol.mcp_a2a.mcp_messages",
     "waypost._server",
     "waypost._serving.observer",
 )

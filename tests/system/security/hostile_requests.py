@@ -100,12 +100,11 @@ _PLAIN = [Case()]
 _MANY_TAGS = "&".join(f"tag={tag}" for tag in TAGS[:200])
 _ONE = "/api/v1/services/{service}/instances/{id}"
 _INSTANCE = {"host": HOST, "port": 1, "ttl": 0, "node": NODE}
-_MCP = {"name": "com.example/odd", "description": TEXT, "version": "9" * 200}
 _REST = {
     f"PUT {_ONE}": _bodies(
         _INSTANCE | {"incarnation": HIGHEST, "weight": 65_535, "tags": TAGS, "why": TEXT},
         _INSTANCE | {"incarnation": 2**52, "ttl": 86_400, "node": NODE.upper()},
-        _INSTANCE | {"mcp": _MCP, "version": TEXT, "zone": TEXT},
+        _INSTANCE | {"version": TEXT, "zone": TEXT},
         _INSTANCE | {"meta": {"nacos.service": "orders"}},
         _INSTANCE | {"meta": {"nacos.alias": "orders"}},
         _INSTANCE | {"checks": [{"id": HUGE, "kind": "manual"}]},

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
-import msgspec
 
 from waypost._cli.options import Word, duration, is_given
 from waypost._cli.proxy import announcement, proxy_options, serving
@@ -54,15 +53,6 @@ _LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES))
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""
-
-
-def _json_file(path: str) -> dict[str, Any]:
-    try:
-        return msgspec.json.decode(Path(path).read_bytes(), type=dict[str, Any])
-    except (OSError, msgspec.DecodeError) as error:
-        raise click.BadParameter(
-            f"Cannot read the file ({error}). It must contain a single JSON object."
-        ) from None
 
 
 class _RunCommand(click.Command):
@@ -127,18 +117,6 @@ class _RunCommand(click.Command):
     help="The path of the llama.cpp, vLLM or SGLang metrics, such as /metrics. Instances "
     "with long queues then receive less traffic, and a shutdown waits until the queue is "
     "empty.",
-)
-@click.option(
-    "--mcp",
-    type=_json_file,
-    metavar="FILE",
-    help="The server.json file, if the instance is an MCP server.",
-)
-@click.option(
-    "--a2a",
-    type=_json_file,
-    metavar="FILE",
-    help="The agent card, if the instance is an A2A agent.",
 )
 @click.option(
     "--no-patch",

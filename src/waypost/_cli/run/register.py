@@ -82,8 +82,8 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
         "checks",
         multiple=True,
         metavar="KIND[=TARGET]",
-        help="Add a health check: http=/PATH, mcp=/PATH, tcp, grpc or grpc=SERVICE. To check "
-        "another address, use :PORT, HOST:PORT or a full URL as the target. Can be repeated.",
+        help="Add a health check: http=/PATH, tcp, grpc or grpc=SERVICE. To check another "
+        "address, use :PORT, HOST:PORT or a full URL as the target. Can be repeated.",
     ),
     click.option(
         "--check-interval",
@@ -169,10 +169,6 @@ def _validate(settings: "InstanceSettings") -> None:
     get, meta = settings.get, settings.get("meta", {})
     if (registry := get("registry")) and not is_static(reveal(registry)):
         parse_connection_string(registry)
-    if get("mcp") is not None or get("a2a") is not None:
-        from waypost._protocol.mcp_a2a.descriptions import as_meta
-
-        meta = meta | as_meta(get("mcp"), get("a2a"))
     refuse_wildcard(host := get("host", "localhost"))
     validate_ttl(round(get("ttl", 0) * 1000))
     address = get("id", "any"), host, get("port", PLACEHOLDER_PORT)
@@ -199,7 +195,7 @@ def _checks(
 
 def _check(text: str, interval: float, timeout: float) -> "waypost.Check":
     kind, equals, target = text.partition("=")
-    if kind not in ("http", "tcp", "grpc", "mcp") or (equals and not target):
+    if kind not in ("http", "tcp", "grpc") or (equals and not target):
         raise click.BadParameter(
             f"{text!r} is not a valid health check. Use http=/PATH, tcp or grpc=SERVICE, as in "
             "--check http=/health.",
@@ -207,8 +203,6 @@ def _check(text: str, interval: float, timeout: float) -> "waypost.Check":
         )
     if kind == "http":
         target = target or "/"
-    elif kind == "mcp":
-        target = target or "/mcp"
     elif kind == "grpc" and target and not {":", "/"} & set(target):
         target = f"/{target}"
     what: dict[str, Any] = {kind: target or True}

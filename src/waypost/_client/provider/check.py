@@ -13,7 +13,6 @@ from waypost._client.settings.arguments import tuple_of
 from waypost._net.host_port import url_host
 from waypost._protocol import health_checks
 from waypost._protocol.calls.destinations import WantedPort, destination_of, full_host_of, host_of
-from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -24,7 +23,7 @@ CheckDefinition = health_checks.Check
 class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, gc=False):
     """A health check that the registry runs against an instance.
 
-    Set exactly one of ``http``, ``tcp``, ``grpc`` and ``mcp``, as in ``Check(http="/health")``,
+    Set exactly one of ``http``, ``tcp`` and ``grpc``, as in ``Check(http="/health")``,
     ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``. A target without a host uses
     the same port and ``Host`` as a call by name. With TLS, it verifies the name ``NAME.waypost``.
 
@@ -35,7 +34,6 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             its host.
         grpc: The target of a gRPC health check, as "host:port" or "host:port/service". True and
             "/service" use the instance's host and port, and ":port/service" uses its host.
-        mcp: The URL of an MCP endpoint to probe, in the same forms as ``http``.
         interval: The time between probes, in seconds.
         timeout: The time limit for a probe, in seconds. The default, 0, uses 10 seconds or the
             interval, whichever is shorter. An explicit timeout may exceed the interval.
@@ -58,7 +56,6 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     http: str = ""
     tcp: str | bool = False
     grpc: str | bool = False
-    mcp: str = ""
     interval: float = health_checks.INTERVAL_MS_DEFAULT / 1000
     timeout: float = 0.0
     method: str = "GET"
@@ -73,31 +70,11 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     id: str = ""
 
 
-def checks_for(
-    instance: Instance, given: Sequence[Check] | None, name: str = ""
-) -> tuple[health_checks.Check, ...] | None:
-    """Return the checks to register for an instance, or None to keep its existing checks.
-
-    ``name`` is the service's name without the default namespace, as its consumers write it.
-
-    Raises:
-        Invalid: A check is invalid.
-    """
-    checks = None
-    if given is not None:
-        checks = complete_checks(given, replace(instance, service=name or instance.service))
-    if FIRST_KEYS.isdisjoint(instance.meta):
-        return checks
-    from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
-
-    return with_protocol_checks(instance, checks)
-
-
 def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_checks.Check, ...]:
     """Resolve relative targets against an instance, and validate the checks."""
     counts: dict[str, int] = {}
     made: list[health_checks.Check] = []
-    for check in map(_as_http, given):
+    for check in given:
         kind, target = _target_of(check)
         counts[kind] = counts.get(kind, 0) + 1
         numbered = kind if counts[kind] == 1 else f"{kind}-{counts[kind]}"
@@ -123,21 +100,11 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
     return tuple(made)
 
 
-def _as_http(check: Check) -> Check:
-    """Convert an MCP check to the equivalent HTTP check, which the registry recognizes."""
-    if not check.mcp or check.http:
-        return check
-    from waypost._protocol.mcp_a2a.mcp_messages import DISCOVER, DISCOVER_HEADERS
-
-    headers = check.headers | DISCOVER_HEADERS
-    return replace(check, mcp="", http=check.mcp, method="POST", headers=headers, body=DISCOVER)
-
-
 def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
-    requested = [bool(check.http), bool(check.tcp), bool(check.grpc), bool(check.mcp)]
+    requested = [bool(check.http), bool(check.tcp), bool(check.grpc)]
     if sum(requested) != 1:
         raise Invalid(
-            "A check needs exactly one of http, tcp, grpc and mcp, but this check has "
+            "A check needs exactly one of http, tcp and grpc, but this check has "
             f"{sum(requested)}. For example, use Check(http='/health') or Check(tcp=True).",
             field="check",
         )
@@ -163,8 +130,7 @@ def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> 
     name = to.name if uses_tls or (check.kind == "grpc" and not to.is_renamed) else ""
     if check.kind != "http":
         return replace(check, target=target, tls=uses_tls, tls_server_name=name)
-    # An MCP check tests the URL in the listings, which has the instance's address.
-    if to.name and not health_checks.protocol_of(check) and "host" not in map(str.lower, headers):
+    if to.name and "host" not in map(str.lower, headers):
         headers = headers | {"host": to.name if check.target.startswith(":") else to.authority}
     target = f"{'https' if uses_tls else 'http'}://{target}"
     return replace(check, target=target, headers=headers, tls_server_name=name)

@@ -24,7 +24,7 @@ from weakref import WeakSet
 
 import msgspec
 
-from waypost._client.provider.check import Check, checks_for
+from waypost._client.provider.check import Check, complete_checks
 from waypost._protocol.generated_ids import primary_id, secondary_id
 from waypost._protocol.native.commands import (
     Deregister,
@@ -425,8 +425,11 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
         register = Register(instance, desired.session, "critical", desired.why_unable)
     else:
         register = Register(instance, desired.session, desired.health, desired.why)
-    checks = checks_for(instance, desired.checks, desired.name)
-    return register if checks is None else RegisterChecked(register, checks)
+    if desired.checks is None:
+        return register
+    # A probe names the service as its consumers do, without the default namespace.
+    named = msgspec.structs.replace(instance, service=desired.name or instance.service)
+    return RegisterChecked(register, complete_checks(desired.checks, named))
 
 
 _states: Final[WeakSet[DesiredState]] = WeakSet()

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.provider.check import Check, checks_for, validate_checks
+from waypost._client.provider.check import Check, complete_checks, validate_checks
 from waypost._client.provider.desired_state import DesiredInstance, RegistrationState, renamed
 from waypost._client.provider.own_host import random_id
 from waypost._client.provider.session import GOODBYE_S, ClientSession
@@ -25,7 +25,6 @@ from waypost._os.client_thread import on_client_loop
 from waypost._os.crashes import crash_of
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.instance_address import refuse_wildcard
-from waypost._protocol.mcp_a2a.keys import chunks_in
 from waypost._protocol.native import provider_wire
 from waypost.errors import Invalid, Superseded, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
@@ -119,8 +118,7 @@ class Registration:
             zone: The new availability zone.
             version: The new version.
             tags: The tags that replace the current tags.
-            meta: The pairs that replace the current metadata. MCP and A2A descriptions are
-                preserved.
+            meta: The pairs that replace the current metadata.
             checks: The health checks that replace the current checks.
 
         Raises:
@@ -133,7 +131,7 @@ class Registration:
             "zone": zone,
             "version": version,
             "tags": None if tags is None else validate_tags(tags),
-            "meta": None if meta is None else chunks_in(self.instance.meta) | validate_meta(meta),
+            "meta": None if meta is None else validate_meta(meta),
         }
         changes = {field: value for field, value in given.items() if value is not None}
         validate_types(**changes)
@@ -141,7 +139,7 @@ class Registration:
         instance = validate_instance(instance)
         all_checks = validate_checks(checks)
         # Validate the checks now, so that errors are raised here and not in the background.
-        checks_for(instance, self._desired.checks if checks is None else all_checks)
+        complete_checks((self._desired.checks if checks is None else all_checks) or (), instance)
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
         await self._until_acknowledged()
 
@@ -331,7 +329,7 @@ class RegistrationRequest:
         self._checks = validate_checks(checks)
         """The health checks, or None if the caller did not specify any."""
         # Validate the checks now, so that errors are raised here and not in the background.
-        checks_for(instance, self._checks)
+        complete_checks(self._checks or (), instance)
         self._health: Health = health
         # Never register a permanent instance (one without a TTL) in the background. Programs often
         # exit right after registering such an instance, and a pending registration would then be

@@ -7,7 +7,6 @@ that it affects, the grant must cover all of them.
 
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
@@ -28,7 +27,6 @@ from waypost._protocol.access.identities import (
 from waypost._protocol.access.key_names import full_key, quoted_key, short_key
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.health_checks import NodeName, alias_target
-from waypost._protocol.mcp_a2a.descriptions import read_description, text_of
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import (
     Apply,
@@ -64,16 +62,14 @@ from waypost._protocol.native.commands import (
     Transact,
 )
 from waypost._protocol.native.declarations import EntryKey
-from waypost.errors import Denied, Invalid
+from waypost.errors import Denied
 from waypost.model import (
     NACOS_ALIAS_KEY,
     Instance,
     ServiceName,
     lane_name,
     namespace_of,
-    qualified,
     split_lane,
-    validate_service,
     written_name,
 )
 
@@ -89,11 +85,8 @@ _SEAL_DIGITS: Final = 12
 
 The id is formatted as a UUID, and the hash is stored in the UUID's last group, which has 12 digits.
 """
-_ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY)
+_ALIASES: Final = frozenset(("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY))
 """The metadata keys whose values are comma-separated aliases for an instance's service name."""
-_RENAMING_KEYS: Final = frozenset((*_ALIASES, "mcp-0"))
-"""The metadata keys that can publish an instance under another name."""
-_MCP_KEY: Final = re.compile(r"mcp-[0-9]+")
 
 
 class OperationDenied(Denied):
@@ -146,7 +139,7 @@ def subject_of(command: Command) -> tuple[str, str] | None:
     """
     if type(command) is Register:
         instance, session = command.instance, command.session
-        if _RENAMING_KEYS.isdisjoint(instance.meta):
+        if _ALIASES.isdisjoint(instance.meta):
             is_own_lease = session.rpartition("/")[0] == _LEASE + instance.service
             return instance.service, "" if is_own_lease else session
     elif type(command) is Attach and command.session.startswith(_LEASE):
@@ -311,11 +304,8 @@ def _may_register(identity: Identity, command: Register) -> bool:
     return (
         may_register(grants, instance.service)
         and (
-            _RENAMING_KEYS.isdisjoint(instance.meta)
-            or all(
-                may_register(grants, _in_lane(alias, lane))
-                for alias in _aliases(instance, grants.namespace)
-            )
+            _ALIASES.isdisjoint(instance.meta)
+            or all(may_register(grants, _in_lane(alias, lane)) for alias in _aliases(instance))
         )
         and (not command.session or _may_use_session(identity, command.session))
     )
@@ -331,7 +321,7 @@ def _may_override(identity: Identity, command: Override) -> bool:
     if not meta:
         return _may_change(grants, command.service)
     # These keys can publish the instance under another name, which depends on the provider's keys.
-    if any(key in _ALIASES or _MCP_KEY.fullmatch(key) for key in meta):
+    if not _ALIASES.isdisjoint(meta):
         return EVERYTHING in grants.register
     return may_register(grants, command.service)
 
@@ -352,34 +342,11 @@ def _may_apply(identity: Identity, command: Apply) -> bool:
     return bool(grants.operate) and all(may_declare(grants, key) for key in command.entries())
 
 
-def _aliases(instance: Instance, namespace: str = "") -> list[str]:
-    texts = [instance.meta.get(key, "") for key in _ALIASES]
+def _aliases(instance: Instance) -> list[str]:
+    texts = [instance.meta.get(key, "") for key in sorted(_ALIASES)]
     # Eureka clients compare addresses in uppercase, and an address may have a namespace.
     names = [written_name(name.strip()) for name in ",".join(texts).upper().lower().split(",")]
-    # Clients look up an MCP server by the name in its description. Treat that name as an alias, so
-    # that registering it requires permission.
-    if text := text_of(instance, "mcp"):
-        # Ignore an invalid description. It is never served to clients, so its name cannot act as an
-        # alias.
-        with suppress(Invalid):
-            server_name = read_description("mcp", text).name
-            names.append(mcp_alias(split_lane(instance.service)[0], server_name, namespace))
     return list(filter(None, names))
-
-
-def mcp_alias(service: ServiceName, server_name: str, namespace: str) -> ServiceName:
-    """Return the service that an identity must be allowed to register to use an MCP server name.
-
-    ``namespace`` is the default namespace of the provider or the client. It applies to the names
-    of the services in it, so that each environment can publish the same description.
-    """
-    name = server_name.lower()
-    # The name may be the service name with a domain prefix, such as com.example.team-a/clock for
-    # the service team-a/clock.
-    if "/" in service and name.split(".", 2)[2:] == [service]:
-        return service
-    alias = validate_service(name.partition("/")[2])
-    return qualified(alias, namespace) if namespace_of(service) == namespace else alias
 
 
 def _may_use_session(identity: Identity, session: str) -> bool:

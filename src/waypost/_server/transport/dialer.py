@@ -191,7 +191,6 @@ class Dialer:
         ]
         if found:
             return found
-        # Do not reword the text after the colon, because ``health_checks._FINDINGS`` matches it.
         refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
         if "registrant" not in verdicts.values():
             raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")

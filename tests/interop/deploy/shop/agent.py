@@ -6,7 +6,7 @@ from typing import Any
 from a2a.helpers import new_text_message
 from a2a.server.agent_execution import AgentExecutor
 from a2a.server.request_handlers import DefaultRequestHandler
-from a2a.server.routes import create_agent_card_routes, create_jsonrpc_routes, create_rest_routes
+from a2a.server.routes import create_agent_card_routes, create_jsonrpc_routes
 from a2a.server.tasks import InMemoryTaskStore
 from a2a.types import AgentCard
 from google.protobuf.json_format import ParseDict
@@ -23,17 +23,15 @@ class PortReporter(AgentExecutor):
         return
 
 
-binding = os.environ.get("BINDING", "JSONRPC")
-interface = {"url": "http://orders/a2a", "protocolBinding": binding, "protocolVersion": "1.0"}
+interface = {"url": "http://orders/a2a", "protocolBinding": "JSONRPC", "protocolVersion": "1.0"}
 described = {
     "name": "Orders",
-    "description": "é" * 300,
+    "description": "Returns its port",
     "version": "1",
     "capabilities": {"streaming": True},
     "supportedInterfaces": [interface],
 }
 card = ParseDict(described, AgentCard())
 handler = DefaultRequestHandler(PortReporter(), InMemoryTaskStore(), card)
-calls = [*create_jsonrpc_routes(handler, "/a2a"), *create_rest_routes(handler, path_prefix="/a2a")]
-app = Starlette(routes=[*create_agent_card_routes(card), *calls])
-app = waypost.asgi.registered(app, "orders", a2a=described)
+app = Starlette(routes=[*create_agent_card_routes(card), *create_jsonrpc_routes(handler, "/a2a")])
+app = waypost.asgi.registered(app, "orders")

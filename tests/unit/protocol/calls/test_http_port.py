@@ -4,7 +4,6 @@ import pytest
 
 from waypost._client.provider.check import Check, complete_checks
 from waypost._protocol.calls.destinations import WantedPort, destination_of
-from waypost._protocol.mcp_a2a.descriptions import origin_of_instance
 from waypost._server.api.prometheus.targets import address_of
 from waypost.model import Instance
 from waypost.simple import url_of
@@ -31,7 +30,7 @@ def test_urls_and_checks_agree(meta: dict[str, str], ports: dict[str, int], url:
 
     http, tcp = complete_checks([Check(http="/"), Check(tcp=True)], instance)
 
-    assert url_of(instance) == origin_of_instance(instance) == url
+    assert url_of(instance) == url
     assert url.endswith(address_of(instance))
     assert (http.target, tcp.target) == (f"{url}/", "h:90")
 

@@ -217,7 +217,7 @@ def requests_of(name: str) -> list[tuple[str, str, object]]:
     nacos = f"/nacos/v1/ns/instance?serviceName={name}&ip=127.0.0.1&port=1"
     report = {"service": name, "address": "127.0.0.1:1", "status": 200}
     return [
-        ("PUT", rest, address | {"mcp": {"name": "a.b/web", "description": "", "version": "1"}}),
+        ("PUT", rest, address),
         ("POST", f"{rest}/renew", None),
         ("POST", f"{rest}/health", {"health": "warning"}),
         ("PUT", f"{rest}/checks/c", {"kind": "ttl", "ttl": 60}),

@@ -156,7 +156,7 @@ def test_oversized_override_is_refused(feed: Feed):
     feed.refused(Override(*KEY, OperatorValues(meta={"k": "v" * overrides.VALUES_BYTES_MAX})))
 
 
-@pytest.mark.parametrize("key", ["eureka.vipAddress", "nacos.alias", "mcp-1"])
+@pytest.mark.parametrize("key", ["eureka.vipAddress", "nacos.alias"])
 def test_override_cannot_claim_another_name(key: str):
     ann = Identity("ann", Grants(register=("orders",)), 1)
     assert may(ann, WEIGH)

@@ -34,7 +34,6 @@ from waypost._protocol.health_checks import (
     validate_checks,
 )
 from waypost._protocol.json_views import InstanceView
-from waypost._protocol.mcp_a2a.descriptions import as_meta
 from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.errors import Problem
@@ -462,13 +461,6 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             maxItems=CHECKS_PER_OWNER_MAX,
         ),
     ] = None
-    mcp: Annotated[
-        dict[str, Any] | None,
-        _documented(
-            "The server.json document of an MCP server. See docs/reference/apis/mcp-a2a.md."
-        ),
-    ] = None
-    a2a: Annotated[dict[str, Any] | None, _documented("The agent card of an A2A agent.")] = None
     lane: Annotated[
         str,
         _documented(
@@ -502,7 +494,6 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         Raises:
             Invalid: A field that only this API has is invalid.
         """
-        is_described = self.mcp is not None or self.a2a is not None
         instance = Instance(
             lane_name(service, validate_lane(self.lane)) if self.lane else service,
             instance_id,
@@ -512,7 +503,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             self.zone,
             self.version,
             self.tags,
-            self.meta | as_meta(self.mcp, self.a2a) if is_described else self.meta,
+            self.meta,
             self.ports,
             self.incarnation,
             self.node,

@@ -6,8 +6,6 @@ from typing import Concatenate
 import msgspec
 
 from waypost._protocol.health_checks import Check
-from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
-from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, sender_of
@@ -21,9 +19,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import (
-    Instance,
     ServiceName,
-    validate_instance,
     validate_instance_id,
     validate_service,
 )
@@ -91,11 +87,9 @@ class Call(msgspec.Struct):
         """The client's address, or "" if a proxy, a browser or a health probe sent the request."""
         return sender_of(self.request.client.address, self.request.headers)
 
-    def checks_of(self, body: Registration, instance: Instance) -> tuple[Check, ...] | None:
+    def checks_of(self, body: Registration) -> tuple[Check, ...] | None:
         """Return the checks to store for a registration, or None to keep the existing checks."""
-        if body.checks is None and FIRST_KEYS.isdisjoint(instance.meta):
-            return None
-        checks = with_protocol_checks(validate_instance(instance), body.own_checks())
+        checks = body.own_checks()
         return None if checks is None else self.features.checks.checks_from(self.sender, checks)
 
 

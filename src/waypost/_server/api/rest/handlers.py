@@ -90,7 +90,7 @@ async def register(call: Call, body: Registration) -> Response:
         sender=call.sender,
         health=body.health,
         why=body.why,
-        checks=call.checks_of(body, instance),
+        checks=call.checks_of(body),
     )
     tests = call.state.address_tests
     if done.has_new_address:
@@ -176,7 +176,7 @@ async def _perform(call: Call, item: BatchItem) -> BatchResult:
                 sender=call.sender,
                 health=item.health,
                 why=item.why,
-                checks=call.checks_of(item, instance),
+                checks=call.checks_of(item),
             )
             return BatchResult(200, done.revision, done.incarnation)
         case RenewItem():

@@ -17,8 +17,7 @@ import httptools
 from msgspec import structs
 
 from waypost._protocol.calls.call_target import PROBE_HEADER
-from waypost._protocol.health_checks import Check, CheckStatus, protocol_of, validate_check
-from waypost._server.features.checks.mcp_a2a_probe import judge
+from waypost._protocol.health_checks import Check, CheckStatus, validate_check
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost.errors import Invalid
 from waypost.model._limits import OUTPUT_BYTES_MAX
@@ -39,15 +38,12 @@ endless chunk extensions or trailers.
 """
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
-_PUBLIC_HEADERS: Final = frozenset(
-    ("accept", "content-type", "user-agent", "mcp-method", "mcp-protocol-version", "a2a-version")
-)
+_PUBLIC_HEADERS: Final = frozenset(("accept", "content-type", "user-agent"))
 """The headers of a check that are also sent to another origin after a redirect.
 
 Any other header may hold a credential, as ``X-Api-Key`` does.
 """
 _IN_URLS: Final = "!#$%&'()*+,/:;=?@[]~"
-_RESULT_EVENT: Final = re.compile(rb'^data:(?=.*"result").*\n\r?\n', re.MULTILINE)
 _PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
 
 
@@ -110,7 +106,7 @@ class HttpResponseReader:
         self._code = 0
         """The status code of the final response, or 0 until its status line has been parsed."""
         self._reason = self._body = b""
-        self._location = self._session = ""
+        self._location = ""
         self._has_head = self._is_complete = False
 
     @property
@@ -159,8 +155,6 @@ class HttpResponseReader:
             return
         if name.lower() == b"location" and self._code in _REDIRECTS:
             self._location = value.decode("utf-8", "replace").strip()
-        elif name.lower() == b"mcp-session-id":
-            self._session = value.decode("latin-1").strip()
 
     def on_headers_complete(self) -> None:
         if self._is_in_final_head():
@@ -187,18 +181,15 @@ class HttpResponseReader:
         return True
 
     def _has_enough_body(self) -> bool:
-        if self._is_complete or len(self._body) >= OUTPUT_BYTES_MAX:
-            return True
-        # An MCP server may keep its event stream open after sending the result, so stop reading as
-        # soon as the result has arrived.
-        has_result = protocol_of(self._check) and _RESULT_EVENT.search(self._body)
-        return bool(has_result) or self._received >= _RESPONSE_BYTES_MAX
+        return (
+            self._is_complete
+            or len(self._body) >= OUTPUT_BYTES_MAX
+            or self._received >= _RESPONSE_BYTES_MAX
+        )
 
     def _found(self) -> ProbeResult:
         output = self._body.decode("utf-8", "replace")
         text = f"{shown(self._check)}: {self._code} {self._reason[:200].decode('latin-1').strip()}"
-        if protocol_of(self._check) and not self._location:
-            return judge(self._check, self._code, output, self._session, text)
         elsewhere = None
         if self._location:
             text += f" Location: {_without_password(self._location)[:500]}"
@@ -231,8 +222,7 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
         if (is_trusted or name.lower() in _PUBLIC_HEADERS)
         and not (is_absolute and name.lower() == "host")
     }
-    # A custom body may hold credentials too, but an MCP or A2A probe cannot work without its body.
-    body = check.body if is_trusted or protocol_of(check) else ""
+    body = check.body if is_trusted else ""  # A body may hold credentials too.
     found = structs.replace(check, target=target, headers=headers, body=body)
     if before.hostname != after.hostname:
         found = structs.replace(found, tls_server_name="")

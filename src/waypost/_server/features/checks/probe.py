@@ -83,8 +83,6 @@ class Probes:
             reader = responder.reader
             if isinstance(reader, http_probe.HttpResponseReader) and reader.has_error_status:
                 return reader.end()  # The target has failed, even though its body is late.
-            # Do not reword "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
-            # matches that phrase.
             output = responder.describe(check, f"timed out after {timeout_s:g} s")
             is_silent = not responder.has_connected
             return ProbeResult(
@@ -129,9 +127,8 @@ class Probes:
             if found.elsewhere is None:
                 return found
             next_check = found.elsewhere
-            if next_check.target != check.target:
-                # Omit the path and the query, which may differ in every redirect.
-                responder.redirect = f" (redirected to {join_host_port(*where(next_check)[:2])})"
+            # Omit the path and the query, which may differ in every redirect.
+            responder.redirect = f" (redirected to {join_host_port(*where(next_check)[:2])})"
         return ProbeResult(
             "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
         )

@@ -33,6 +33,6 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     That includes a refusal, which a firewall can send, and an alias whose target is suspect.
     """
     elsewhere: Check | None = None
-    """Another check that must be run to get the final result, for example after a redirect."""
+    """The check of a redirect's target, which must be run to get the final result."""
     http_status: int = 0
-    """The status code of the response to a plain HTTP check, or 0."""
+    """The status code of the response to an HTTP check, or 0."""

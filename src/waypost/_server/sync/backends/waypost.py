@@ -25,7 +25,6 @@ from waypost._protocol.native.commands import (
     Deregister,
     Refused,
     Register,
-    RegisterChecked,
     SetHealth,
 )
 from waypost._protocol.routing.offers import Offers
@@ -242,11 +241,7 @@ def _commands(step: SyncStep) -> list[ClientCommand]:
     if step.copy is None:
         return [Deregister(instance.service, instance.id)]
     why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
-    register = Register(instance, "", health, why)
-    # Waypost adds a default health check to MCP servers and A2A agents. Disable that check, because
-    # the source registry already provides the health status.
-    is_described = "mcp-0" in instance.meta or "a2a-0" in instance.meta
-    commands: list[ClientCommand] = [RegisterChecked(register, ()) if is_described else register]
+    commands: list[ClientCommand] = [Register(instance, "", health, why)]
     # Set the health explicitly, because a draining instance remains draining when it is registered
     # again.
     if step.action == "update":

@@ -1,1 +1,0 @@
-"""Descriptions of MCP servers and A2A agents."""
