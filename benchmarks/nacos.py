@@ -37,7 +37,7 @@ def main() -> None:
     raise_files_max()
     rates()
     for measure in (push, crowd):
-        with ours() as node:
+        with ours("--nacos") as node:
             uvloop.run(measure(node))
 
 
@@ -56,7 +56,7 @@ def rates() -> None:
 
 
 def _on_new_node(what, protocol: str) -> load.Loaded:
-    with ours() as node:
+    with ours("--nacos") as node:
         return what(node, protocol)
 
 

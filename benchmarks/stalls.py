@@ -189,7 +189,9 @@ async def stalls(
 ) -> dict[str, float]:
     """Return the longest iteration of each operation whose name contains ``only``."""
     server = Server(
-        ServerConfig(node=NodeConfig(), native_port=0, http_port=0, dns_port=0, xds_port=0)
+        ServerConfig(
+            node=NodeConfig(), native_port=0, http_port=0, dns_port=0, xds_port=0, nacos=True
+        )
     )
     await server.start()
     try:

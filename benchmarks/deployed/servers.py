@@ -183,7 +183,7 @@ def waypost(python: str, members: int, *options: str, learners: int = 0) -> Iter
             subprocess.run(init, capture_output=True, check=False)
         for node in nodes:
             node.options += (*secret, *tls.HIGH_LIMITS, "--http-port=0", "--dns-port=0")
-            node.options += ("--without=nacos", *options)
+            node.options += options
             if has_disk:
                 node.options += ("--data-dir", node.name)
                 if node not in nodes[:members]:

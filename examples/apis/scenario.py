@@ -58,7 +58,7 @@ Longer lines are truncated, so that a JSON response does not fill the screen.
 """
 NEXT: Final = """
 Next steps:
-  waypost serve                            Serve all APIs except xDS on their default ports
+  waypost serve --nacos                    Serve all APIs except xDS on their default ports
   waypost run orders -- python3 -m http.server 8000
   dig @127.0.0.1 -p 8600 SRV orders.service.waypost                     DNS
   curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'         Consul
@@ -167,7 +167,7 @@ class _ApisScenario:
         screen = self._screen
         screen.act("1. Start a registry with all APIs enabled, and a real client for each API")
         began = time.monotonic()
-        registry = await self._processes.start_registry("--xds-port", "0")
+        registry = await self._processes.start_registry("--nacos", "--xds-port", "0")
         screen.narrate(f"The registry (pid {registry.process.pid}) was ready in {ms_since(began)}")
         self._addresses = {api.program: registry.ready[api.opens_at] for api in APIS}
         _print_table(

@@ -54,7 +54,7 @@ def start_node(name: str) -> None:
     processes.start(
         name,
         f"waypost serve --name {name} --cluster {members} --secret-file .run/secret "
-        f"--data-dir .run/{name} --http-port {NODES[name][1]} --without dns,nacos",
+        f"--data-dir .run/{name} --http-port {NODES[name][1]} --without dns",
     )
 
 

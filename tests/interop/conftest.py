@@ -11,7 +11,7 @@ from tests.support.process_cluster import ClusterProcesses
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
     """A three-node cluster with all APIs enabled."""
-    with ClusterProcesses(tmp_path) as processes:
+    with ClusterProcesses(tmp_path, "--nacos") as processes:
         yield processes
 
 

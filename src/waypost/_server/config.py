@@ -21,7 +21,7 @@ XDS_TLS_PORT: Final = 8503
 
 This port and the three default ports above match Consul's, so existing firewall rules keep working.
 """
-OPTIONAL_APIS: Final[tuple[str, ...]] = ("consul", "dns", "eureka", "nacos", "prometheus")
+OPTIONAL_APIS: Final[tuple[str, ...]] = ("consul", "dns", "eureka", "prometheus")
 """The APIs that ``ServerConfig.without`` can disable."""
 
 
@@ -37,6 +37,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     http_port: int | None = HTTP_PORT
     dns_port: int | None = None
     xds_port: int | None = None
+    nacos: bool = False
+    """Whether to serve the Nacos API, whose gRPC ports are the HTTP and HTTPS ports plus 1000."""
     without: Collection[str] = ()
     """The APIs to disable, from ``OPTIONAL_APIS``."""
 

@@ -6,7 +6,6 @@ The APIs are imported lazily, so a server does not load or need the ones that ar
 
 import asyncio
 import importlib
-import importlib.util
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Sequence
@@ -28,7 +27,7 @@ from waypost._server.registry.namespaces import DnsScope
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
-from waypost.errors import Unavailable
+from waypost.errors import Rejected, Unavailable
 
 if TYPE_CHECKING:
     from waypost._server.api.http_server.dispatcher import AnyApi
@@ -39,21 +38,14 @@ if TYPE_CHECKING:
 _L = TypeVar("_L", bound="Listener")
 log = logging.getLogger("waypost.server")
 
-_FIRST_SEGMENTS: Final = {
-    "consul": "v1",
-    "eureka": "eureka",
-    "nacos": "nacos",
-    "prometheus": "prometheus",
-}
-"""The paths that respond with 501 while their API is disabled."""
+_FIRST_SEGMENTS: Final = {"consul": "v1", "eureka": "eureka", "prometheus": "prometheus"}
+"""The paths that respond with 501 if ``--without`` has disabled their API."""
 _HTTP_MODULES: Final = (
     "http_server.server",
     "rest.app",
     "consul.app",
     "eureka.app",
     "prometheus.app",
-    "nacos.app",
-    "nacos.server",
 )
 
 
@@ -311,7 +303,7 @@ def client_listeners(context: ListenerContext) -> list[Listener]:
 
 def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
     """Build the HTTP listener, plus the Nacos gRPC listener if the Nacos API is enabled."""
-    if not _is_enabled(context.config, "nacos"):
+    if not context.config.nacos:
         return [HttpListener(context, port, None)]
     nacos = NacosListener(context)
     return [HttpListener(context, port, nacos.server), nacos]
@@ -325,6 +317,8 @@ def import_apis(config: ServerConfig) -> None:
     """
     if _has_xds(config):
         _import_xds()
+    if config.nacos:
+        _import_nacos()
     modules = [] if config.dns_port is None else ["dns.server"]
     if config.http_port is not None:
         modules += _HTTP_MODULES
@@ -334,9 +328,7 @@ def import_apis(config: ServerConfig) -> None:
 
 
 def _is_enabled(config: ServerConfig, api: str) -> bool:
-    if api in config.without:
-        return False
-    return api != "nacos" or importlib.util.find_spec("ngh2") is not None
+    return api not in config.without
 
 
 def _has_xds(config: ServerConfig) -> bool:
@@ -350,8 +342,7 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     config, registry = context.config, context.registry
     apis: dict[str, AnyApi] = {}
     for name, segment in _FIRST_SEGMENTS.items():
-        install = "Install waypost[nacos], and start" if name == "nacos" else "Start"
-        message = f"The {name} API is disabled. {install} the node without '--without {name}'."
+        message = f"The {name} API is disabled. Start the node without '--without {name}'."
         apis[segment] = DisabledApi(registry.unfiltered, message)
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulApi
@@ -367,11 +358,26 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
         from waypost._server.api.nacos.app import NacosApi
 
         apis["nacos"] = NacosApi(context.node, context.features, nacos.clients.view)
+    else:
+        message = "The Nacos API is disabled. Start the node with --nacos."
+        apis["nacos"] = DisabledApi(registry.unfiltered, message)
     if _is_enabled(config, "prometheus"):
         from waypost._server.api.prometheus.app import PrometheusApi
 
         apis["prometheus"] = PrometheusApi(registry.unfiltered)
     return apis
+
+
+def _import_nacos() -> None:
+    """Import the Nacos API, or raise ``Rejected`` if a package is missing."""
+    try:
+        for module in ("app", "server"):
+            importlib.import_module(f"waypost._server.api.nacos.{module}")
+    except ModuleNotFoundError as error:
+        raise Rejected(
+            f"The Nacos API requires {error.name}, which is not installed. Run pip install "
+            "'./waypost[nacos]', where ./waypost is your clone of the repository."
+        ) from None
 
 
 def _import_xds() -> "type[XdsServer]":

@@ -249,7 +249,7 @@ class NacosApi(Nacos):
     """Waypost's Nacos API, which lets the backend be tested without a Nacos server."""
 
     def command(self) -> list[str]:
-        return [*WAYPOST, *f"serve --port 0 --dns-port 0 --http-port {self.port}".split()]
+        return [*WAYPOST, *f"serve --nacos --port 0 --dns-port 0 --http-port {self.port}".split()]
 
 
 class Etcd(Server):

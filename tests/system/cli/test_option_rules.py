@@ -19,7 +19,7 @@ serve: --config --name --host --port --http-port --insecure --cluster --join
     --datacenter --site --domain --keys-max --without --public-name --https-port
     --silent-hold --shut-out
     --xds-tls-port --tls-cert --tls-key --proxy-from
-    --allow-query-token --limit --xds-port --check-allow --check-scripts --etcd
+    --allow-query-token --limit --xds-port --nacos --check-allow --check-scripts --etcd
     --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file
     --accept-data-loss --verbose --quiet
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
@@ -115,7 +115,7 @@ def test_rules_name_only_existing_options() -> None:
         ("secure --back --anyway", "--anyway"),
         ("serve --backup-dir backups", "--backup-dir"),
         ("serve --join 127.0.0.1:1", "--join"),
-        ("serve --without dns,nacos --dns-forward 127.0.0.1", "--dns-forward"),
+        ("serve --without dns,eureka --dns-forward 127.0.0.1", "--dns-forward"),
         ("list services --data-dir . --server 127.0.0.1:1", "--server"),
         ("sync diff --from consul://127.0.0.1:1 --hold 1s", "--hold"),
         ("sync diff --from consul://127.0.0.1:1?dc=a&dc=b", "dc"),

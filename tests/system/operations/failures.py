@@ -312,7 +312,7 @@ def use_up_descriptors(lab: Lab) -> Iterator[NodeProcess]:
 def occupy_nacos_port(lab: Lab) -> Iterator[NodeProcess]:
     port = free_port()
     with socket.create_server(("127.0.0.1", port + 1000)):
-        node = lab.single("--http-port", str(port))
+        node = lab.single("--nacos", "--http-port", str(port))
         yield node
     restart(node)
 

@@ -28,7 +28,7 @@ def free_ports(count: int) -> list[int]:
     for _ in range(LAST - FIRST):
         port = rng.randrange(FIRST, LAST)
         if port // 1000 % 2:
-            # Use only ports 20000-20999, 22000-22999 and so on. A node also serves Nacos gRPC on
+            # Use only ports 20000-20999, 22000-22999 and so on. A node may serve Nacos gRPC on
             # its HTTP port plus 1000, so the ranges in between must stay free.
             continue
         try:

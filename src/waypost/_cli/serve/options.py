@@ -265,6 +265,12 @@ API_OPTIONS: Final = (
         "Disabled by default. Requires the grpcio and protobuf packages.",
     ),
     click.option(
+        "--nacos",
+        is_flag=True,
+        help="Serve the Nacos API, with gRPC on the HTTP and HTTPS ports plus 1000. Requires the "
+        "nacos extra.",
+    ),
+    click.option(
         "--check-allow",
         type=_networks,
         metavar="CIDR[,CIDR]",

@@ -51,7 +51,7 @@ class UnknownRoute(Invalid):
 class NotSupported(WaypostError):
     """The request needs a feature or an API that this node does not provide.
 
-    Check the list of supported features, and that ``--without`` has not disabled the API.
+    Check the list of supported features, and that the node's options enable the API.
     """
 
     code = "not-supported"

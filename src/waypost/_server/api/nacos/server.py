@@ -81,7 +81,7 @@ class NacosServer:
     def _listen_or_warn(self, http_port: int) -> socket.socket | None:
         """Open the gRPC port, or log a warning and return None.
 
-        The user did not request this port explicitly, so a failure must not stop the node.
+        A failure does not stop the node, which still serves the Nacos clients that use HTTP.
         """
         try:
             return self._reserved.pop(http_port, None) or self._listen(http_port)
@@ -89,7 +89,7 @@ class NacosServer:
             warning = (
                 f"Nacos gRPC clients cannot connect, because port {http_port + PORT_OFFSET} is "
                 f"not available ({error}). Free that port, use an HTTP port other than "
-                f"{http_port}, or add --without nacos."
+                f"{http_port}, or remove --nacos."
             )
             log.warning("%s", warning)
             self._node.problems.add_permanent(

@@ -2,14 +2,15 @@
 
 import asyncio
 import socket
+from pathlib import Path
 from random import Random
 
 import grpc
 import pytest
 
 from tests.support.nacos_peer import UNARY, framed, payload, read
-from tests.support.nodes import running_server, server_in_thread
-from tests.support.ports import free_port
+from tests.support.nodes import running_server, secured_config, server_in_thread
+from tests.support.ports import free_port, free_ports
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
 from waypost._server.api.nacos.server import NacosServer
@@ -91,10 +92,18 @@ async def test_silent_client_turns_suspect_and_loses_its_watches(nacos: NacosHar
     )
 
 
-async def test_disabled_api_opens_no_port_and_gets_501():
-    async with running_server(without={"nacos"}) as server:
-        assert "nacos" not in server.addresses
-        await server.request("/nacos/v1/cs/configs?dataId=a", 501)
+async def test_api_is_off_unless_it_is_requested(tmp_path: Path):
+    http, https = free_ports(2)
+    async with running_server(secured_config(tmp_path), http_port=http, https_port=https) as server:
+        assert server.addresses.keys() == {"native", "http", "https"}
+        for port in (http, https):
+            with pytest.raises(ConnectionRefusedError):
+                await asyncio.open_connection("127.0.0.1", port + 1000)
+
+
+async def test_disabled_api_names_its_option():
+    async with running_server() as server:
+        assert "--nacos" in (await server.request("/nacos/v1/cs/configs?dataId=a", 501)).text
 
 
 async def test_port_zero_holds_the_grpc_port_during_startup(monkeypatch: pytest.MonkeyPatch):
@@ -104,7 +113,7 @@ async def test_port_zero_holds_the_grpc_port_during_startup(monkeypatch: pytest.
     monkeypatch.setattr(NacosServer, "start", take_port)
 
     with pytest.raises(OSError, match="in use"):
-        async with running_server():
+        async with running_server(nacos=True):
             pass
 
 
@@ -112,7 +121,7 @@ def test_grpc_port_in_use_is_a_warning():
     port = free_port()
     with (
         socket.create_server(("127.0.0.1", port + 1000)),
-        server_in_thread(http_port=port) as thread,
+        server_in_thread(http_port=port, nacos=True) as thread,
     ):
         (warning,) = [each.message for each in thread.server.registry.status().problems]
     assert f"port {port + 1000} is not available" in warning

@@ -24,7 +24,8 @@ INSTANCE = {"host": "127.0.0.2", "port": 1, "ttl": 0}
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
-    async with running_server(secured_config(tmp_path), proxy_from=("127.0.0.1",)) as server:
+    config = secured_config(tmp_path)
+    async with running_server(config, proxy_from=("127.0.0.1",), nacos=True) as server:
         yield server
 
 
