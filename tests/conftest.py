@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
     "tests.support.async_runner",
@@ -38,10 +38,13 @@ ON_SERVER_LOOP = (
 """Tests that run on the server's event loop (uvloop). All others run on asyncio's."""
 _TESTS = Path(__file__).parent.as_posix()
 
-# A deadline per example would fail at random on a busy machine. The tests always try the same
-# examples, so only a change can cause a failure. ``make prove`` tries new ones.
-settings.register_profile("waypost", deadline=None, max_examples=30, derandomize=True)
-settings.register_profile("explore", deadline=None, max_examples=300)
+# Hypothesis's two time limits would fail at random on a busy machine. A test's own ``settings``
+# inherit from the profile, so they need not repeat this.
+_UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# The tests always try the same examples, so only a change can cause a failure. ``make prove`` tries
+# new ones.
+settings.register_profile("waypost", _UNTIMED, max_examples=30, derandomize=True)
+settings.register_profile("explore", _UNTIMED, max_examples=300, derandomize=False)
 settings.load_profile("waypost")
 
 # With the default threshold, the collector spends 3% of a run on objects that are still in use.

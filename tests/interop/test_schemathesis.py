@@ -85,7 +85,6 @@ def base_url() -> Iterator[str]:
 @SCHEMA.parametrize()
 @hypothesis.settings(
     max_examples=40,
-    deadline=None,
     database=None,
     suppress_health_check=list(hypothesis.HealthCheck),
 )

@@ -274,7 +274,7 @@ bodies = st.binary(max_size=40) | st.recursive(
 ).map(msgspec.msgpack.encode)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(
     st.lists(st.tuples(st.sampled_from([*REQUEST_KINDS, wire.WELCOME, 255]), bodies), max_size=12)
 )

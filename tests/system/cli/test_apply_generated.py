@@ -29,7 +29,7 @@ from waypost._protocol.native.declarations import DeclaredService, Entry, EntryK
 from waypost._server.transport.operator_socket import operator_connection_string
 from waypost.errors import TimedOut, Unavailable
 
-SLOW = settings(deadline=None, suppress_health_check=list(HealthCheck), phases=[Phase.generate])
+SLOW = settings(suppress_health_check=list(HealthCheck), phases=[Phase.generate])
 
 
 def shown(configuration: Apply) -> dict[EntryKey, Entry]:

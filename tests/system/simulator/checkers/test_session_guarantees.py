@@ -62,7 +62,7 @@ def test_read_without_an_index_is_a_violation() -> None:
 
 
 @given(st.integers(0, 10**9))
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 def test_linearizable_history_passes(seed: int) -> None:
     history = random_history(seed, count=100, clients=4, keys=2)
 

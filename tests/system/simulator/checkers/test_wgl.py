@@ -110,7 +110,7 @@ def test_exceeding_the_step_limit_gives_unknown() -> None:
 
 
 @given(st.integers(0, 10**9))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 def test_linearizable_history_passes(seed: int) -> None:
     history = random_history(seed, count=120, clients=5, keys=2)
 
@@ -118,7 +118,7 @@ def test_linearizable_history_passes(seed: int) -> None:
 
 
 @given(st.integers(0, 10**9))
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 def test_history_with_unfinished_operations_passes(seed: int) -> None:
     rng = random.Random(seed)
     history = [
@@ -130,7 +130,7 @@ def test_history_with_unfinished_operations_passes(seed: int) -> None:
 
 
 @given(st.integers(0, 10**9), st.data())
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 def test_read_of_an_unwritten_value_is_a_violation(seed: int, data: st.DataObject) -> None:
     history = random_history(seed, count=60, clients=4)
     reads = [n for n, each in enumerate(history) if each.kind == "resolve"]

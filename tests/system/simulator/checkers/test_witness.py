@@ -143,7 +143,7 @@ def test_too_many_unordered_writes_give_unknown() -> None:
 
 
 @given(st.integers(0, 10**9), st.integers(1, 12), st.integers(1, 3))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 def test_linearizable_history_passes(seed: int, clients: int, keys: int) -> None:
     history = random_history(seed, count=100, clients=clients, keys=keys)
 
@@ -151,7 +151,7 @@ def test_linearizable_history_passes(seed: int, clients: int, keys: int) -> None
 
 
 @given(st.integers(0, 10**9), st.data())
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 def test_any_altered_read_is_a_violation(seed: int, data: st.DataObject) -> None:
     history = random_history(seed, count=60, clients=5)
     reads = [n for n, each in enumerate(history) if each.kind == "resolve"]

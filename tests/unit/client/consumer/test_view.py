@@ -192,7 +192,7 @@ class ModelRegistry:
         self.states.append(state)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(st.data())
 def test_replaying_the_changes_reproduces_the_registry_state(
     data: st.DataObject,

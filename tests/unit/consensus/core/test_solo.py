@@ -524,7 +524,7 @@ class SoloMachine(RuleBasedStateMachine):
             assert self.applied[index - 1] == payload
 
 
-SoloMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+SoloMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
 TestSolo = SoloMachine.TestCase
 
 

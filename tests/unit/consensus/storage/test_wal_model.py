@@ -209,5 +209,5 @@ class LogMachine(RuleBasedStateMachine):
         assert self.acknowledged <= self.fake.seq
 
 
-LogMachine.TestCase.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
+LogMachine.TestCase.settings = settings(max_examples=80, stateful_step_count=40)
 TestLog = LogMachine.TestCase

@@ -38,7 +38,7 @@ def declaring(*names: str) -> Apply:
     return Apply("git", dict.fromkeys(names, DeclaredService()), prunes=True)
 
 
-@settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(CONFIGURATIONS, CONFIGURATIONS)
 def test_result_depends_only_on_the_last_accepted_configuration(old: Apply, new: Apply) -> None:
     feed, fresh = Feed(), Feed()

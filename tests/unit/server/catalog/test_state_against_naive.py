@@ -262,7 +262,6 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
 CatalogAgainstNaive.TestCase.settings = settings(
     max_examples=40,
     stateful_step_count=30,
-    deadline=None,
     # The explain phase is omitted, because it traces every line and takes minutes.
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink],
 )
