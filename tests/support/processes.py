@@ -133,9 +133,13 @@ class Process:
 
         return poll_until(check, lambda: f"{description}: {self}", timeout_s=timeout_s)
 
-    def read_line(self) -> str:
+    def read_line(self, timeout_s: float = TIMEOUT_S) -> str:
         """Wait for the next line of stdout, and consume it."""
-        end = self.expect(lambda: self._out.find(b"\n", self._consumed) + 1, "it prints a line")
+        end = self.expect(
+            lambda: self._out.find(b"\n", self._consumed) + 1,
+            "it prints a line",
+            timeout_s=timeout_s,
+        )
         line, self._consumed = self._out[self._consumed : end], end
         return self._decode(line).removesuffix("\n")
 

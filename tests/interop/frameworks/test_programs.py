@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from tests.support.certificates import Certificates
-from tests.support.clients.program import Program
+from tests.support.clients.program import START_TIMEOUT_S, Program
 from tests.support.clients.xds.secured_cluster import HOSTS, SecuredCluster
 from tests.support.downloads import go_program, installed, java_class_path
 from tests.support.ports import free_port
@@ -96,7 +96,11 @@ def spring_gateway(cluster: SecuredCluster, ca: str, *more: str) -> Generator[ht
         Program(cluster.directory / "gateway", [*command, *more]) as gateway,
         httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT_S) as client,
     ):
-        gateway.process.wait_for_stdout("Started Gateway")
+        gateway.process.expect(
+            lambda: "Started Gateway" in gateway.whole_log(),
+            "it has started",
+            timeout_s=START_TIMEOUT_S,
+        )
         health = client.get("/actuator/health")
         assert health.json()["status"] == "UP", gateway.log()
         gateway.process.expect(lambda: healthy(cluster, "gateway"), "its check passes")

@@ -16,15 +16,13 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
-from tests.support.clients.program import Program
+from tests.support.clients.program import START_TIMEOUT_S, Program
 from tests.support.downloads import from_conda, installed, java_class_path
 from tests.support.ports import free_ports
 from tests.support.processes import WAYPOST
 
 HERE = Path(__file__).parent
 JAVA = ["java", "-Xmx300m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
-START_TIMEOUT_S = 180
-"""Kubernetes and the Java servers start slowly on a busy machine."""
 
 
 class Provider(NamedTuple):

@@ -11,14 +11,14 @@ from tests.support.waiting import TIMEOUT_S
 
 SHUTDOWN_POLL_S = 0.02
 """The ``poll_interval`` of ``socketserver``, whose default would add 0.5 s to each shutdown."""
+START_TIMEOUT_S = 4 * TIMEOUT_S
+"""A Java framework needs many seconds of CPU time to start, which can take minutes under load."""
 _SHOWN_MAX = 4_000
 """A failure shows about one screen of the log."""
 
 
 class Program:
     """A program that runs in a directory. Its ``with`` block begins when the program is ready."""
-
-    start_timeout_s = TIMEOUT_S
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class Program:
             **{"stdin": subprocess.PIPE} if self._is_interactive else {"stderr": subprocess.STDOUT},
         )
         try:
-            self.process.expect(self.is_ready, "it is ready", timeout_s=self.start_timeout_s)
+            self.process.expect(self.is_ready, "it is ready", timeout_s=START_TIMEOUT_S)
         except BaseException:
             self.process.kill()
             raise
@@ -59,7 +59,11 @@ class Program:
     def command(self, line: str) -> Any:
         """Send a line to an interactive program, and return its decoded JSON response."""
         self.process.write_line(line)
-        return json.loads(self.process.read_line())
+        return json.loads(self.read_line())
+
+    def read_line(self) -> str:
+        """Wait for the next line of an interactive program, which may still be starting."""
+        return self.process.read_line(START_TIMEOUT_S)
 
     def log(self) -> str:
         """Return the end of the log."""

@@ -41,7 +41,7 @@ class Client(Program):
 
     def ports(self, line: str) -> list[int]:
         self.process.write_line(line)
-        while not (response := self.process.read_line()).startswith("ports"):
+        while not (response := self.read_line()).startswith("ports"):
             pass  # Some clients log to stdout.
         return list(map(int, re.findall(r"\d+", response)))
 
