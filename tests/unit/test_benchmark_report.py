@@ -13,6 +13,8 @@ from benchmarks.results.sections import CHART, RESULTS, SECTIONS, throughput_pag
 from benchmarks.soak.hosted import Usage, levels_off
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def run_of(*speeds: tuple[float, float], commit: str = "old") -> Run:
     """Return a run with one round for each pair of Waypost's figure and the others' figure."""

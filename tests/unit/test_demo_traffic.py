@@ -8,6 +8,8 @@ import pytest
 
 from waypost._cli.demo.traffic import Traffic
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("failing", ["call", "display"])
 async def test_error_in_background_task_is_raised(failing: str) -> None:

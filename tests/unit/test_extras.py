@@ -7,10 +7,13 @@ import tomllib
 from collections import defaultdict
 from importlib import metadata
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.slow
 
 NAMESPACES = ("azure", "google", "opentelemetry", "zope")
 """Namespace packages, whose other portions can become invisible if one has an ``__init__.py``."""

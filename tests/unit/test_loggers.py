@@ -2,7 +2,11 @@
 
 import re
 
+import pytest
+
 from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.slow
 
 PACKAGE = ROOT / "src" / "waypost"
 

@@ -16,6 +16,8 @@ from tests import public_api
 from tests.support.paths import ROOT
 from waypost import errors
 
+pytestmark = pytest.mark.slow
+
 HEAVY = ("httpx2", "starlette", "httptools", "asyncio", "msgspec", "rich", "click", "uvloop")
 HEAVY += ("aiohttp", "grpc", "httpx", "opentelemetry", "requests", "urllib3")
 

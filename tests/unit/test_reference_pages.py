@@ -15,6 +15,8 @@ from waypost._client.settings.options import connect_options
 from waypost._protocol.access.identities import token_of
 from waypost._server.registry.metrics import DEFINITIONS
 
+pytestmark = pytest.mark.slow
+
 pages = cache(reference.pages)
 
 

@@ -151,6 +151,7 @@ def test_proxy_variable_does_not_apply_to_providers(
         assert consumer.call_service("http://example.test/").text == "GET http://example.test/"
 
 
+@pytest.mark.slow
 def test_failing_provider_is_avoided(registry: ServiceRegistry) -> None:
     good, bad = App(), App()
     bad.status = 503
@@ -175,6 +176,7 @@ def url_at(consumer: ServiceConsumer, service: str, app: App) -> str:
     return next(url for url in urls if url.startswith(app.url))
 
 
+@pytest.mark.slow
 def test_unreachable_provider_is_avoided(registry: ServiceRegistry, app: App) -> None:
     dead = App()
     dead.close()
@@ -203,6 +205,7 @@ def test_unsent_request_goes_to_another_provider(registry: ServiceRegistry, app:
             consumer.call_service(f"{dead.url}/older")
 
 
+@pytest.mark.slow
 def test_connection_error_names_the_address(registry: ServiceRegistry) -> None:
     dead = App()
     dead.close()
@@ -326,6 +329,7 @@ def test_provider_and_consumer_default_to_the_environment(
     assert registry.get_services("s11") == []
 
 
+@pytest.mark.slow
 def test_registry_and_consumer_are_thread_safe(registry: ServiceRegistry, app: App) -> None:
     with ServiceConsumer(registry) as consumer, ThreadPoolExecutor(8) as threads:
         list(threads.map(lambda _: registry.register("s12", app.url), range(8)))
@@ -338,6 +342,7 @@ def test_registry_and_consumer_are_thread_safe(registry: ServiceRegistry, app: A
         assert set(threads.map(call, range(50))) == {"GET /"}
 
 
+@pytest.mark.slow
 def test_embedded_registry_serves_others_until_it_is_closed() -> None:
     with ServiceRegistry(embedded=True) as owner:
         with ServiceRegistry(owner.address) as guest:
@@ -354,6 +359,7 @@ def test_embedded_registry_serves_others_until_it_is_closed() -> None:
         ServiceRegistry("127.0.0.1:1", embedded=True)
 
 
+@pytest.mark.slow
 def test_process_exit_deregisters_without_output(registry: ServiceRegistry) -> None:
     program = textwrap.dedent("""
         from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
@@ -384,6 +390,7 @@ def test_invalid_timeout_leaves_no_embedded_registry_running() -> None:
     assert registries() <= before
 
 
+@pytest.mark.slow
 def test_consumer_can_be_bound_to_one_service(
     registry: ServiceRegistry, app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from waypost.balance import Pool
 from waypost.errors import Invalid
 from waypost.model import Record
 
+pytestmark = pytest.mark.slow
+
 SECOND = 1_000_000_000
 KEYS = range(1_000)
 CALLER = affinity.CallerKey("process")

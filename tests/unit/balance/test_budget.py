@@ -45,6 +45,7 @@ def test_one_failing_instance_is_never_limited(count: int, kind: FailureKind) ->
     assert {consumer.fail(0, kind) for _ in range(500)} == {1}
 
 
+@pytest.mark.slow
 @kinds
 @pytest.mark.parametrize(("count", "retries"), [(2, 1), (3, 1), (100, 3)])
 def test_general_failure_stops_retries_after_a_healthy_period(

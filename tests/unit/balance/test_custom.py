@@ -59,6 +59,7 @@ def test_ejected_instance_is_not_offered() -> None:
     assert Consumer("abc").call(100, failing="a") == {"a": 2, "b": 98}
 
 
+@pytest.mark.slow
 def test_new_instance_is_offered_gradually() -> None:
     consumer = Consumer("bc")
     consumer.call(2_000)

@@ -43,6 +43,7 @@ class LatencyHarness:
         return self.endpoints[one].cost / self.endpoints[other].cost
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, SECOND), st.integers(1, 10 * SECOND)), min_size=1))
 def test_forward_decay_equals_decay_on_reading(samples: list[tuple[int, int]]) -> None:
     harness = LatencyHarness(2)
@@ -109,6 +110,7 @@ def test_penalty_lasts_until_the_next_response() -> None:
     assert harness.ratio(0, 1) == pytest.approx(1, rel=0.05)
 
 
+@pytest.mark.slow
 def test_isolated_failures_barely_raise_cost() -> None:
     harness = LatencyHarness(2)
     for call in range(10_000):
@@ -202,6 +204,7 @@ def test_idle_period_preserves_relative_costs() -> None:
     assert harness.ratio(0, 1) > 0.7 * before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hours", [1, 5])
 def test_costs_stay_finite_and_positive_for_hours(hours: int) -> None:
     harness = LatencyHarness(3)

@@ -24,6 +24,7 @@ def pool_of(n: int, draws: list[float]) -> ServicePool:
     return pool
 
 
+@pytest.mark.slow
 @given(
     states=st.lists(st.tuples(st.integers(0, 30), st.integers(0, 50)), min_size=2, max_size=2),
 )

@@ -9,6 +9,8 @@ from benchmarks.balancing.__main__ import SETTINGS, SHEDDING, p99_ms, rejected_p
 from waypost._balance.load_weights import LIGHTEST, LoadWeights
 from waypost.model import LoadReport
 
+pytestmark = pytest.mark.slow
+
 
 def with_two_healthy_peers(*reports: LoadReport) -> LoadWeights:
     weights = LoadWeights()

@@ -9,6 +9,8 @@ import pytest
 from benchmarks import micro_pick
 from waypost._balance import POLICIES
 
+pytestmark = pytest.mark.slow
+
 
 def test_output_to_pipe_is_json(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -48,6 +48,7 @@ def instant(outcome: Outcome, names: str = "a") -> Respond:
     return lambda name: (outcome, 1) if name in names else ("success", 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_instant_client_errors_attract_no_calls(policy: str, names: str) -> None:
     callers = Callers(policy, names)
@@ -114,6 +115,7 @@ def test_calls_leave_an_overloaded_zone(policy: str) -> None:
     assert callers.run(600, instant("overloaded"))["a"] < 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.2, 0.5, 1])
 def test_rate_limit_on_all_instances_penalizes_none(policy: str, rate: float) -> None:
     callers, rng = Callers(policy), Random(1)

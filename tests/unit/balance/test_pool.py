@@ -52,6 +52,7 @@ def test_unknown_policy_error_lists_valid_names() -> None:
     assert all(name in caught.value.message for name in POLICIES)
 
 
+@pytest.mark.slow
 @EVERY_POLICY
 @given(
     records=st.lists(
@@ -186,6 +187,7 @@ def test_new_instance_gets_fair_share_of_burst(seed: int) -> None:
     assert 7 <= pool.endpoints[-1].in_flight <= 13
 
 
+@pytest.mark.slow
 @EVERY_POLICY
 def test_pick_during_replace_sees_old_or_new_instances(policy: str) -> None:
     sets = [[record(i, weight=ord(i)) for i in ids] for ids in ("abc", "x", "")]
@@ -217,6 +219,7 @@ def test_pick_during_replace_sees_old_or_new_instances(policy: str) -> None:
     assert picked <= {*"abcx", "No instance of orders is registered. S"}
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_open_calls_are_counted_exactly(data: st.DataObject) -> None:
     pool = pool_of("least_response_time", [record(f"i{i}") for i in range(4)])

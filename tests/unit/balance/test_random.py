@@ -44,6 +44,7 @@ def test_consecutive_picks_are_independent(seed: int) -> None:
     assert chi_square(pairs, 25) < CHI_SQUARE_24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_retries_are_uniform_over_untried_instances(seed: int) -> None:
     pool = pool_of(21, seed)

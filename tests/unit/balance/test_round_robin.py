@@ -2,11 +2,14 @@
 
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
 from waypost._balance import ServicePool
+
+pytestmark = pytest.mark.slow
 
 IDS = [f"i{i:02}" for i in range(12)]
 SETS = st.sets(st.sampled_from(IDS), min_size=1)

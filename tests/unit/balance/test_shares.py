@@ -41,6 +41,7 @@ class Consumer:
         return {each.id: each.why for each in self.pool.explain(None).candidates if not each.share}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "why"), [("failing", "in a row"), ("slow", "300 ms")])
 def test_outlier_is_ejected_and_returns(policy: str, fault: str, why: str) -> None:
     consumer = Consumer(policy, "abc")
@@ -51,6 +52,7 @@ def test_outlier_is_ejected_and_returns(policy: str, fault: str, why: str) -> No
     assert consumer.call(10)["a"] > 280
 
 
+@pytest.mark.slow
 def test_broken_instance_is_retried_at_growing_intervals(policy: str) -> None:
     assert Consumer(policy, "abc").call(200, failing="a")["a"] <= 5 + 3
 
@@ -72,6 +74,7 @@ def test_pool_wide_fault_ejects_no_instance(policy: str, fault: str) -> None:
     assert not consumer.excluded()
 
 
+@pytest.mark.slow
 def test_new_instance_starts_slowly(policy: str) -> None:
     consumer = Consumer(policy, "abc")
     consumer.call(20)

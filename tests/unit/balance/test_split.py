@@ -77,6 +77,7 @@ def test_policy_chooses_within_the_version() -> None:
     assert (calls["a"], calls["b"]) == pytest.approx((300, 100), abs=3)
 
 
+@pytest.mark.slow
 def test_processes_that_make_one_call_are_unbiased() -> None:
     rng, records, calls = Random(1), fleet(old=1, new=1), Counter[str]()
     for _ in range(1_000):
@@ -87,6 +88,7 @@ def test_processes_that_make_one_call_are_unbiased() -> None:
     assert calls["new-0"] == pytest.approx(200, abs=40)
 
 
+@pytest.mark.slow
 def test_shares_stay_exact_despite_frequent_changes() -> None:
     consumer, versions = Consumer([], None, "random"), []
     for _ in range(600):
@@ -308,6 +310,7 @@ def test_suspect_of_a_healthy_version_receives_only_retries() -> None:
     assert [attempts(pool) for _ in range(2)] == [["old-0", "lost"]] * 2
 
 
+@pytest.mark.slow
 @EVERY_POLICY
 @pytest.mark.parametrize("rule", [rejecting_rule("bad"), RoutingRule()])
 def test_accepted_versions_are_balanced_as_without_a_rule(

@@ -4,6 +4,8 @@ import pytest
 
 from tests.unit.balance.simulation import Instance, SimulatedService
 
+pytestmark = pytest.mark.slow
+
 INSTANCES = 20
 CALLS_PER_S = 400.0
 """70% of the capacity of 20 instances that have 2 workers and need 70 ms per call."""

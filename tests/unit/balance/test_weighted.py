@@ -12,6 +12,8 @@ from tests.unit.balance.records import record
 from waypost._balance import ServicePool
 from waypost._balance.weighted import SLOTS_MAX, lay_out, slots_of
 
+pytestmark = pytest.mark.slow
+
 SMALL = st.lists(st.integers(1, 30), min_size=1, max_size=30)
 ANY = st.lists(st.floats(1e-3, 65_535), min_size=1, max_size=40)
 

@@ -57,6 +57,7 @@ def test_every_instance_gets_its_turn() -> None:
     assert len(Consumer(fleet(20)).call(2_000)) == 20
 
 
+@pytest.mark.slow
 def test_set_grows_and_shrinks_with_the_load() -> None:
     consumer = Consumer(fleet(1_000))
 

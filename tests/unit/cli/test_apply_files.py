@@ -16,6 +16,8 @@ from waypost._protocol.access.identities import Grants
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 VALIDATOR = jsonschema.Draft7Validator(json.loads(schema_text()))
 RULE = 'issuer = "https://a.invalid", audience = "a", claims.sub = "*"'
 FOUND_BY_THE_SCHEMA = {

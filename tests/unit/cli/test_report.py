@@ -115,6 +115,7 @@ def test_counters_are_bounded_and_reports_are_split(monkeypatch: pytest.MonkeyPa
     assert [len(each.attempts) for each in reports if each.is_partial] == [1_000, 500]
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([TRAEFIK, NGINX]),
     st.dictionaries(
@@ -135,6 +136,7 @@ def test_no_line_raises_or_spoils_a_report(line: dict[str, Any], changes: dict[s
         decode_attempt_report(msgspec.msgpack.encode(report))
 
 
+@pytest.mark.slow
 def test_writer_never_waits_and_the_newest_lines_survive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(line_reader, "BUFFER_BYTES_MAX", 3 << 20)
     read_end, write_end = os.pipe()

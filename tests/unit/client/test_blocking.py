@@ -16,6 +16,8 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.client.programs import run_python
 from waypost.errors import Invalid, NoInstance, Superseded, Unavailable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def registry(address: str) -> Iterator[waypost.BlockingRegistry]:

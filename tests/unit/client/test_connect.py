@@ -64,6 +64,7 @@ def test_user_without_a_home_directory_can_connect(
         assert registry.service("no-home").pick()
 
 
+@pytest.mark.slow
 def test_cache_dir_selects_or_disables_the_disk_cache(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

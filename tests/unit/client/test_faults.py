@@ -97,6 +97,7 @@ def one_fault(client_faults: dict[str, float], caplog: pytest.LogCaptureFixture)
     assert errors == ["injected"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "output"),
     [
@@ -115,12 +116,14 @@ def test_own_threads_run_no_handler_under_gevent(before: str, after: str, output
     assert subprocess.check_output(command, text=True, timeout=60).strip() == output
 
 
+@pytest.mark.slow
 def test_own_threads_are_outside_their_hubs_at_exit() -> None:
     """With greenlet 3.5.6 and gevent 26.9.0 on CPython 3.11, 1% of clients crashed at exit."""
     output = subprocess.check_output([sys.executable, "-c", EXITING], text=True, timeout=60)
     assert output.splitlines() == ["hub started: False", "destroyed", "exit"]
 
 
+@pytest.mark.slow
 def test_forked_child_does_not_wait_for_the_hubs_of_its_parent() -> None:
     output = subprocess.check_output([sys.executable, "-c", FORKING], text=True, timeout=60)
     assert output.splitlines() == ["child"]

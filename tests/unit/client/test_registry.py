@@ -137,6 +137,7 @@ async def test_close_with_drain_drains_before_deregistering(address: str) -> Non
         await asyncio.gather(other.close(drain=10), kinds(watch, 2))
 
 
+@pytest.mark.slow
 async def test_view_reflects_the_clients_own_writes(address: str) -> None:
     async with connected(address) as registry:
         view = registry.service("r7", policy="round_robin")
@@ -398,6 +399,7 @@ async def test_exit_of_a_superseded_registration_keeps_its_successor(
         assert [i.port for i in (await other.resolve("r22")).instances] == [2]
 
 
+@pytest.mark.slow
 async def test_unreachable_address_logs_a_warning(
     address: str, caplog: pytest.LogCaptureFixture
 ) -> None:

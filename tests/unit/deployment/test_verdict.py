@@ -22,6 +22,8 @@ from tests.system.deployment.calls import (
 )
 from tests.system.deployment.verdict import Downtime, Expectations, judge
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 40
 Change = Callable[[Call], Call | None]
 

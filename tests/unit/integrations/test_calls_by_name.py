@@ -16,6 +16,8 @@ from tests.support.waiting import wait_until
 from waypost.balance import Endpoint
 from waypost.testing._registry import TemporaryRegistry
 
+pytestmark = pytest.mark.slow
+
 URL = "http://orders/"
 
 

@@ -15,6 +15,8 @@ from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
 from waypost._calls import reuse
 
+pytestmark = pytest.mark.slow
+
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/"
 

@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 from tests.support.replicas import certified, replicas
 from waypost.simple import ServiceConsumer, ServiceRegistry
 
-pytestmark = pytest.mark.usefixtures("waypost_registry")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("waypost_registry")]
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 
 

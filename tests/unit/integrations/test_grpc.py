@@ -15,6 +15,8 @@ from tests.support.grpc_replicas import EVERY_CHANNEL, call_grpc, grpc_replicas
 from tests.support.replicas import certified
 from tests.support.waiting import TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @EVERY_CHANNEL
 @pytest.mark.parametrize(

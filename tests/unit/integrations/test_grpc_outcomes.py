@@ -13,7 +13,7 @@ from tests.support.grpc_replicas import EVERY_CHANNEL, call_grpc, grpc_replicas,
 from tests.support.waiting import wait_until
 from tests.unit.integrations.outcome_recorder import OutcomeRecorder
 
-pytestmark = EVERY_CHANNEL
+pytestmark = [pytest.mark.slow, EVERY_CHANNEL]
 
 
 @pytest.mark.parametrize(

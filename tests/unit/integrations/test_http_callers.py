@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 from waypost._calls import instance_pools
 from waypost.testing._registry import TemporaryRegistry
 
-pytestmark = pytest.mark.parametrize("name", CALLERS)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("name", CALLERS)]
 URL = "http://orders/items/a%2Fb?x=1"
 
 

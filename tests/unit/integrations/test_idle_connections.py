@@ -17,6 +17,8 @@ from waypost._calls import instance_pools, reuse
 from waypost._calls.balancer import router_of
 from waypost._calls.instance_pools import POOLS_MAX, POOLS_MIN, InstancePools
 
+pytestmark = pytest.mark.slow
+
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/"
 

@@ -21,6 +21,8 @@ from waypost._client.core import ClientCore
 from waypost._os.client_thread import client_loop_of
 from waypost.testing import TemporaryRegistry, registry
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def server() -> Iterator[TemporaryRegistry]:

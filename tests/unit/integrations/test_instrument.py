@@ -8,6 +8,8 @@ import pytest
 
 import waypost
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("arguments", "error"),

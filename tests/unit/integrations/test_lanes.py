@@ -30,6 +30,8 @@ from waypost._serving.load_meter import LoadMeter
 from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
 from waypost.testing._registry import TemporaryRegistry
 
+pytestmark = pytest.mark.slow
+
 LANES = ("", "", "a", "a", "a", "b")
 """The lane of each instance in ``IDS``."""
 ORDINARY, LANE_A, LANE_B = set(IDS[:2]), set(IDS[2:5]), set(IDS[5:])

@@ -22,6 +22,8 @@ from waypost._serving import target_check
 from waypost._serving.sockets import Listening
 from waypost._serving.target_check import HookedService, rejected_target
 
+pytestmark = pytest.mark.slow
+
 CONNECTION_ERRORS = ("ConnectError", "ConnectionError", "MaxRetryError", "ClientConnectorError")
 NO_REGISTRY = "static:unused=127.0.0.1:1"
 

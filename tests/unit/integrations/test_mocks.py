@@ -15,6 +15,8 @@ from tests.support.replicas import replicas
 from tests.support.waiting import TIMEOUT_S
 from waypost.integrations.aiohttp import balanced
 
+pytestmark = pytest.mark.slow
+
 URL = "http://orders/items"
 
 

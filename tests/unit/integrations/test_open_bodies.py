@@ -16,9 +16,10 @@ from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 from tests.unit.integrations.outcome_recorder import OutcomeRecorder
 
-pytestmark = pytest.mark.parametrize(
-    "name", ["httpx", "httpx2 async", "requests", "urllib3", "aiohttp"]
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("name", ["httpx", "httpx2 async", "requests", "urllib3", "aiohttp"]),
+]
 URL = "http://orders/"
 
 

@@ -11,6 +11,8 @@ from tests.support.grpc_replicas import EVERY_CHANNEL, call_grpc, grpc_replicas
 from tests.support.replicas import replicas
 from waypost.simple import ServiceConsumer, ServiceRegistry
 
+pytestmark = pytest.mark.slow
+
 URL = "http://orders/"
 SEEDS = range(10, 11)
 """With this seed, the stall returns if the first instance to recover is ejected or flooded."""

@@ -28,7 +28,7 @@ from waypost.integrations._patches import CLIENT_PATCHES
 
 URL = "http://orders.waypost/"
 EVERY_CLIENT = pytest.mark.parametrize("name", [*CALLERS, "urllib"])
-pytestmark = pytest.mark.usefixtures("waypost_registry")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("waypost_registry")]
 
 
 @pytest.fixture(autouse=True)

@@ -22,6 +22,8 @@ from waypost._serving.load_meter import BATCH_SIZE, LoadMeter
 from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
 from waypost.integrations.grpc._call_meter import CallMeter
 
+pytestmark = pytest.mark.slow
+
 SECOND_NS = 10**9
 START, FAILED_START = ({"type": "http.response.start", "status": code} for code in (200, 503))
 BODY, CHUNK = {"type": "http.response.body"}, {"type": "http.response.body", "more_body": True}

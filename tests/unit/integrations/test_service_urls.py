@@ -7,6 +7,8 @@ from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
 from waypost._calls import service_names
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", CALLERS)
 async def test_urls_with_ports_reach_the_service(name: str) -> None:

@@ -17,6 +17,8 @@ from tests.support.waiting import wait_until
 from waypost.simple import ServiceConsumer, ServiceRegistry
 from waypost.testing._registry import TemporaryRegistry
 
+pytestmark = pytest.mark.slow
+
 BALANCED = (*CALLERS, "grpc", "grpc aio")
 ADAPTERS = (*BALANCED, "consumer")
 IDS = ("old-0", "old-1", "new-0", "new-1", "new-2", "next-0")

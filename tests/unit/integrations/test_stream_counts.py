@@ -22,6 +22,8 @@ from waypost._calls.open_websocket import Frames
 from waypost._protocol.reports import tally
 from waypost._protocol.reports.tally import UNTIMED
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = ("aiohttp", "httpx2", "httpx2-blocking")
 STATUSES = {"1000": "", "1001": "", "1012": "", "1011": "exception", "1013": "503", "4000": "400"}
 

@@ -15,6 +15,8 @@ from tests.support.grpc_replicas import grpc_replicas
 from tests.support.replicas import replicas
 from tests.support.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 
 class Tracer(grpc.UnaryUnaryClientInterceptor, grpc.UnaryStreamClientInterceptor):
     def __init__(self) -> None:

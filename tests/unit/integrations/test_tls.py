@@ -18,7 +18,7 @@ from waypost._protocol.schemes import declares_tls
 from waypost.model import Instance
 from waypost.simple import ServiceConsumer, ServiceRegistry
 
-pytestmark = pytest.mark.usefixtures("waypost_registry")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("waypost_registry")]
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 
 

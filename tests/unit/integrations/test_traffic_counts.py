@@ -17,6 +17,8 @@ from waypost._calls import open_body
 from waypost._protocol.reports.tally import FAILED, UNTIMED, Tally
 from waypost._protocol.reports.traffic import bucket_of
 
+pytestmark = pytest.mark.slow
+
 
 class AttemptCounter:
     """A replacement for the traffic reporter, which a client without a registry lacks."""

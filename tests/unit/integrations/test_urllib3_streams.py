@@ -3,8 +3,12 @@
 import asyncio
 import io
 
+import pytest
+
 import waypost
 from tests.support.replicas import replicas
+
+pytestmark = pytest.mark.slow
 
 
 async def test_streamed_response_can_be_read_as_text() -> None:

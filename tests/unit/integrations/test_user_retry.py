@@ -12,7 +12,7 @@ import waypost
 from tests.support.replicas import Replicas, replicas
 from tests.support.waiting import TIMEOUT_S
 
-pytestmark = pytest.mark.parametrize("library", ["requests", "urllib3"])
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("library", ["requests", "urllib3"])]
 
 
 def send(library: str, balancer: Any, retry: Any, method: str, url: str, body: Any = None) -> Any:

@@ -14,6 +14,8 @@ from waypost._os import loop_watchdog
 from waypost.testing import _controller
 from waypost.testing._registry import TemporaryRegistry
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def observer(address: str) -> Iterator[waypost.BlockingRegistry]:

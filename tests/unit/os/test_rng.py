@@ -4,8 +4,12 @@ import random
 import subprocess
 import sys
 
+import pytest
+
 import waypost
 from waypost.testing._registry import TemporaryRegistry
+
+pytestmark = pytest.mark.slow
 
 
 def test_client_leaves_the_global_random_state_unchanged(

@@ -104,6 +104,7 @@ def test_every_field_has_a_limit(struct: type[msgspec.Struct]) -> None:
         assert len(caught.value.message) < 400
 
 
+@pytest.mark.slow
 async def test_oversized_commands_are_not_proposed() -> None:
     async with running_server() as server:
         for command in chain.from_iterable(map(oversized, inspect.multi_type_info(COMMANDS))):

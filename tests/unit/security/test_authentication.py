@@ -25,6 +25,8 @@ from waypost._server.pki.operator_token import operator_token
 from waypost._server.transport.operator_socket import SOCKET_FILE
 from waypost.errors import Invalid, Rejected
 
+pytestmark = pytest.mark.slow
+
 SERVICES = "/v1/catalog/service/orders"
 
 

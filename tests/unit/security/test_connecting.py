@@ -20,6 +20,8 @@ from waypost._protocol.access.identities import Grants
 from waypost._server.features.checks import reachability
 from waypost.errors import Denied
 
+pytestmark = pytest.mark.slow
+
 
 def client_of(connection_string: str, **options: Any) -> Registry:
     """Start a client on the test's event loop, so that it connects only when the test waits."""

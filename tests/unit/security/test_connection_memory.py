@@ -24,6 +24,8 @@ from waypost._server.registry.auth import limits, unread
 from waypost._server.registry.auth.limits import Limits
 from waypost.model._limits import HEADER_FIELDS_MAX
 
+pytestmark = pytest.mark.slow
+
 GET = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Send = Callable[..., Awaitable[Stream]]

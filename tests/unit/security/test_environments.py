@@ -21,6 +21,8 @@ from waypost._server.api.eureka.catalog_view import CatalogView, Form
 from waypost._server.registry.auth.principals import origin_of, principal_of
 from waypost._server.transport.allowed_addresses import ANYWHERE
 
+pytestmark = pytest.mark.slow
+
 NAMESPACES = "", "a", "ab"
 CONFIG = "/nacos/v1/cs/configs?dataId=db&group=G"
 

@@ -21,6 +21,8 @@ from waypost.errors import Overloaded
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
+pytestmark = pytest.mark.slow
+
 INSTANCE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 
 

@@ -12,7 +12,7 @@ from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.commands import PutIdentity
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.fixture

@@ -78,6 +78,7 @@ def test_mistyped_connection_string_is_in_no_local_variable(
         assert not reveals(shown, OWN_TOKEN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use",
     [
@@ -102,6 +103,7 @@ def test_error_in_another_argument_hides_the_token(use: Callable[[str], object])
     assert not reveals(locals_in(refused.value), TOKEN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["token", "fingerprint"])
 async def test_failed_handshake_hides_the_token(server: LocalServer, fault: str) -> None:
     text = connection_string_for(server, TOKEN)
@@ -199,6 +201,7 @@ def test_ids_are_not_mistaken_for_secrets() -> None:
     assert redacted(text) == text
 
 
+@pytest.mark.slow
 def test_every_struct_with_a_secret_hides_it() -> None:
     assert repr(LoginToken(TOKEN, 1, "a")).count(TOKEN) == 0
     is_secret = re.compile(r"(access_|bearer)?token|secret|password|jwt").fullmatch

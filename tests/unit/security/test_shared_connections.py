@@ -20,6 +20,8 @@ from waypost._server.registry.auth import limits
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.runtime.chunking import CHUNK_BYTES
 
+pytestmark = pytest.mark.slow
+
 
 class Response(NamedTuple):
     status: int

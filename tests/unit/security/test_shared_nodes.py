@@ -15,6 +15,8 @@ from waypost._protocol.native.commands import Register
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 ORDERS = {"Name": "orders", "ID": "web", "Address": "127.1.0.1", "Port": 80}
 BILLING = {"Name": "billing", "ID": "web", "Address": "127.6.6.6", "Port": 80}
 BEAT = {"CheckID": "beat", "TTL": "1h"}

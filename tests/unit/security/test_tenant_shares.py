@@ -23,6 +23,8 @@ from waypost._server.registry.writes.admission import Admission
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Overloaded
 
+pytestmark = pytest.mark.slow
+
 SUBJECTS = [f"s{number}@guest" for number in range(100)]
 Take = Callable[[Usage], object]
 

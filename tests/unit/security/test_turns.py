@@ -16,6 +16,8 @@ from waypost._server.api.nacos.logins import login_token
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.runtime.scheduler import Callback, Priority, Scheduler
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def accounts(monkeypatch: pytest.MonkeyPatch) -> list[str]:

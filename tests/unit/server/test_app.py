@@ -11,6 +11,8 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTPS_PORT, ServerConfig
 from waypost._server.listeners import DnsListener
 
+pytestmark = pytest.mark.slow
+
 
 def listening(server: Server) -> set[str]:
     """Return the names of the server's ports that still accept connections."""

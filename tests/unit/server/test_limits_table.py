@@ -4,7 +4,11 @@ import pkgutil
 import re
 from pathlib import Path
 
+import pytest
+
 from waypost._server.registry.auth.limits import Limits
+
+pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[3] / "design/threats.md"
 UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20}

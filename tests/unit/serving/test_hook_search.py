@@ -13,6 +13,8 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 from waypost._serving.hook import Hook, hooks_in
 from waypost._serving.measured_apps import MeasuredWsgi
 
+pytestmark = pytest.mark.slow
+
 WRAPPERS: dict[str, Callable[[Any], Any]] = {
     "attribute": ProxyFix,
     "method": lambda app: ProxyFix(app).__call__,

@@ -10,6 +10,8 @@ from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from waypost._serving import settings
 
+pytestmark = pytest.mark.slow
+
 LINGER_S = 0.123
 
 

@@ -26,6 +26,8 @@ from waypost._serving.hook import Hook
 from waypost._serving.workers import SoleWorker
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def secured(tmp_path: Path) -> AsyncIterator[LocalServer]:

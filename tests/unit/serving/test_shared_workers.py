@@ -10,6 +10,8 @@ import pytest
 from tests.support.processes import Process
 from waypost._serving.workers import SharedInstance, SharingWorker
 
+pytestmark = pytest.mark.slow
+
 # The locks belong to a process, so the other worker needs its own.
 OWNER = """
 import os, pathlib, sys

@@ -16,6 +16,8 @@ from waypost._client.blocking import BlockingRegistration, BlockingRegistry, Blo
 from waypost.testing import _controller
 from waypost.testing._registry import TemporaryRegistry
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def connected(*, count: int = 1) -> Iterator[list[BlockingRegistry]]:

@@ -11,6 +11,7 @@ from waypost import testing
 from waypost.testing._registry import TemporaryRegistry
 
 
+@pytest.mark.slow
 async def test_async_registry_controls_asyncio_clients() -> None:
     async with (
         testing.registry() as registry,

@@ -171,6 +171,7 @@ async def test_empty_cache_entry_does_not_replace_a_slow_node(
             assert await source_of_lookup(registry, watches=watches) == "follower"
 
 
+@pytest.mark.slow
 async def test_call_waits_for_a_slow_node_if_the_cached_instances_are_gone(tmp_path: Path) -> None:
     async with scripted() as node, provider() as port:
         serve(node, port, after_s=1.0)
@@ -183,6 +184,7 @@ async def test_call_waits_for_a_slow_node_if_the_cached_instances_are_gone(tmp_p
             assert (await client.post("http://orders/")).is_success
 
 
+@pytest.mark.slow
 async def test_cached_service_of_another_site_is_called_without_the_registry(
     tmp_path: Path,
 ) -> None:

@@ -289,6 +289,7 @@ async def test_every_view_is_updated_before_a_change_is_delivered() -> None:
         assert [instance.id for instance in orders.instances] == ["o1"]
 
 
+@pytest.mark.slow
 async def test_slow_refreshes_are_throttled() -> None:
     async with client_and_node() as (registry, node):
         orders = registry.service("orders")

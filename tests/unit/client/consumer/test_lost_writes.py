@@ -12,7 +12,7 @@ from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._server.cluster.startup import NodeConfig
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("writes_before_reconnect", [0, 20])

@@ -89,6 +89,7 @@ def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pauses, "WAIT_S", 600)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_wait")
 @pytest.mark.parametrize("use", ["pick", "records", "instances", "call"])
 async def test_view_is_current_after_sleep(monkeypatch: pytest.MonkeyPatch, use: str) -> None:
@@ -108,6 +109,7 @@ async def test_view_is_current_after_sleep(monkeypatch: pytest.MonkeyPatch, use:
             assert "port=2" in repr(seen)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_wait")
 @pytest.mark.parametrize("name", ["httpx", "httpx async", "requests", "urllib3", "aiohttp"])
 async def test_first_post_after_sleep_goes_to_the_new_instance(
@@ -128,6 +130,7 @@ async def test_first_post_after_sleep_goes_to_the_new_instance(
         assert servers.requests == servers.ports
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["httpx", "httpx async"])
 async def test_call_that_reaches_no_instance_waits_for_the_refresh(
     monkeypatch: pytest.MonkeyPatch, name: str
@@ -254,6 +257,7 @@ async def test_call_that_reaches_no_instance_refreshes_the_view(
         assert (await call("POST", "http://orders/")).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["httpx", "httpx async"])
 async def test_call_that_finds_no_instance_refreshes_the_view(
     monkeypatch: pytest.MonkeyPatch, name: str
@@ -310,6 +314,7 @@ async def test_hung_node_is_skipped_after_sleep(monkeypatch: pytest.MonkeyPatch)
             assert orders.pick().port == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["httpx", "urllib3", "aiohttp"])
 async def test_connection_to_a_replaced_instance_is_not_reused(
     monkeypatch: pytest.MonkeyPatch, name: str
@@ -332,6 +337,7 @@ async def test_connection_to_a_replaced_instance_is_not_reused(
         assert servers.accepted == 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_wait")
 @pytest.mark.virtual_time
 async def test_silent_registry_leaves_time_for_an_aiohttp_call(

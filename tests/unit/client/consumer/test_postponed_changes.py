@@ -82,6 +82,7 @@ async def test_lists_include_postponed_changes(attribute: str) -> None:
         assert len(getattr(orders, attribute)) == 201
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [None, RoutingRule({"0": 80.0, "1": 20.0})])
 def test_only_usable_instances_are_picked(rule: RoutingRule | None) -> None:
     random, clock, postponed = Random(1), count(0, 5_000_000), 0

@@ -21,6 +21,8 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost.testing import _controller
 from waypost.testing._registry import AsyncTemporaryRegistry
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Harness:

@@ -115,6 +115,7 @@ async def test_slower_process_replaces_the_file_only_after_a_reset(tmp_path: Pat
     assert cached_port(tmp_path, "r") == 9
 
 
+@pytest.mark.slow
 async def test_flipped_bit_in_a_cache_file_is_detected_and_repaired(tmp_path: Path) -> None:
     await write(tmp_path, 10)
     (file,) = tmp_path.iterdir()

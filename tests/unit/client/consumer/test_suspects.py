@@ -22,7 +22,7 @@ from waypost._protocol.native import wire
 from waypost.integrations.httpx import AsyncTransport
 from waypost.model import Record, Silence
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 HEARD = record("o-1", host="127.0.0.1", port=8080)
 TESTED_S = 2 * suspects.PROBE_S

@@ -1,6 +1,7 @@
 """Tests for the changes that a view derives from snapshots and watch events."""
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -192,6 +193,7 @@ class ModelRegistry:
         self.states.append(state)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.data())
 def test_replaying_the_changes_reproduces_the_registry_state(

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -81,6 +82,7 @@ def test_short_lease_caps_the_reconnect_delay() -> None:
     assert set(waits[4:]) == {299}
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(1, 60))
 def test_delays_are_capped_and_addresses_take_turns(seed: int, count: int, failures: int) -> None:
     addresses = [Address(f"h{n}", 1) for n in range(count)]
@@ -190,6 +192,7 @@ def test_clients_of_one_address_fail_over_to_different_nodes() -> None:
     assert all(110 <= nexts.count(address) <= 190 for address in (B, C))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.lists(st.sets(st.integers(0, 99), max_size=30), max_size=20))
 def test_address_list_is_bounded_and_keeps_the_newest_members(
     seed: int, received: list[set[int]]

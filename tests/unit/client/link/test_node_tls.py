@@ -172,6 +172,7 @@ async def test_client_never_falls_back_to_plaintext_or_tls_1_2(tmp_path: Path) -
         assert not attacker.received
 
 
+@pytest.mark.slow
 async def test_eavesdropper_cannot_read_the_token_or_replay_tls(
     tmp_path: Path,
 ) -> None:

@@ -77,6 +77,7 @@ async def test_read_is_retried_after_its_node_dies() -> None:
         assert (await registry._channel.connected()).address == others[0].address
 
 
+@pytest.mark.slow
 async def test_retries_after_a_disconnect_ignore_the_budget() -> None:
     count = 10 * int(TOKENS_MAX)
 

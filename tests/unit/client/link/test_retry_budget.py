@@ -1,5 +1,6 @@
 """Tests for the token bucket that limits a client's retries."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -46,6 +47,7 @@ def test_stopped_or_reversed_clock_earns_no_tokens() -> None:
     assert not budget.spend(10_000)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 2000))))
 def test_budget_is_never_overdrawn(steps: list[tuple[bool, int]]) -> None:
     budget = RequestRetryBudget(0)

@@ -3,6 +3,7 @@
 from itertools import count
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -114,6 +115,7 @@ def test_batch_is_retained_while_any_command_is_awaited() -> None:
     assert window.in_flight == [batch]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_batch_is_applied_once_despite_loss_and_reordering(
     data: st.DataObject,

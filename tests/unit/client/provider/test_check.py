@@ -61,6 +61,7 @@ def test_check_has_the_destination_of_a_call(host: str, name: str) -> None:
     assert own.headers == {"Host": "own"}
 
 
+@pytest.mark.slow
 async def test_check_follows_a_redirect_to_the_service_name(address: str) -> None:
     async with (
         replicas("http://c4.invalid/health/", count=1) as servers,

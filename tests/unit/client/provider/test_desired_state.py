@@ -292,6 +292,7 @@ def test_deregistered_instance_cannot_be_updated() -> None:
         registrations.alter(wanted, health="warning")
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataObject) -> None:
     """Responses get lost and sessions end. A write is resent until it has a response."""

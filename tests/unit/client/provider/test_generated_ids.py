@@ -85,6 +85,7 @@ def test_only_a_default_id_has_secondary_ids() -> None:
     assert primary_id("web.1") == "web.1"
 
 
+@pytest.mark.slow
 async def test_maintenance_survives_a_restart(
     node: LocalServer, old: Registry, new: Registry
 ) -> None:

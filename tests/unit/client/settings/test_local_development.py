@@ -20,6 +20,8 @@ from waypost._protocol.access.identities import Grants, sha256_of, token_of
 from waypost._serving import target_check
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 TOKEN = token_of(bytes(range(32)))
 
 

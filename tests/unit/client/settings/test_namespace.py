@@ -29,6 +29,8 @@ from waypost._protocol.native.declarations import DeclaredNamespace
 from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable
 from waypost.testing import registry as temporary_registry
 
+pytestmark = pytest.mark.slow
+
 
 class Cluster:
     """A node behind a link that a test can cut. Each namespace has one instance of ratings."""

@@ -1,5 +1,6 @@
 """Tests for the adaptive election timeout."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def test_old_pauses_stop_extending_the_timeout() -> None:
     assert timeout.limit == T
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 10 * T), st.integers(0, 20 * T))))
 def test_timeout_stays_within_its_bounds(
     pauses: list[tuple[int, int]],

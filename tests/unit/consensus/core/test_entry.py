@@ -36,6 +36,7 @@ def tuple_of(ballot: Ballot) -> tuple[int, int, int]:
     return (ballot.epoch, ballot.round, ballot.node)
 
 
+@pytest.mark.slow
 @given(U64, BALLOTS, st.integers(0, LOCAL_KINDS - 1), st.binary(max_size=300), U32)
 def test_entry_round_trips(
     index: int, ballot: Ballot, kind: int, payload: bytes, prev: int
@@ -60,6 +61,7 @@ def test_frame_has_the_documented_layout() -> None:
     assert frame == struct.pack("<I", zlib.crc32(tail)) + tail + payload + bytes(3)
 
 
+@pytest.mark.slow
 @given(ENTRIES, st.data())
 def test_any_flipped_bit_is_detected(entry: Entry, data: st.DataObject) -> None:
     bit = data.draw(st.integers(0, len(entry.frame) * 8 - 1))

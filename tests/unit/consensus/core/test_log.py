@@ -32,6 +32,7 @@ def unreadable(entry: Entry) -> Entry:
 ROUNDS = st.lists(st.integers(1, 5), max_size=12).map(sorted)
 
 
+@pytest.mark.slow
 @given(ROUNDS, ROUNDS)
 def test_hint_never_skips_the_last_common_entry(ours: list[int], theirs: list[int]) -> None:
     log = log_of(ours)

@@ -15,7 +15,7 @@ MS = 1_000_000
 STEP_MS = 10
 """The resolution of the clock."""
 
-pytestmark = pytest.mark.parametrize("engine", ["raft", "paxos"])
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("engine", ["raft", "paxos"])]
 
 
 class Cluster:

@@ -419,6 +419,7 @@ INPUTS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(INPUTS)
 def test_core_is_deterministic(inputs: list[tuple[str, bytes]]) -> None:
     def run() -> list[Ready | None]:
@@ -525,7 +526,7 @@ class SoloMachine(RuleBasedStateMachine):
 
 
 SoloMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
-TestSolo = SoloMachine.TestCase
+TestSolo = pytest.mark.slow(SoloMachine.TestCase)
 
 
 def test_every_request_completes_exactly_once() -> None:

@@ -4,6 +4,8 @@ import pytest
 
 from .walk import run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 @pytest.mark.parametrize("seed", range(30))

@@ -7,6 +7,8 @@ import pytest
 from tests.unit.consensus.epochs.every_fault import CHANGES, FAULTS, STEPS, pairs, play
 from waypost._consensus.core.contract import Nid
 
+pytestmark = pytest.mark.slow
+
 ONE_IN = 251
 """The sampling stride. It is prime, so that the sample includes every fault and every step."""
 

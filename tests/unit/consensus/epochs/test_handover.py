@@ -295,6 +295,7 @@ def test_learner_starts_if_the_record_of_its_epoch_is_lost(has_left: bool) -> No
     assert four.status.commit == cluster.nodes[leader].status.commit
 
 
+@pytest.mark.slow
 def test_replacing_all_members_survives_a_crash_of_the_old_ones() -> None:
     cluster = running_cluster("raft", 1, 2, 3)
     cluster.append(1, b"committed")
@@ -434,6 +435,7 @@ def test_learner_read_sees_acknowledged_writes() -> None:
     assert failed in node.reads_failed
 
 
+@pytest.mark.slow
 def test_learner_switches_away_from_an_isolated_source() -> None:
     cluster = running_cluster("raft", 1, 2, 3)
     cluster.add(4)

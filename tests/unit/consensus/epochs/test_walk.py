@@ -4,6 +4,8 @@ import pytest
 
 from tests.unit.consensus.epochs.walk import Walk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("block", range(4))
 def test_random_walk_keeps_the_invariants(block: int) -> None:

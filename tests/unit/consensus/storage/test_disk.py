@@ -160,6 +160,7 @@ def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:
     RealDisk(tmp_path).shut()
 
 
+@pytest.mark.slow
 def test_lock_is_released_when_its_process_is_killed(
     tmp_path: Path,
 ) -> None:
@@ -239,6 +240,7 @@ def test_snapshot_and_log_are_written_concurrently(
     assert frames(boot) == fake.states[-1].frames
 
 
+@pytest.mark.slow
 def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
     code = (
         "from waypost._consensus.core.solo import SoloCore\n"

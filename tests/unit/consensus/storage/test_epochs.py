@@ -42,6 +42,7 @@ def filled(disk: SimDisk, *, epochs: int = 2) -> FakeCore:
     return fake
 
 
+@pytest.mark.slow
 def test_current_and_next_epoch_survive_a_restart() -> None:
     disk = SimDisk()
     fake = filled(disk)

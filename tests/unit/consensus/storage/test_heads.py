@@ -2,6 +2,7 @@
 
 import zlib
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,6 +39,7 @@ HEAD = SegmentHead(
 )
 
 
+@pytest.mark.slow
 @given(HEADS)
 def test_head_is_read_from_either_copy(head: SegmentHead) -> None:
     data = encode_head(head)

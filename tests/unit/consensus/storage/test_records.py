@@ -64,6 +64,7 @@ def framed(record: Record) -> bytes:
 RECORDS = st.one_of(ENTRIES, HARDS, SNAPS, st.builds(Truncate, U64), st.builds(Hole, U64))
 
 
+@pytest.mark.slow
 @given(st.lists(RECORDS, max_size=8))
 def test_frames_are_read_back_in_order(records: list[Record]) -> None:
     data = b"".join(map(framed, records))
@@ -74,6 +75,7 @@ def test_frames_are_read_back_in_order(records: list[Record]) -> None:
     assert [part.record for part in parts if isinstance(part, Frame)] == records
 
 
+@pytest.mark.slow
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.data())
 def test_corrupt_header_loses_only_its_frame(records: list[Record], data: st.DataObject) -> None:
     whole = list(map(framed, records))
@@ -97,6 +99,7 @@ def test_arbitrary_bytes_raise_no_exception(data: bytes, start: int, end: int) -
     sector_is_missing(data, max(0, start), end)
 
 
+@pytest.mark.slow
 @given(RECORDS, st.binary(max_size=60), st.integers(0, 120))
 def test_overwritten_frame_raises_no_exception(record: Record, patch: bytes, offset: int) -> None:
     data = bytearray(framed(record))

@@ -390,6 +390,7 @@ def test_sealed_segment_survives_a_corrupt_last_batch_header() -> None:
 # Damage from a power loss is never suspect.
 
 
+@pytest.mark.slow
 def test_torn_sector_in_the_last_batch_is_never_suspect() -> None:
     count = (ThreeBatchLog().batches()[2].end - ThreeBatchLog().batches()[2].offset) // SECTOR
     assert count >= 4
@@ -411,6 +412,7 @@ def test_torn_sector_in_the_last_batch_is_never_suspect() -> None:
                 assert frames(boot) in (log.frames_before(2), log.frames_before(3))
 
 
+@pytest.mark.slow
 def test_flipped_bit_in_the_last_batch_is_suspect_or_harmless() -> None:
     count = ThreeBatchLog().batches()[2].end - ThreeBatchLog().batches()[2].offset
     for byte in range(0, count, 7):
@@ -424,6 +426,7 @@ def test_flipped_bit_in_the_last_batch_is_suspect_or_harmless() -> None:
             assert frames(boot) == log.frames_before(3)
 
 
+@pytest.mark.slow
 def test_flipped_durable_bit_is_faulty_or_harmless() -> None:
     for byte in range(0, 1500, 11):
         log = ThreeBatchLog()

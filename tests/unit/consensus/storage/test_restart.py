@@ -71,6 +71,7 @@ def test_opening_does_not_load_preallocated_space(tmp_path: Path) -> None:
     assert peak < 6 << 20
 
 
+@pytest.mark.slow
 def test_trailing_zeros_of_an_entry_are_not_free_space() -> None:
     disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=8 << 20)
@@ -315,6 +316,7 @@ def test_entries_read_after_a_failed_fsync_are_durable() -> None:
     assert frames(opened(disk)[1]) == frames(boot)
 
 
+@pytest.mark.slow
 def test_large_segment_survives_being_copied() -> None:
     disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=16 << 20)

@@ -206,6 +206,7 @@ def test_full_disk_during_a_batch_stops_the_log() -> None:
         wal.write([fake.append(b"a")])
 
 
+@pytest.mark.slow
 def test_log_opens_on_a_nearly_full_disk() -> None:
     disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=1 << 20)

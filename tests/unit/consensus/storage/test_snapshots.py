@@ -43,6 +43,7 @@ def newest(disk: SimDisk) -> tuple[SnapshotMeta, list[bytes]] | None:
     return None if snapshot is None else (snapshot.snap, list(snapshot.chunks))
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(min_size=1, max_size=200), max_size=6), st.booleans())
 def test_finished_snapshot_survives_a_power_loss(chunks: list[bytes], is_seal: bool) -> None:
     disk = SimDisk()
@@ -237,6 +238,7 @@ def test_finish_verifies_the_written_file() -> None:
     assert store.floor == 0
 
 
+@pytest.mark.slow
 def test_power_loss_during_finish_leaves_two_snapshots() -> None:
     for seed in range(20):
         for calls in range(20):
@@ -314,6 +316,7 @@ def test_snapshot_of_another_node_is_rejected() -> None:
         SnapshotStore(disk, cluster=CLUSTER, node=2).newest()
 
 
+@pytest.mark.slow
 def test_large_snapshot_is_synced_incrementally() -> None:
     disk = SimDisk()
     calls: list[str] = []

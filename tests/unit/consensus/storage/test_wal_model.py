@@ -4,6 +4,7 @@ import errno
 import random
 from collections.abc import Callable
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -28,6 +29,8 @@ from waypost._consensus.core.contract import Write
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly, StorageFailed
+
+pytestmark = pytest.mark.slow
 
 SIZES = st.integers(0, 1500)
 SEEDS = st.integers(0, 1000)

@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from waypost._protocol.access.addresses import ADDRESSES_MAX, Address, parse_addresses
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("text", "addresses"),

@@ -7,6 +7,8 @@ from waypost._protocol.access import certificates
 from waypost._protocol.access.verify_node import check_node
 from waypost.errors import Unavailable
 
+pytestmark = pytest.mark.slow
+
 REGISTRY = certificates.registry_key(b"secret")
 FINGERPRINT = certificates.fingerprint(REGISTRY)
 CERTIFICATE = certificates.node_certificate("a", certificates.generate_key(), REGISTRY)

@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost.errors import ProtocolViolation
 
+pytestmark = pytest.mark.slow
+
 frames = st.lists(
     st.tuples(st.integers(0, 255), st.integers(0, 2**32 - 1), st.binary(max_size=200)), max_size=20
 )

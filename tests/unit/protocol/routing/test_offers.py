@@ -9,6 +9,8 @@ from waypost._protocol.routing.offers import HEAVIEST, Offers, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import HEALTHS, Instance, Record, Silence
 
+pytestmark = pytest.mark.slow
+
 OWN_WEIGHTS = st.lists(st.floats(0.01, 65_535), min_size=1, max_size=60)
 SPLIT = RoutingRule({"a": 80, "b": 20, "zero": 0}, rejected=("bad",))
 ROLLED_BACK = rejecting_rule("bad")

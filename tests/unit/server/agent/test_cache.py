@@ -14,6 +14,8 @@ from waypost._server.agent.cache import FILE, Cache, Entry
 from waypost._server.pki import private_files
 from waypost._server.tenants import account_at
 
+pytestmark = pytest.mark.slow
+
 
 def fill_disk(*_: object) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")

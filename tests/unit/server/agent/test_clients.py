@@ -22,6 +22,8 @@ from waypost._protocol.health_checks import ORIGIN_HEADER
 from waypost._server.agent import checks, clients
 from waypost._server.registry.auth import connections
 
+pytestmark = pytest.mark.slow
+
 REMOTE = "127.0.0.9"
 NETWORK = (ip_network(REMOTE),)
 SECRET = "only for this machine"

@@ -9,6 +9,8 @@ from tests.support.tcp import Relay
 from tests.unit.server.api.tokens import ADMIN_TOKEN, ORDERS_TOKEN, enforce
 from waypost._protocol.native.admin_wire import AccessRequest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.usefixtures("no_hold")
 async def test_traefik_configuration_is_cached_until_its_token_is_revoked(

@@ -15,7 +15,7 @@ from waypost._protocol.native.commands import PutCheck
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.diagnostics import agents
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def agent_problems(server: LocalServer) -> dict[str, str]:

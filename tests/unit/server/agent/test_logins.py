@@ -25,7 +25,7 @@ from waypost._server.registry import restores
 from waypost._server.registry.auth import principals
 from waypost.errors import Unauthenticated
 
-pytestmark = pytest.mark.usefixtures("no_hold")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_hold")]
 
 HOST = "127.0.0.2"
 PATH = "health/service/web"

@@ -32,7 +32,7 @@ from waypost._server.pki import private_files
 from waypost._server.tenants import SharedLimit
 from waypost.errors import CutOff
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.usefixtures("no_hold")]
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time, pytest.mark.usefixtures("no_hold")]
 
 NAME = "web.service.consul"
 PATH = "health/service/web?passing"

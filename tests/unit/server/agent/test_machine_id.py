@@ -31,7 +31,7 @@ from waypost._server.features.checks import machines
 from waypost.errors import Rejected
 from waypost.model import Instance
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 OLD, NEW = "127.0.0.7", "127.0.0.8"
 

@@ -25,6 +25,8 @@ from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 PORTS = {"staging/ratings": 1, "prod/ratings": 2, "ratings": 3, "shared/db": 4}
 STAGING, PROD = ["127.0.0.1"], ["127.0.0.2"]
 

@@ -16,7 +16,7 @@ from waypost._server.agent.tunnels import NotSent, Request
 from waypost._server.listeners import HttpListener
 from waypost.errors import CorruptData
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 TTL = {"TTL": "10m"}
 

@@ -13,7 +13,7 @@ from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig
 from waypost.model import Instance
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def test_agent_keeps_its_answers_and_confirms_its_instances(

@@ -9,6 +9,8 @@ from tests.support.clusters import Cluster
 from waypost._protocol.native.commands import ReportCheck
 from waypost.errors import WaypostError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.virtual_time
 async def test_write_that_fails_after_its_agent_has_left_logs_no_traceback(tmp_path: Path) -> None:

@@ -52,6 +52,8 @@ from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded, Unavailable
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[[], contextlib.AbstractAsyncContextManager[RunningAgent]]
 PROBE = {"TCP": "127.0.0.1:9", "Interval": "1s"}
 

@@ -4,6 +4,7 @@ import math
 
 import dns.asyncquery
 import dns.message
+import pytest
 from msgspec.structs import replace
 
 from tests.support.agents import running
@@ -11,6 +12,8 @@ from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
 from waypost._net.host_port import split_host_port
 from waypost._protocol.routing.rules import RoutingRule
+
+pytestmark = pytest.mark.slow
 
 
 async def test_agent_serves_the_equivalent_weights(server: LocalServer) -> None:

@@ -21,6 +21,8 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.registry.auth.principals import using_principal
 from waypost.errors import Denied, Overloaded, Unauthenticated
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:

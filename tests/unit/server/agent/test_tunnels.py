@@ -17,6 +17,8 @@ from waypost._server.listeners import HttpListener
 from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded, TimedOut
 
+pytestmark = pytest.mark.slow
+
 OK = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
 
 

@@ -42,6 +42,8 @@ from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Unauthenticated
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 ADS = f"/{SERVICE}/StreamAggregatedResources"
 
 

@@ -27,6 +27,8 @@ from waypost._server.sync.entries import copy_of
 from waypost._server.sync.location import parse_location
 from waypost.model import HEALTHS, Instance
 
+pytestmark = pytest.mark.slow
+
 VERSIONS = ("1", "2", "3")
 Weights = Mapping[int, float]
 """The weight of each port that a client would call."""

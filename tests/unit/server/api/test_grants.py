@@ -26,6 +26,8 @@ from waypost._server.api.rest.openapi import Access
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 SECRET = "hunter2"
 Kind = Literal["change", "see", "list", "open"]
 """How an operation treats a token without grants for ``orders``.

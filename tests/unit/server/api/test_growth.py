@@ -20,6 +20,8 @@ from waypost._server.api.eureka.app import EurekaApi
 from waypost._server.api.rest.app import RestApi
 from waypost._server.runtime import scheduler
 
+pytestmark = pytest.mark.slow
+
 FEW, MANY = 100, 6_400
 
 

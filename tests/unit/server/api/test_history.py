@@ -1,8 +1,12 @@
 """The history records the API and the reason of each change."""
 
+import pytest
+
 from benchmarks.operations import INFO, INFO_REST
 from tests.support.nodes import LocalServer
 from waypost._server.catalog.rows import unpack
+
+pytestmark = pytest.mark.slow
 
 
 async def test_history_distinguishes_apis_that_share_a_port(server: LocalServer) -> None:

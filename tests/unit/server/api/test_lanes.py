@@ -25,6 +25,8 @@ from waypost._server.sync.location import parse_location
 from waypost.errors import Denied
 from waypost.model import NACOS_ALIAS_KEY, Instance
 
+pytestmark = pytest.mark.slow
+
 ENABLE = Apply("git", {name: DeclaredService(lanes=True) for name in ("web", "clock", "pay")})
 ALIASES = {"eureka.vipAddress": "web", NACOS_ALIAS_KEY: "web"}
 JSON = {"accept": "application/json"}

@@ -78,6 +78,7 @@ async def test_nacos_message_with_too_many_values_is_rejected(server: LocalServe
         peer.transport.abort()
 
 
+@pytest.mark.slow
 @given(st.dictionaries(TEXTS, TEXTS, max_size=5))
 def test_punctuation_in_json_strings_is_not_counted(pairs: dict[str, str]) -> None:
     body = json.dumps([pairs, "," * JSON_VALUES_MAX]).encode()

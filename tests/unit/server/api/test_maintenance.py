@@ -50,6 +50,7 @@ def health(server: LocalServer) -> str:
     return server.node.catalog.services.record(("orders", "o-1")).health
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begin", BEGIN)
 async def test_maintenance_outlives_restart_and_ends_in_any_api(
     server: LocalServer, begin: str

@@ -18,6 +18,8 @@ from tests.support.nodes import LocalServer
 from waypost._protocol.native import wire
 from waypost._server.interop import protobuf
 
+pytestmark = pytest.mark.slow
+
 FEW: list[Any] = [2**64, -(2**63), "9" * 400, "a\x00\ud800", [[]], 10**400, "http://["]
 MANY: list[Any] = [
     *(None, True, 0, -1, 2**31, 2**63 - 1, 2**63, 1e308, -1e308, 1e-320, 0.5, {}, [None]),

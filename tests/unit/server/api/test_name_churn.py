@@ -22,6 +22,8 @@ from waypost.errors import Unauthenticated
 from waypost.model import Instance
 from waypost.testing._controller import FakeClock
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 20
 LEAK_MIN = ROUNDS // 2
 

@@ -29,6 +29,8 @@ from waypost._protocol.access.identities import Grants
 from waypost._server.registry.namespaces import service_in, short_name
 from waypost.model import dotted_name, validate_service
 
+pytestmark = pytest.mark.slow
+
 HOSTS = {"staging": "127.1.0.1", "prod": "127.1.0.2", "": "127.1.0.3"}
 LOOKUPS = (
     "/api/v1/services/ratings",

@@ -24,6 +24,8 @@ from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import at_once
 from waypost.model import PLAIN_QUERY, Instance
 
+pytestmark = pytest.mark.slow
+
 IDS = ("stable", "stable?", "canary", "unlisted", "unlisted?", "bad", "bad?")
 """An instance's id is its version, with a question mark if it is suspect. Its port is its index."""
 SPLIT = RoutingRule({"stable": 95.0, "canary": 5.0, "bad": 0.0})

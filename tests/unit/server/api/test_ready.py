@@ -18,6 +18,8 @@ from waypost._server.features.traffic.rollouts.readiness import readiness_of
 from waypost.errors import Unavailable
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 PATH = "/api/v1/ready/orders"
 
 

@@ -28,6 +28,7 @@ async def registry(
         yield client
 
 
+@pytest.mark.slow
 async def test_wait_returns_a_rollback(registry: waypost.Registry) -> None:
     await registry.register("a", host="127.1.0.2", port=9, version="2", ttl=0)
     await registry.start_rollout("a", "2", steps=[50], hold=0, require_evidence=True)

@@ -21,6 +21,7 @@ NAMES = (
 )
 
 
+@pytest.mark.slow
 async def test_every_api_shows_the_registered_spelling(server: LocalServer) -> None:
     await server.request("/api/v1/services/OrderService/instances/o1", 201, method="PUT", json=BODY)
 

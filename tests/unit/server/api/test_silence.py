@@ -8,7 +8,7 @@ from tests.support.nodes import LocalServer
 from waypost._protocol.routing.offers import serving
 from waypost.model import Instance
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 NEVER = 10**6
 
 

@@ -73,6 +73,7 @@ async def test_renewal_that_follows_an_eviction_fails(server: LocalServer) -> No
     await eviction
 
 
+@pytest.mark.slow
 async def test_every_api_returns_the_instances_that_are_kept(server: LocalServer) -> None:
     node = server.node
     node.sessions.test_port = None

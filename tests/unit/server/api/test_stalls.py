@@ -16,6 +16,8 @@ from waypost._protocol.routing.queries import select
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Instance, Query
 
+pytestmark = pytest.mark.slow
+
 
 async def longest_stall_steps(operation: Callable[[], object]) -> float:
     with count_steps() as meter:
@@ -78,7 +80,6 @@ async def test_large_service_resolves_like_a_small_one(server: LocalServer) -> N
 
 
 async def test_filter_with_many_patterns_is_rejected(server: LocalServer) -> None:
-    pytest.importorskip("re2")
     expression = " or ".join(["Service.ID matches a"] * 9)
 
     response = await server.request("/v1/health/service/web", 400, params={"filter": expression})

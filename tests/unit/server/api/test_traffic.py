@@ -31,6 +31,8 @@ from waypost._protocol.routing.rollouts import VersionShare
 from waypost._server.features.traffic.store import SLOT_S
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 
 class TrafficHarness:
     """A node with the service "orders", and the counts that it has received."""

@@ -21,6 +21,8 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.registry.views import pull_watch
 from waypost.model import Attachment, Instance, Record
 
+pytestmark = pytest.mark.slow
+
 QUERIES = ["?service=web", "?service=web&service=api", "?"]
 RULES = [
     None,

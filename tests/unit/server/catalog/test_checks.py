@@ -451,6 +451,7 @@ class HealthModel:
         return max([self.declared[instance_id], *found], key=RANKS.index)
 
 
+@pytest.mark.slow
 @given(entries=st.lists(st.lists(COMMANDS, min_size=1, max_size=4), max_size=25), cut=st.data())
 def test_health_matches_the_reference_model(
     entries: list[list[Command]], cut: st.DataObject

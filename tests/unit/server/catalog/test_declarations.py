@@ -38,6 +38,7 @@ def declaring(*names: str) -> Apply:
     return Apply("git", dict.fromkeys(names, DeclaredService()), prunes=True)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(CONFIGURATIONS, CONFIGURATIONS)
 def test_result_depends_only_on_the_last_accepted_configuration(old: Apply, new: Apply) -> None:

@@ -44,6 +44,7 @@ WRITES = st.tuples(st.sampled_from(CLIENTS), st.one_of(st.none(), st.integers(0,
 ENTRIES = st.lists(st.lists(WRITES, max_size=6), max_size=40)
 
 
+@pytest.mark.slow
 @given(ENTRIES, st.data())
 def test_duplicates_change_neither_state_nor_outcomes(
     entries: list[list[tuple[str, int | None]]], data: st.DataObject
@@ -291,6 +292,7 @@ def test_many_clients_do_not_evict_those_of_another_identity() -> None:
     assert write(origins, "ann/c", 1, 3) == (1, [1])
 
 
+@pytest.mark.slow
 def test_many_subjects_do_not_evict_the_clients_of_another_tenant() -> None:
     origins = Origins(clients_max=100)
     write(origins, "ann/c", 1, 1)

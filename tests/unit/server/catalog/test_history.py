@@ -109,6 +109,7 @@ def test_large_instances_are_forgotten_sooner() -> None:
     assert len(history) == (BYTES_MAX >> 20) - 1
 
 
+@pytest.mark.slow
 def test_stored_change_needs_a_fifth_of_its_object_size() -> None:
     """As objects, a change in an entry of its own took 430 bytes."""
     history, rng, at_ms = History(), random.Random(1), 1_800_000_000_000
@@ -156,6 +157,7 @@ def test_revision_is_dropped_as_a_whole() -> None:
     assert revisions(history.since("orders", 1)) == [2, 3]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.integers(0, 2), st.integers(1, 3), st.integers(0, 400)),

@@ -249,6 +249,7 @@ def test_lock_session_needs_a_lease_and_a_new_id() -> None:
     assert len(harness.catalog.lock_sessions) == 1
 
 
+@pytest.mark.slow
 def test_lock_sessions_are_limited() -> None:
     harness = KeyHarness()
     opened: list[Command] = [
@@ -494,6 +495,7 @@ class KeyModel:
                 raise AssertionError(command)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.sampled_from([0, 10, 60]), COMMANDS), max_size=25))
 def test_keys_match_the_reference_model(steps: list[tuple[int, Command]]) -> None:

@@ -2,10 +2,13 @@
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._server.catalog.tables.keys import PAIR_BYTES, TOMBSTONES_MAX, KeyTable, Pair
+
+pytestmark = pytest.mark.slow
 
 
 def pair(key: str, revision: int, holder: str = "", value: bytes = b"v") -> Pair:

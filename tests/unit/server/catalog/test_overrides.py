@@ -172,6 +172,7 @@ COMMANDS: list[Command] = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(st.sampled_from(COMMANDS), min_size=5, max_size=20))
 def test_record_shows_override_before_and_after_loading(commands: list[Command]):

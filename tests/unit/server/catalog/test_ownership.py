@@ -103,6 +103,7 @@ def with_identities() -> Catalog:
     return catalog
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from("ab"), st.lists(commands, min_size=1, max_size=3)), min_size=10

@@ -304,6 +304,7 @@ def test_key_grant_covers_one_namespace(namespace: str, name: str) -> None:
 names = st.text("ab/*", max_size=4)
 
 
+@pytest.mark.slow
 @given(st.lists(names, max_size=3), names)
 def test_patterns_match_like_regular_expressions(patterns: list[str], name: str) -> None:
     def expression(pattern: str) -> str:

@@ -1,5 +1,7 @@
 """The session table and its indexes."""
 
+import pytest
+
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from waypost._protocol.native.commands import Register
 from waypost._server.catalog.tables.sessions import (
@@ -9,6 +11,8 @@ from waypost._server.catalog.tables.sessions import (
     SessionTable,
     shard_of,
 )
+
+pytestmark = pytest.mark.slow
 
 
 def session(session_id: str, node: str = "n-1") -> Session:

@@ -37,6 +37,8 @@ from waypost._server.catalog.tables.trust import Trust
 from waypost.errors import CorruptData
 from waypost.model import Record
 
+pytestmark = pytest.mark.slow
+
 
 def busy_catalog(count: int, seed: int = 7) -> Catalog:
     catalog = Catalog()

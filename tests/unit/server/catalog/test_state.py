@@ -258,6 +258,7 @@ def test_attach_and_register_can_share_an_entry() -> None:
     assert isinstance(registered, int)
 
 
+@pytest.mark.slow
 def test_full_service_accepts_only_updates() -> None:
     feed = Feed()
     feed.apply(*[Register(instance(f"i-{number}")) for number in range(100_000)])
@@ -515,6 +516,7 @@ def test_reopened_session_starts_empty() -> None:
     assert feed.ids() == ["i-1"]
 
 
+@pytest.mark.slow
 def test_held_list_stays_correct_and_bounded() -> None:
     feed = Feed()
     feed.attach("s-1")
@@ -698,6 +700,7 @@ def test_equal_ports_and_weights_keep_their_types() -> None:
         assert type(stored.weight) is float
 
 
+@pytest.mark.slow
 def test_same_entries_give_the_same_snapshot() -> None:
     first, second = Catalog(), Catalog()
     for index, batch in enumerate(batches(seed=3, count=400), 1):
@@ -709,6 +712,7 @@ def test_same_entries_give_the_same_snapshot() -> None:
     check_invariants(first)
 
 
+@pytest.mark.slow
 def test_snapshot_does_not_depend_on_the_hash_seed() -> None:
     program = (
         "from tests.unit.server.catalog.workload import batches\n"

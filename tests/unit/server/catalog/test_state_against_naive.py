@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -35,6 +36,8 @@ from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
 from waypost.model import HEALTHS, Instance, Record
+
+pytestmark = pytest.mark.slow
 
 SERVICES = st.sampled_from(["orders", "carts"])
 IDS = st.integers(0, 17).map("i-{}".format)

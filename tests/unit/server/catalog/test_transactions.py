@@ -1,5 +1,6 @@
 """Transactions on nodes, services and checks are atomic, and match the individual commands."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
@@ -145,6 +146,7 @@ def without_numbers(found: list[TransactionEntry]) -> object:
     ]
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.lists(BEFORE, max_size=6), st.lists(OPERATIONS, min_size=1, max_size=6))
 def test_transaction_equals_its_operations_or_nothing(

@@ -1,5 +1,7 @@
 """Tests for the commands that manage invites and node keys."""
 
+import pytest
+
 from waypost._protocol.native.commands import (
     AdmitNode,
     Command,
@@ -12,6 +14,8 @@ from waypost._protocol.native.commands import (
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
+
+pytestmark = pytest.mark.slow
 
 
 def succeeds(catalog: Catalog, at_ms: int, command: Command) -> bool:

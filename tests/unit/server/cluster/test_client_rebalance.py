@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from waypost._server.cluster.client_rebalance import MOVES_PER_S_MAX, QUIET_NS, ClientRebalance
 
 S = 1_000_000_000
@@ -82,6 +84,7 @@ def test_surplus_moves_gradually() -> None:
     assert 100 < nodes.moved < 200
 
 
+@pytest.mark.slow
 def test_large_cluster_fills_a_new_node_at_a_limited_rate() -> None:
     nodes = Nodes(new=0, **{f"n{number}": 5000 for number in range(20)})
 

@@ -27,6 +27,8 @@ from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.cluster.startup import NodeConfig
 from waypost.errors import CorruptData, Rejected
 
+pytestmark = pytest.mark.slow
+
 EVENT = FireEvent("e-1", "deploy")
 
 

@@ -136,6 +136,7 @@ async def test_changed_digit_in_the_identity_is_detected(data_dir: Path) -> None
         await server_on(data_dir).start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_missing", [True, False])
 async def test_secret_is_restored_only_from_the_matching_file(
     original: Path, data_dir: Path, tmp_path: Path, is_missing: bool

@@ -24,7 +24,7 @@ from waypost._server.transport.peer_frames import (
     PeerHello,
 )
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 from waypost._protocol.native.admin_wire import UNREACHABLE, ClusterRequest
 from waypost._server.cluster import peer_nodes
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @contextmanager

@@ -15,6 +15,8 @@ from waypost._server.cluster.inspection import inspect_directory, inspect_snapsh
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=sorted(path.name for path in SAMPLES.glob("*.zip")))
 def sample(request: pytest.FixtureRequest, tmp_path: Path) -> Path:

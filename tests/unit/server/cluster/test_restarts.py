@@ -15,7 +15,7 @@ from waypost._server.registry.auth import access_warnings
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost.model import Instance
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def replicate(cluster: Cluster, instance_id: str) -> None:

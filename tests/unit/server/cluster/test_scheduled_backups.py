@@ -2,7 +2,11 @@
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from waypost._server.cluster.scheduled_backups import worth_keeping
+
+pytestmark = pytest.mark.slow
 
 
 def test_hourly_backups_stay_few_and_reach_back_six_weeks() -> None:

@@ -17,6 +17,8 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.operator_socket import operator_connection_string
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
+pytestmark = pytest.mark.slow
+
 ALLOW_INTRUDER = AccessRequest(
     "allow", "intruder", Grants(admin=True), sha256_of(token_of(b"s" * 32))
 )

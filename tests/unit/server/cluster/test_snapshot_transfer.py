@@ -14,6 +14,8 @@ from waypost._server.cluster import snapshot_transfer
 from waypost._server.cluster.snapshot_transfer import CHUNK_BYTES, SnapshotReceiver, SnapshotSender
 from waypost._server.transport.peer_frames import STREAM_BEGIN, STREAM_CHUNK, STREAM_END
 
+pytestmark = pytest.mark.slow
+
 SNAP = SnapshotMeta(40, Ballot(1, 2, 3), 0, 77)
 EPOCH = Epoch(9, 1, "raft", {1: Peer("a", "h:1"), 2: Peer("b", "h:2")}, 1, 1)
 

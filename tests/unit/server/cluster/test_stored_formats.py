@@ -68,6 +68,7 @@ def set_format(directory: Path, number: int) -> None:
     path.write_bytes(msgspec.json.encode(identity | {"format": number}))
 
 
+@pytest.mark.slow
 async def test_frozen_directory_keeps_its_data_and_accepts_writes(directory: Path) -> None:
     assert await open_and_write(directory) == (13, BILLING)
     assert await open_and_write(directory) == (14, [*BILLING, "b-9"])
@@ -131,6 +132,7 @@ def test_doctor_adds_no_remedy_for_unreleased_directory(outdated: Path) -> None:
     assert (finding.state, UNRELEASED in finding.what, finding.remedy) == ("bad", True, "")
 
 
+@pytest.mark.slow
 def test_serve_leaves_unreleased_directory_unchanged(unreleased: Path) -> None:
     before = files_in(unreleased)
     options = "--data-dir", str(unreleased), "--accept-data-loss"

@@ -8,7 +8,7 @@ from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
 from waypost._protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def test_members_and_learners_receive_each_report_once(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.engine.member_engine import MemberEngine
 from waypost.errors import TimedOut, Unavailable
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SYNC_S = 0.4
 """The duration of a slow sync. The core abandons a transfer in less than half of this time."""

@@ -41,6 +41,8 @@ from waypost.errors import ReadOnly, TimedOut, WaypostError
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
+pytestmark = pytest.mark.slow
+
 CONFIG = NodeConfig(name="a")
 
 

@@ -56,6 +56,7 @@ async def test_nodes_with_the_same_secret_authenticate_each_other(
     assert a.key_hash != b.key_hash
 
 
+@pytest.mark.slow
 async def test_nodes_with_different_secrets_reject_each_other(tmp_path: Path) -> None:
     a, other_cluster = [await keys_of(tmp_path, name, generate_cluster_secret()) for name in "ab"]
 
@@ -123,6 +124,7 @@ async def test_incomplete_secret_is_reported_as_incomplete(tmp_path: Path) -> No
             await keys_of(tmp_path, "a", cut)
 
 
+@pytest.mark.slow
 async def test_switch_discards_a_secret_that_is_being_staged(tmp_path: Path) -> None:
     keys = await keys_of(tmp_path, "a", generate_cluster_secret())
     new, late = (ClusterSecret(generate_cluster_secret()) for _ in range(2))

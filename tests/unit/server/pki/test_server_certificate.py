@@ -79,6 +79,7 @@ def test_certificate_renews_at_half_lifetime_or_on_a_name_change() -> None:
     assert certificate.shown() is not third
 
 
+@pytest.mark.slow
 def test_user_certificate_reloads_once_both_files_match(tmp_path: Path) -> None:
     clock = Clock()
     files = write_own(tmp_path, in_days(2))
@@ -132,6 +133,7 @@ def test_invalid_certificate_or_key_is_rejected_at_startup(
         ServerCertificate(files)
 
 
+@pytest.mark.slow
 def test_both_authorities_are_valid_during_a_rotation() -> None:
     keys, new = NodeKeys("", "a"), ClusterSecret(generate_cluster_secret())
     keys.use(SECRET)

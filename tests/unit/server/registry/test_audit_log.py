@@ -190,6 +190,7 @@ def test_denials_are_merged_per_identity_and_minute(tmp_path: Path) -> None:
     assert max(map(len, lines)) < 1_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flood", ["refused", "repeated", "distinct"])
 def test_flood_of_writes_does_not_displace_other_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
@@ -216,6 +217,7 @@ def test_flood_of_writes_does_not_displace_other_lines(
     assert max(sizes) < 4_500
 
 
+@pytest.mark.slow
 def test_flood_of_denials_does_not_displace_other_identities(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,8 @@ from waypost._server.registry.reads.watches import WatchOptions
 from waypost.errors import TimedOut, Unavailable
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("is_internal", [False, True])
 async def test_failed_observers_are_reported_and_brought_up_to_date(is_internal: bool) -> None:

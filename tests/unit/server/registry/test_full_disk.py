@@ -16,6 +16,8 @@ from waypost._server.registry.writes.full_disk import Reserve
 from waypost.errors import ReadOnly
 from waypost.model import Instance, is_resolvable
 
+pytestmark = pytest.mark.slow
+
 HOST = "127.0.0.1"
 REST = "/api/v1/services/orders/instances/i"
 NACOS = f"/nacos/v1/ns/instance?serviceName=orders&ip={HOST}&port=80"

@@ -2,6 +2,7 @@
 
 from typing import SupportsIndex
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -98,6 +99,7 @@ def test_wake_all_wakes_every_kind_of_waiter() -> None:
     assert (key.times, prefix.times, holders.times) == (1, 1, 1)
 
 
+@pytest.mark.slow
 @given(st.sets(st.text("ab", max_size=3)), st.sets(st.text("ab", max_size=4)))
 def test_change_wakes_exactly_the_prefixes_of_its_keys(prefixes: set[str], keys: set[str]) -> None:
     waits, woken = KeyWaits(), {prefix: WakeCounter() for prefix in prefixes}

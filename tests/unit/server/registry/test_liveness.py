@@ -215,6 +215,7 @@ def test_lock_session_expires_on_time_during_a_silence() -> None:
     assert cluster.catalog.lock_sessions.find("lock") is None
 
 
+@pytest.mark.slow
 def test_hold_time_continues_after_a_leader_change() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 3, on="c"))
@@ -231,6 +232,7 @@ def test_hold_time_continues_after_a_leader_change() -> None:
     assert cluster.registered("orders") == 0
 
 
+@pytest.mark.slow
 def test_hold_time_begins_again_when_the_leader_restarts() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 3))

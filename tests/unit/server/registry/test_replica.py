@@ -143,6 +143,7 @@ def test_oversized_batch_is_split_into_several_entries() -> None:
     assert replica.waiting_bytes == 0
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["offer", "seal", "commit", "refuse"]), max_size=60))
 def test_every_write_gets_exactly_one_response(
     steps: list[str],

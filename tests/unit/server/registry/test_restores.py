@@ -31,7 +31,7 @@ from waypost._server.registry import restores
 from waypost.errors import Unavailable
 from waypost.model import Instance, Record
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 CONSUL, DNS = "/v1/health/service/orders?passing", "orders.service.waypost"
 

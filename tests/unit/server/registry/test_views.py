@@ -315,6 +315,7 @@ MAY_READ_UNFILTERED = {
 }
 
 
+@pytest.mark.slow
 def test_only_reviewed_api_modules_reach_unfiltered_state() -> None:
     def is_unfiltered(node: ast.AST) -> bool:
         if not isinstance(node, ast.Attribute):

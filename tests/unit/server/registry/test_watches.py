@@ -118,6 +118,7 @@ def test_slow_reader_gets_one_update_when_it_catches_up() -> None:
     assert reader.view == {("orders", "i-1"): "99"}
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.one_of(
@@ -290,6 +291,7 @@ async def test_watch_ahead_of_the_node_never_moves_backward() -> None:
     assert reader.revisions == [3, 3, 4]
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["change", "step", "step", "watch", "bookmark"]), max_size=60))
 def test_split_fan_out_delivers_every_change_once_and_in_order(actions: list[str]) -> None:
     harness, rounds, readers = WatchHarness(), list[Iterator[None]](), list[Reader]()
@@ -329,6 +331,7 @@ def changed_often(harness: WatchHarness, count: int, changes: int) -> int:
     return before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", ["orders", ALL])
 def test_long_history_is_sent_in_steps(service: str) -> None:
     harness, reader, rounds = WatchHarness(), Reader(), list[Iterator[None]]()

@@ -1,5 +1,7 @@
 """Tests for the writes that a follower forwards to the leader."""
 
+import pytest
+
 from tests.unit.server.registry.recorders import RecordingOwner
 from waypost._protocol.native.commands import Command, Deregister, Origin, encode_part
 from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT_NS, Forwarding
@@ -172,6 +174,7 @@ def test_overloaded_fails_a_write_and_unavailable_retries_it() -> None:
     assert follower.sent[-1][0] == 6
 
 
+@pytest.mark.slow
 def test_backlog_is_sent_in_a_bounded_number_of_messages() -> None:
     follower = Follower()
     for request_id in range(60_000):

@@ -25,6 +25,8 @@ from waypost._server.registry.writes.full_disk import Reserve
 from waypost.errors import Overloaded, ReadOnly, Rejected, Unauthenticated
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def limits() -> Limits:

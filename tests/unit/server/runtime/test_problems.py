@@ -5,6 +5,7 @@ import socket
 import ssl
 
 import pytest
+import uvloop
 
 from tests.support.waiting import wait_until
 from waypost._protocol.problems import NodeProblem
@@ -95,7 +96,7 @@ def test_write_to_a_closed_connection_is_a_problem_only_in_a_callback(
 
     near, far = socket.socketpair()
     with near, far:
-        pytest.importorskip("uvloop").run(write_after_the_end(near))
+        uvloop.run(write_after_the_end(near))
 
     assert len(problems.current()) == count
 

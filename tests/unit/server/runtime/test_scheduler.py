@@ -15,6 +15,7 @@ from waypost._server.runtime.scheduler import TIME_SLICE_S, Priority, Wakeup, sc
 from waypost._server.tenants import FairQueue
 
 
+@pytest.mark.slow
 async def test_long_tasks_share_one_budget() -> None:
     done: list[int] = []
 
@@ -41,6 +42,7 @@ async def test_short_callbacks_run_a_few_hundred_at_a_time() -> None:
     assert await most_per_iteration(asyncio.gather(all_done()), done) <= 256
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_canceled", [False, True])
 async def test_waiters_resume_a_few_at_a_time(is_canceled: bool) -> None:
     wakeups, done = [Wakeup(scheduler()) for _ in range(100)], list[int]()
@@ -112,6 +114,7 @@ async def test_longest_stall_is_measured_in_cpu_time(monkeypatch: pytest.MonkeyP
     assert slices.longest_stall_s == 0.5
 
 
+@pytest.mark.slow
 async def test_slices_bound_the_steps_of_an_iteration() -> None:
     numbers = range(STALL_STEPS_MAX // 2)  # Each call and each return is a step.
 

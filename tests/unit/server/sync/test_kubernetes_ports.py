@@ -13,6 +13,8 @@ from waypost._server.sync.location import parse_location
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
 
+pytestmark = pytest.mark.slow
+
 
 def backend_with(port_name: str = "") -> KubernetesBackend:
     return KubernetesBackend(parse_location(f"kubernetes://h?flat=true&port={port_name}"))

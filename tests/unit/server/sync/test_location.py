@@ -8,6 +8,8 @@ from waypost._server.sync.backend import open_backend
 from waypost._server.sync.location import parse_location
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("url", "remedy"),

@@ -72,6 +72,7 @@ async def test_sync_stops_if_canceled_while_a_write_fails() -> None:
     assert running.cancelled()
 
 
+@pytest.mark.slow
 async def test_comparing_a_large_registry_yields_to_the_event_loop() -> None:
     iterations, active_iterations = 0, set[int]()
 

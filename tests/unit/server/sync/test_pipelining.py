@@ -10,6 +10,8 @@ import pytest
 from waypost._server.sync.pipelining import PipelinedResponse, get_each
 from waypost.errors import Unavailable
 
+pytestmark = pytest.mark.slow
+
 
 async def send_request(
     paths: list[str], responses_per_connection: int

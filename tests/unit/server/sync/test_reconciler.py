@@ -120,6 +120,7 @@ def churn(syncs: Syncs, seed: int, prefix: str = "") -> None:
         assert registry.ports() == sorted(e.instance.port for e in originals if e.is_pickable)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "urls", [*((url, WAYPOST) for url in URLS), URLS[:2], URLS[2:4], (URLS[6], URLS[8])], ids=str
 )
@@ -129,6 +130,7 @@ def test_two_registries_converge_without_echoes_or_flapping(urls, seed: int) -> 
     churn(Syncs(*permutations(map(FakeRegistry, urls))), seed, "a.b." * ("dynamo" in urls[0]))
 
 
+@pytest.mark.slow
 @settings(max_examples=settings().max_examples // 10)
 @given(seed=st.integers(), shape=st.sampled_from(("ab bc ca", "ab ba bc cb", "ab ba bc cb ac ca")))
 def test_three_registries_converge_in_any_topology(seed: int, shape: str) -> None:
@@ -140,6 +142,7 @@ TEXTS = st.text("aZ0 ./:&=?%,;~@é", min_size=1, max_size=6)
 KEYS = TEXTS | st.sampled_from(("path", "protocol", "dynamo", "weight", "eureka.hostName"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", URLS)
 @given(name=TEXTS, meta=st.dictionaries(KEYS, TEXTS), host=st.sampled_from(("h", "2001:db8::1")))
 def test_unusual_instance_is_copied_once_or_skipped(url, name, meta, host) -> None:
@@ -279,6 +282,7 @@ def test_services_that_move_in_and_back_are_never_held() -> None:
             assert [step.action for step in syncs.turn(0.1)] == ["remove"]
 
 
+@pytest.mark.slow
 def test_spellings_of_removed_services_are_bounded() -> None:
     source, target = FakeRegistry(), FakeRegistry("etcd://h?layout=grpc&")
     syncs = Syncs((source, target))

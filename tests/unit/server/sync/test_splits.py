@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from tests.support.nodes import running_server
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
@@ -12,6 +14,8 @@ from waypost._server.sync.backends.consul import _decode_row, _decode_rows, _ent
 from waypost._server.sync.backends.waypost import WaypostBackend
 from waypost._server.sync.entries import MARK, copy_of
 from waypost._server.sync.location import parse_location
+
+pytestmark = pytest.mark.slow
 
 
 async def test_consul_backend_ignores_split_weights() -> None:

@@ -71,6 +71,7 @@ async def test_metadata_and_link_local_addresses_are_always_blocked(
         assert not await reaches(host, host, allow=allow, own_host=own_host), host
 
 
+@pytest.mark.slow
 @given(st.integers(1 << 24, (224 << 24) - 1).map(IPv4Address), st.sampled_from(FORMS[:5]))
 def test_ipv4_address_gets_the_same_verdict_in_every_notation(
     address: IPv4Address, form: str

@@ -130,6 +130,7 @@ async def test_slow_names_of_one_tenant_leave_threads_for_another() -> None:
     await asyncio.wait(slow)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_refreshes", [False, True])
 async def test_lookups_count_toward_their_tenant_until_their_threads_end(
     names: NameServer, monkeypatch: pytest.MonkeyPatch, *, are_refreshes: bool

@@ -259,6 +259,7 @@ async def test_messages_to_a_stalled_peer_are_dropped_beyond_a_limit() -> None:
 
 
 # On a busy machine, the large frame would delay the pings behind it until the link counts as dead.
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_unfinished_frames_of_unexpected_peers_are_limited() -> None:
     head = encode_frame(MEMBER, 0, bytes(PEER_BYTES_MAX - 5))[:9]

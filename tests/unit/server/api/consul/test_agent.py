@@ -173,6 +173,7 @@ async def test_address_is_shown_only_if_it_was_registered(server: LocalServer) -
     assert (flat["Address"], flat["ServiceAddress"]) == ("127.0.0.1", "")
 
 
+@pytest.mark.slow
 @given(texts, texts)
 def test_qualified_id_is_a_valid_instance_id(service_id: str, node: str) -> None:
     validate_instance_id(qualified_id(service_id, node))
@@ -180,6 +181,7 @@ def test_qualified_id_is_a_valid_instance_id(service_id: str, node: str) -> None
         validate_instance_id(service_id)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(texts, texts), unique=True, max_size=8))
 def test_qualified_ids_are_unique(pairs: list[tuple[str, str]]) -> None:
     assert len({qualified_id(*pair) for pair in pairs}) == len(pairs)

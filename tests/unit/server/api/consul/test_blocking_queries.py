@@ -53,6 +53,7 @@ async def test_missing_service_query_wakes_on_registration(
     assert len((await task).json()) == 1
 
 
+@pytest.mark.slow
 async def test_missing_resource_query_wakes_on_creation_and_deletion(
     server: LocalServer,
 ) -> None:
@@ -87,6 +88,7 @@ async def test_missing_resource_query_wakes_on_creation_and_deletion(
         assert (await later).json() == empty, path
 
 
+@pytest.mark.slow
 async def test_ended_session_wakes_session_queries(
     server: LocalServer,
 ) -> None:
@@ -165,6 +167,7 @@ async def test_first_change_of_a_registry_wakes_queries(server: LocalServer) -> 
         assert int(response.headers["x-consul-index"]) > 1
 
 
+@pytest.mark.slow
 async def test_check_output_wakes_health_queries(server: LocalServer) -> None:
     body = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
     await server.request("/v1/agent/service/register", method="PUT", json=body)

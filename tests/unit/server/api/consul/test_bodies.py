@@ -3,8 +3,11 @@
 import tracemalloc
 
 import msgspec
+import pytest
 
 from waypost._server.api.consul.bodies import ServiceForm, decode
+
+pytestmark = pytest.mark.slow
 
 
 def test_many_short_field_names_are_not_retained() -> None:

@@ -100,6 +100,7 @@ SCRIPT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 async def test_script_check_runs_if_scripts_are_enabled(server: LocalServer) -> None:
     await server.request(REGISTER, method="PUT", json=SCRIPT)
@@ -175,6 +176,7 @@ async def test_other_apis_reject_script_checks(server: LocalServer) -> None:
         validate_check(msgspec.structs.replace(check, kind="ttl", ttl_ms=1_000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 async def test_script_of_another_node_is_not_run(server: LocalServer, tmp_path: Path) -> None:
     await server.register("job", "job", node=server.registry.unfiltered.name)
@@ -201,6 +203,7 @@ async def passing(server: LocalServer, service: str) -> list[str]:
     return [entry["Service"]["ID"] for entry in entries]
 
 
+@pytest.mark.slow
 async def test_reregistered_check_keeps_its_status(server: LocalServer) -> None:
     """Configuration management tools repeat a registration with its initial ``Status``."""
     for path, service in ((REGISTER, {}), ("/v1/agent/check/register", {"ServiceID": "web"})):
@@ -266,6 +269,7 @@ async def test_renamed_service_keeps_its_named_check(server: LocalServer) -> Non
     assert await passing(server, "old") == []
 
 
+@pytest.mark.slow
 async def test_check_with_invalid_target_is_registered_as_critical(server: LocalServer) -> None:
     """Consul also accepts such a check, and gives the reason in its output."""
     for check in (

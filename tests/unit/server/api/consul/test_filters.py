@@ -30,6 +30,7 @@ DATUM = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("expression", "is_match"),
     [
@@ -109,6 +110,7 @@ def test_invalid_filter_gets_400(expression: str) -> None:
     assert refused.value.status == 400
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60) | st.lists(st.sampled_from(
     ["Node", "Meta.k", "==", "!=", "(", ")", "and", "or", "not", "in", "is", "empty", '"x"', "80"]
 ), max_size=12).map(" ".join))  # fmt: skip
@@ -117,6 +119,7 @@ def test_arbitrary_filter_is_evaluated_or_rejected(expression: str) -> None:
         assert parse(expression, FIELDS)(DATUM) in (True, False)
 
 
+@pytest.mark.slow
 def test_backtracking_pattern_finishes() -> None:
     datum = {"Node": "a" * 5000 + "!"}  # A backtracking engine would need 2**5000 steps.
 

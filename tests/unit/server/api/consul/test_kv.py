@@ -4,6 +4,7 @@ import asyncio
 import base64
 
 import httpx2
+import pytest
 from msgspec.structs import replace
 
 from tests.support.nodes import LocalServer
@@ -266,6 +267,7 @@ async def test_prefix_query_wakes_only_for_its_prefix(server: LocalServer) -> No
     assert (await waiting).json() == ["p/a", "p/b"]
 
 
+@pytest.mark.slow
 async def test_empty_prefix_query_wakes_for_other_prefixes(
     server: LocalServer,
 ) -> None:

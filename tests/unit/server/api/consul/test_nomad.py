@@ -27,6 +27,8 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 WEB = "_nomad-task-1-group-web-web-http"
 CHECK = "_nomad-check-1"
 RESTORED: dict[str, Any] = {"Name": "web", "ID": WEB, "Address": "127.0.0.1"}

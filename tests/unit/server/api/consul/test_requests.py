@@ -4,6 +4,7 @@ import contextlib
 import json
 from collections.abc import AsyncIterator
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -11,6 +12,8 @@ from tests.support.nodes import running_server
 from tests.unit.server.api.direct import DirectClient
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.consul.routes import ROUTES
+
+pytestmark = pytest.mark.slow
 
 
 @contextlib.asynccontextmanager

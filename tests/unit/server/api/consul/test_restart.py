@@ -2,9 +2,13 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.nodes import LocalServer, running_server
 from tests.unit.server.api.consul.blocking import begin, index_of
 from waypost._server.cluster.startup import NodeConfig
+
+pytestmark = pytest.mark.slow
 
 PATHS = (
     "health/service/web",

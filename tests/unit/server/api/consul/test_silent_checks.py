@@ -8,7 +8,7 @@ from tests.support.nodes import LocalServer
 from tests.unit.server.api.consul.blocking import WEB, begin
 from waypost._protocol.health_checks import ALIVE, Check
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 ANY = "/v1/health/state/any"
 
 

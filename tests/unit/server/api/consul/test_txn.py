@@ -160,6 +160,7 @@ async def test_lock_fails_while_held_or_during_the_lock_delay(server: LocalServe
     assert failed["Errors"][0]["What"] == 'failed to lock key "k" due to lock delay'
 
 
+@pytest.mark.slow
 async def test_invalid_transaction_is_rejected_as_a_whole(server: LocalServer) -> None:
     async def refused(steps: object, status: int) -> str:
         return (await server.request("/v1/txn", status, method="PUT", json=steps)).text

@@ -3,6 +3,8 @@
 import base64
 from typing import Any
 
+import pytest
+
 from tests.support.nodes import LocalServer
 
 
@@ -326,6 +328,7 @@ async def test_own_node_of_the_registry_is_addressable(server: LocalServer) -> N
     assert (await server.request("/v1/agent/services")).json()["web-1"]["Port"] == 80
 
 
+@pytest.mark.slow
 async def test_invalid_operation_is_reported_with_its_index(server: LocalServer) -> None:
     fine = node("set", "m1", Address="10.0.0.1")
     for wrong, message in (

@@ -12,6 +12,8 @@ from waypost._server.api.dns import replies
 from waypost._server.api.dns.replies import put_in_order
 from waypost._server.api.dns.zone import DnsRecord
 
+pytestmark = pytest.mark.slow
+
 
 def test_cached_reply_echoes_the_case_of_the_question() -> None:
     api = with_instances(3)

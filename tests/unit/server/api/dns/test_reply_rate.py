@@ -70,6 +70,7 @@ def test_loopback_is_not_limited() -> None:
     assert set(flood.query("127.0.0.1", count) + flood.query("::1", count)) == {flood.reply}
 
 
+@pytest.mark.slow
 def test_number_of_tracked_networks_is_bounded() -> None:
     flood = Flood()
 

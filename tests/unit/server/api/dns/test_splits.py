@@ -42,6 +42,7 @@ def test_srv_weights_follow_the_split_in_steps_of_256(counts: tuple[int, ...]) -
     assert 100 * sums[2] / sums.total() == pytest.approx(1, abs=0.25)
 
 
+@pytest.mark.slow
 def test_addresses_follow_the_shares_of_the_split() -> None:
     api = with_split({"1": 80, "2": 20}, 1, 3, 2)
 

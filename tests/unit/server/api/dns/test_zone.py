@@ -199,6 +199,7 @@ def test_foreign_name_is_refused(api: DnsApi, name: str) -> None:
     assert (code(reply), reply.header.aa, reply.auth) == ("REFUSED", 0, [])
 
 
+@pytest.mark.slow
 def test_host_name_becomes_a_single_cname(api: DnsApi) -> None:
     api.catalog.put(instance("ext", "a", "one.example"))
     api.catalog.put(instance("ext", "b", "two.example", weight=3))

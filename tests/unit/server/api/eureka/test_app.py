@@ -329,6 +329,7 @@ async def test_canceled_instance_is_removed(server: LocalServer) -> None:
     await server.request(INSTANCE_PATH, 404, method="DELETE")
 
 
+@pytest.mark.slow
 async def test_status_round_trips_through_health(server: LocalServer) -> None:
     for own_status, health in (
         ("DOWN", "critical"),
@@ -531,6 +532,7 @@ async def test_response_is_gzipped_on_request(server: LocalServer) -> None:
     assert response.json()["applications"]["apps__hashcode"] == "UP_3_"
 
 
+@pytest.mark.slow
 async def test_gzip_body_is_accepted_within_the_size_limit(server: LocalServer) -> None:
     headers = {"content-encoding": "gzip"}
     path = "/eureka/apps/ORDERS"
@@ -639,6 +641,7 @@ async def test_cross_origin_write_gets_403(server: LocalServer) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_ids_outside_the_waypost_alphabet_round_trip(server: LocalServer) -> None:
     for instance_id, path in (
         ("a/b c", "a%2Fb%20c"),
@@ -678,6 +681,7 @@ async def test_invalid_foreign_metadata_does_not_break_listings(server: LocalSer
     await server.request("/eureka/apps/ORDERS/a?lastDirtyTimestamp=5", method="PUT")
 
 
+@pytest.mark.slow
 async def test_long_list_yields_to_the_event_loop(server: LocalServer) -> None:
     for service in range(20):
         await asyncio.gather(*(server.register(f"s{service}", f"o-{n}") for n in range(20)))
@@ -688,6 +692,7 @@ async def test_long_list_yields_to_the_event_loop(server: LocalServer) -> None:
     assert iterations >= 200
 
 
+@pytest.mark.slow
 async def test_corrupted_body_causes_no_internal_error(server: LocalServer) -> None:
     rng = random.Random(4)
     await register(server)

@@ -40,6 +40,8 @@ from waypost.model import (
     validate_service,
 )
 
+pytestmark = pytest.mark.slow
+
 # These characters survive XML, which normalizes line ends, and the parser, which strips spaces.
 LETTERS = st.characters(
     blacklist_categories=("Cs", "Cc", "Zs", "Zl", "Zp", "Cn", "Co"), blacklist_characters="\x00"

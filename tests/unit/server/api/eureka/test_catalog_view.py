@@ -13,6 +13,8 @@ from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost._server.api.eureka.catalog_view import WINDOW_MS, CatalogView, Form
 from waypost.model import HEALTHS, Instance
 
+pytestmark = pytest.mark.slow
+
 FORMS: tuple[Form, ...] = ("json", "xml")
 
 

@@ -16,6 +16,8 @@ from tests.unit.server.api.nacos.harness import NacosHarness
 from waypost._server.api.nacos.server import NacosServer
 from waypost._server.listeners import NacosListener
 
+pytestmark = pytest.mark.slow
+
 
 async def test_grpcio_client_gets_responses_and_error_codes(nacos: NacosHarness):
     def request() -> None:

@@ -250,6 +250,7 @@ async def test_config_cas_has_one_winner_and_notifies_listeners(nacos: NacosHarn
     await peer.request("ConfigQueryRequest", 300, **config)
 
 
+@pytest.mark.slow
 async def test_response_cache_is_bounded_and_loses_no_push(nacos: NacosHarness):
     await nacos.server.register("orders", "a", meta={f"k{n}": "v" * 500 for n in range(60)})
     first, greedy = await nacos.connect(), await nacos.connect()

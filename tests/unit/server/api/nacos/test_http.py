@@ -27,6 +27,7 @@ async def test_list_echoes_the_requested_clusters(nacos: NacosHarness):
     assert (await nacos.http("GET /v1/ns/service/list", groupName="G"))["doms"] == ["web"]
 
 
+@pytest.mark.slow
 async def test_list_of_several_chunks_has_every_host(nacos: NacosHarness):
     metadata = json.dumps({"note": "x" * 1000})
     ports = list(range(1, 3 * CHUNK_BYTES // len(metadata)))
@@ -103,6 +104,7 @@ async def test_operator_values_outlive_a_restart_until_removed(nacos: NacosHarne
     assert (host["enabled"], host["weight"], host["metadata"]) == (False, 1, {"protocol": "dubbo"})
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_missed_beats_mark_unhealthy_and_then_remove(nacos: NacosHarness):
     async def health_after(seconds: int) -> list[bool]:
@@ -131,6 +133,7 @@ async def test_version_3_lists_services_in_pages(nacos: NacosHarness):
     assert (await nacos.http("GET /v3/admin/ns/service/list"))["data"]["totalCount"] == 4
 
 
+@pytest.mark.slow
 async def test_paths_of_common_tools_are_served(nacos: NacosHarness):
     assert (await nacos.http("POST /v2/ns/instance", **WEB))["data"] == "ok"
     assert (await nacos.http("GET /v2/ns/instance/list", **WEB))["data"]["hosts"][0]["port"] == 80

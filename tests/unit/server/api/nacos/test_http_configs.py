@@ -10,6 +10,8 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
 from tests.unit.server.api.nacos.harness import NacosHarness
 
+pytestmark = pytest.mark.slow
+
 CONFIG = {"dataId": "shop.yaml", "group": "G"}
 V1 = "/v1/cs/configs"
 

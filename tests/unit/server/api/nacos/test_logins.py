@@ -16,6 +16,8 @@ from waypost._server.interop.nacos.names import read_name
 from waypost._server.registry.auth import limits
 from waypost.errors import Rejected
 
+pytestmark = pytest.mark.slow
+
 LIST = "GET /v1/ns/instance/list"
 SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
 

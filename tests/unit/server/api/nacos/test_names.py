@@ -16,6 +16,7 @@ NAMES = st.builds(read_name, st.none() | PARTS, st.none() | PARTS, PARTS)
 HOST = Host("::1", 80)
 
 
+@pytest.mark.slow
 @given(NAMES)
 def test_name_round_trips_through_a_valid_dns_name(name):
     for service in filter(None, (name.plain, name.hashed)):

@@ -21,6 +21,8 @@ from waypost.errors import Unavailable
 from waypost.model import Instance
 from waypost.model._limits import REQUEST_BYTES_MAX
 
+pytestmark = pytest.mark.slow
+
 MEGABYTE = 1 << 20
 
 

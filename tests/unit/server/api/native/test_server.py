@@ -89,6 +89,7 @@ async def test_stop_waits_for_clients_that_move_to_another_node(
     await stopping
 
 
+@pytest.mark.slow
 async def test_stop_moves_a_limited_number_of_clients_at_a_time(
     native: NativeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,6 +234,7 @@ async def test_stop_finishes_when_the_last_client_leaves(
     assert native.server.connections == []
 
 
+@pytest.mark.slow
 async def test_stop_does_not_wait_for_a_stalled_client(native: NativeHarness) -> None:
     other = await native.connect()
     await fill(other, 2_000)
@@ -289,6 +291,7 @@ async def test_idle_check_after_a_blocked_loop_closes_nothing(
     await peer.fence()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["close", "abort", "idle check"])
 async def test_many_connections_are_handled_a_few_at_a_time(
     native: NativeHarness, event: str, monkeypatch: pytest.MonkeyPatch

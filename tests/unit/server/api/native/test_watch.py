@@ -66,6 +66,7 @@ async def test_snapshot_of_large_instances_is_split_by_size(native: NativeHarnes
     assert [(len(each.records), each.more) for each in parts] == [(21, True), (4, False)]
 
 
+@pytest.mark.slow
 async def test_changes_during_a_chunked_snapshot_are_sent_after_it(native: NativeHarness) -> None:
     peer = await native.connect()
     for part in range(6):
@@ -234,6 +235,7 @@ async def test_idle_watch_gets_a_bookmark(native: NativeHarness) -> None:
     assert wire.decode_number(await peer.receive(wire.BOOKMARK, watching)) == 1
 
 
+@pytest.mark.slow
 async def test_watches_on_one_connection_get_their_own_events(native: NativeHarness) -> None:
     peer, other = await native.connect(), await native.connect()
     for n in range(1_000):
@@ -250,6 +252,7 @@ async def test_watches_on_one_connection_get_their_own_events(native: NativeHarn
         assert [c.record.instance.service for c in changes.changes] == [f"service-{n}"]
 
 
+@pytest.mark.slow
 async def test_watches_per_connection_are_limited(native: NativeHarness) -> None:
     peer = await native.connect()
     for n in range(wire.WATCHES_PER_CONNECTION_MAX + 1):

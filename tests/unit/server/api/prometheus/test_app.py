@@ -121,6 +121,7 @@ async def test_head_returns_headers_without_a_body(server: LocalServer) -> None:
     assert response.content == b""
 
 
+@pytest.mark.slow
 async def test_long_list_yields_to_the_event_loop(server: LocalServer) -> None:
     await asyncio.gather(*(server.register("orders", f"o-{n}") for n in range(1_000)))
 

@@ -13,6 +13,8 @@ from waypost._server.catalog.snapshot_format import digest, load
 from waypost._server.registry.writes.admission import BACKUPS_MAX
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 PATH = "/api/v1/snapshot"
 
 

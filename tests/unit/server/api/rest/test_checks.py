@@ -25,6 +25,7 @@ def _no_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CheckRunner, "start", lambda _: None)
 
 
+@pytest.mark.slow
 async def test_check_is_put_read_listed_reported_and_deleted(rest: RestHarness) -> None:
     await rest.register("web", "web-1", node="m-1")
 

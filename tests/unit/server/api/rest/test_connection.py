@@ -41,6 +41,7 @@ async def test_pipelined_responses_keep_request_order(rest: RestHarness) -> None
     assert statuses == [200, 200, 200, 404, 200] * 20 + [200]
 
 
+@pytest.mark.slow
 async def test_repeated_request_gets_current_data(rest: RestHarness) -> None:
     request = f"GET {path_of('web')} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     reader, writer = await asyncio.open_connection(rest.host, rest.port)
@@ -84,6 +85,7 @@ async def test_each_linearizable_read_waits_for_its_own_barrier(
     writer.close()
 
 
+@pytest.mark.slow
 async def test_pipelined_requests_pause_until_the_client_reads(rest: RestHarness) -> None:
     for number in range(80):
         await rest.register("web", f"{number}", meta={f"{key}": "x" * 500 for key in range(8)})
@@ -223,6 +225,7 @@ async def test_unknown_method_does_not_apply_to_the_next_request(rest: RestHarne
     writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_half_closed", [False, True])
 async def test_pipelined_requests_wait_for_a_time_slice(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch, *, is_half_closed: bool

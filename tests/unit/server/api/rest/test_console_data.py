@@ -27,6 +27,7 @@ from waypost._server.features.traffic.store import SLOT_S, Reporter
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 
+@pytest.mark.slow
 async def test_libraries_are_unmodified_compressed_and_cached(rest: RestHarness) -> None:
     folder = resources.files("waypost._server.api.rest").joinpath("console/vendor")
     listed = re.findall(
@@ -66,6 +67,7 @@ async def test_failing_check_output_is_shown_only_with_the_grant(server: LocalSe
         assert past["failures"] == [failure]
 
 
+@pytest.mark.slow
 async def test_namespace_filters_the_views_and_lanes_are_omitted(server: LocalServer) -> None:
     await server.features.registry.write([Apply("git", {}, {"a": DeclaredNamespace(lanes=True)})])
     calls = {"a/web~fix": "a/db", "a/web": "b/db", "a/db": "a/web~fix", "b/db": "db", "db": "a/db"}
@@ -115,6 +117,7 @@ async def test_lanes_and_declarations_need_the_resolve_grant(server: LocalServer
     assert (await server.request("/api/v1/overview", headers=headers)).json()["namespaces"] == ["a"]
 
 
+@pytest.mark.slow
 async def test_pages_list_each_service_and_key_once(rest: RestHarness) -> None:
     for name in "abcde":
         await rest.register(name, "1")

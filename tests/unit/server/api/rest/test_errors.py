@@ -357,6 +357,7 @@ async def test_oversized_headers_get_431(rest: RestHarness, size: int) -> None:
     assert response.json()["field"] == "headers"
 
 
+@pytest.mark.slow
 async def test_endless_headers_close_the_connection(rest: RestHarness) -> None:
     reader, writer = await asyncio.open_connection(rest.host, rest.port)
     writer.write(b"GET / HTTP/1.1\r\nhost: x\r\n")
@@ -387,6 +388,7 @@ async def test_incomplete_body_gets_408(rest: RestHarness, monkeypatch: pytest.M
     await rest.get(path_of("web"), 404)
 
 
+@pytest.mark.slow
 async def test_slow_senders_do_not_block_other_clients(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

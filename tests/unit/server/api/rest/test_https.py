@@ -21,6 +21,8 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 BEARER = {"Authorization": f"Bearer {ADMIN_TOKEN}"}
 
 

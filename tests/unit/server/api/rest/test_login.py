@@ -15,6 +15,8 @@ from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
 from waypost._server.features.access import console_logins as logins
 from waypost.errors import Denied
 
+pytestmark = pytest.mark.slow
+
 SESSION = "/api/v1/session"
 CONSOLE = {"X-Waypost-Console": "1"}
 REMOTE = {"X-Forwarded-For": "192.0.2.7"}

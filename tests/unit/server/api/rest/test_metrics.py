@@ -12,6 +12,7 @@ from waypost._server.api.rest.metrics import BUCKETS_S, HttpMetrics, exposition
 from waypost._server.registry.metrics import Metric
 
 
+@pytest.mark.slow
 @given(
     st.text().filter(lambda text: "\r" not in text),
     st.floats(allow_nan=False),

@@ -15,6 +15,8 @@ from waypost._server.api.rest.routes import OPERATIONS
 from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
 
+pytestmark = pytest.mark.slow
+
 
 async def test_document_lists_exactly_the_served_paths(rest: RestHarness) -> None:
     document = await rest.get("/openapi.json")

@@ -73,6 +73,7 @@ def test_unusual_headers_are_not_reused(first: bytes) -> None:
     assert cache_after(first).find(second) is None
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([b"GET", b"PUT", b"POST", b"DELETE", b"HEAD", b"put"]),
     st.text("/a.~:@-%?#&= \t\r\né", max_size=8).map(str.encode),

@@ -17,6 +17,8 @@ from tests.unit.server.api.rest.harness import RestHarness, path_of
 from waypost._server.api.http_server import server
 from waypost._server.api.rest import streams
 
+pytestmark = pytest.mark.slow
+
 
 class Event(msgspec.Struct):
     kind: str

@@ -20,6 +20,7 @@ def basic(token: str) -> dict[str, str]:
     return {"Authorization": "Basic " + b64encode(f"ann:{token}".encode()).decode()}
 
 
+@pytest.mark.slow
 async def test_enforced_registry_requires_a_token_on_every_api(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     await server.request(PATHS[0])

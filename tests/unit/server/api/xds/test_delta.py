@@ -1,9 +1,13 @@
 """Tests specific to the incremental (delta) xDS protocol."""
 
+import pytest
+
 from tests.unit.server.api.xds.fakes import FakeResources
 from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
 from waypost._server.api.xds.resources import CDS, EDS, Kind
 from waypost._server.api.xds.stream import size_of
+
+pytestmark = pytest.mark.slow
 
 
 class Stream(DeltaStream):

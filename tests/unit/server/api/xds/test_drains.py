@@ -19,6 +19,8 @@ from waypost._server.api.xds import server as xds_server
 from waypost._server.api.xds.resources import EDS
 from waypost.errors import Rejected
 
+pytestmark = pytest.mark.slow
+
 LONG_MS = int(TIMEOUT_S * 1000)
 
 

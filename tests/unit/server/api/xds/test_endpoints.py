@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from waypost._server.api.xds.endpoints import (
 from waypost._server.api.xds.names import version_in
 from waypost._server.runtime.chunking import at_once
 from waypost.model import HEALTHS, Record
+
+pytestmark = pytest.mark.slow
 
 
 def weights_of(records: list[Record]) -> list[int]:

@@ -20,6 +20,8 @@ from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.limits import Limits
 from waypost.errors import Rejected
 
+pytestmark = pytest.mark.slow
+
 SOTW = "StreamAggregatedResources"
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from waypost._server.api.xds.names import name_of, service_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("requested", "service"),

@@ -27,6 +27,8 @@ from waypost._server.api.xds.resources import (
 from waypost._server.runtime.chunking import at_once
 from waypost.model import Health, Instance, Record
 
+pytestmark = pytest.mark.slow
+
 TWO = (record("a", port=1), record("b", port=2))
 
 

@@ -11,6 +11,8 @@ from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import NAMES_AT_ONCE, NAMES_MAX, RESPONSE_BYTES_MAX
 from waypost.errors import Overloaded
 
+pytestmark = pytest.mark.slow
+
 BOTH = pytest.mark.parametrize("protocol", [SotwStream, DeltaStream])
 Protocol = type[SotwStream] | type[DeltaStream]
 

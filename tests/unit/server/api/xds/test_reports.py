@@ -45,6 +45,8 @@ from waypost._server.api.xds import report_streams
 from waypost._server.api.xds.report_streams import CPU_US_PER_S, ReportBudget
 from waypost._server.api.xds.resources import CDS, RDS, encode_resource
 
+pytestmark = pytest.mark.slow
+
 TEN_MS = {bucket_of(10**7): 1}
 
 

@@ -30,6 +30,8 @@ from waypost._server.api.xds.stream import NAMES_AT_ONCE, Response
 from waypost._server.runtime.chunking import at_once
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.slow
+
 CLASSES: dict[str, Any] = {
     LDS: listener_pb2.Listener,
     RDS: route_pb2.RouteConfiguration,

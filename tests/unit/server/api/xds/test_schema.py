@@ -15,6 +15,8 @@ from waypost._server.api.xds.messages import DELTA_REQUEST, SOTW_REQUEST
 from waypost._server.api.xds.resources import CDS, IN_ORDER, encode_resource
 from waypost._server.api.xds.schema import class_of, duration, encode
 
+pytestmark = pytest.mark.slow
+
 VERSIONS = """
 import gc, sys, weakref
 from waypost._server.api.xds.resources import IN_ORDER, encode_resource

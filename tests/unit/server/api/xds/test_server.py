@@ -30,6 +30,8 @@ from waypost.errors import Overloaded, Unavailable
 from waypost.model import Instance
 from waypost.model._limits import XDS_REQUEST_BYTES_MAX
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stream(registry: Registry) -> Iterator[Stream]:

@@ -6,6 +6,8 @@ from tests.unit.server.api.xds.fakes import FakeResources
 from waypost._server.api.xds.resources import CDS, EDS, Kind
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 
+pytestmark = pytest.mark.slow
+
 
 def resource_names(stream: SotwStream, request: SotwRequest) -> list[str] | None:
     """Send a request, and return the names in its response."""

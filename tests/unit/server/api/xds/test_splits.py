@@ -26,6 +26,8 @@ from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.runtime.chunking import at_once
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 
 def decoded(kind: Any, resource: Resource | None) -> Any:
     assert resource is not None

@@ -14,6 +14,8 @@ from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 from waypost._server.api.xds.stream import Response
 
+pytestmark = pytest.mark.slow
+
 KINDS = {"LDS": LDS, "RDS": RDS, "CDS": CDS, "EDS": EDS}
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 

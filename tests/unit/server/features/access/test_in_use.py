@@ -32,7 +32,7 @@ from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import Rejected
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.fixture

@@ -20,6 +20,8 @@ from waypost._protocol.access.trust_rules import TrustRule
 from waypost._server.features.access import issuers
 from waypost._server.features.access.key_documents import _tls_context, proxy_for
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     """An HTTP server with a document or a redirect for each path."""

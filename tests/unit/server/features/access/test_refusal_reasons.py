@@ -25,6 +25,8 @@ from waypost._server.features.access import issuers
 from waypost._server.features.access.refusal_reasons import LINES_PER_MINUTE, RefusalLog
 from waypost.errors import TokenExpired, Unauthenticated
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[LocalServer]:

@@ -48,6 +48,8 @@ from waypost._server.features.access import issuers, workload_logins
 from waypost._server.features.access.signature_checks import SignatureChecks
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[LocalServer]:

@@ -79,6 +79,8 @@ from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.tenants import account_at
 from waypost.errors import Denied, Invalid, Overloaded, TokenExpired, Unauthenticated, Unavailable
 
+pytestmark = pytest.mark.slow
+
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 RULE = TrustRule(
     "prod", "https://127.0.0.1:1", "waypost", (("sub", "shop:{name}"),), Grants(("{name}",), ("*",))

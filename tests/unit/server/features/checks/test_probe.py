@@ -508,6 +508,7 @@ def test_grpc_health_response_sets_the_check_status(
         assert (result.status, why in result.output) == (status, True)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=400), st.integers(1, 50))
 def test_response_readers_accept_arbitrary_bytes(data: bytes, size: int) -> None:
     for prefix in (b"", b"HTTP/1.1 200 OK\r\n", frames(SETTINGS)):
@@ -522,8 +523,10 @@ def test_response_readers_accept_arbitrary_bytes(data: bytes, size: int) -> None
             assert (result or reader.end()).status in ("passing", "warning", "critical")
 
 
+@pytest.mark.slow
 async def test_grpc_probe_works_with_a_real_server() -> None:
-    grpcio = pytest.importorskip("grpc")
+    import grpc as grpcio
+
     responses = {b"": b"\x08\1", b"\x0a\4shop": b"\x08\2", b"\x0a\x81\1" + b"x" * 129: b"\x08\1"}
 
     def check(request: bytes, context: Any) -> bytes:

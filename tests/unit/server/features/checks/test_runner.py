@@ -197,6 +197,7 @@ async def test_probes_that_confirm_the_status_write_nothing(harness: RunnerHarne
     assert harness.node.revision == revision
 
 
+@pytest.mark.slow
 async def test_hung_targets_delay_no_other_check(harness: RunnerHarness) -> None:
     """The 60 hung checks outnumber the slots of both lanes, which are 20 and 4."""
     hung, good = harness.target(delay_s=HANG_S), harness.target()
@@ -213,6 +214,7 @@ async def test_hung_targets_delay_no_other_check(harness: RunnerHarness) -> None
     assert await harness.wait_for_health("critical", "good") < 2
 
 
+@pytest.mark.slow
 async def test_slow_targets_of_one_tenant_delay_no_other_tenant(harness: RunnerHarness) -> None:
     slow, good = harness.target(delay_s=9), harness.target()
 
@@ -290,6 +292,7 @@ async def test_ttl_check_expires_one_ttl_after_its_last_report(harness: RunnerHa
     await harness.wait_for_health("critical")
 
 
+@pytest.mark.slow
 async def test_ttl_checks_that_fall_silent_together_stay_passing(harness: RunnerHarness) -> None:
     names = "o-1", "o-2", "o-3", "locks"
     check = Check("ttl", ttl_ms=600, deregister_after_ms=1)

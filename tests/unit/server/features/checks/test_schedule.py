@@ -1,5 +1,6 @@
 """Tests for probe timing under any jitter, and for the thresholds of status changes."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ def state_of(check: Check, status: str = "passing", output: str = "fine") -> Che
     return CheckState("orders", "o-1", "", check, status, output, 1, 1)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @given(INTERVALS, FRACTIONS, st.floats(0, 1))
 def test_hang_is_detected_within_interval_plus_timeout(
     interval_ms: int, fraction: float, share: float
@@ -96,6 +98,7 @@ def test_warning_and_critical_count_toward_one_streak() -> None:
     assert follow(Check("c"), "passing", ["critical", "warning"])[-1] == "warning"
 
 
+@pytest.mark.slow
 @given(st.lists(STATUSES, max_size=40), STATUSES, st.integers(1, 4), st.integers(1, 4))
 def test_status_changes_exactly_at_its_threshold(
     results: list[CheckStatus], known: CheckStatus, up: int, down: int

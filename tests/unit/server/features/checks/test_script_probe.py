@@ -108,6 +108,7 @@ async def test_long_output_is_truncated_and_endless_output_is_critical() -> None
     assert (flood.status, flood.is_slow) == ("critical", False)
 
 
+@pytest.mark.slow
 async def test_concurrent_scripts_are_limited(tmp_path: Path) -> None:
     scripts = Scripts(at_once=2)
     code = f"mkdir {tmp_path}/$$; ls {tmp_path} | wc -l; sleep 0.1; rmdir {tmp_path}/$$"

@@ -30,7 +30,7 @@ from waypost._server.registry.sessions.port_evidence import RETURN_NS, PortState
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, is_pickable
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Machines:

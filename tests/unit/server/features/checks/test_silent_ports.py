@@ -16,6 +16,8 @@ from waypost._net.host_port import split_host_port
 from waypost._protocol.native.commands import Register
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 
 async def register_and_reset(server: LocalServer, protocol: str, port: int) -> None:
     if protocol == "nacos":

@@ -27,7 +27,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 ALL = ["1", "2", "3"]
 DETECTION_S = 20

@@ -14,7 +14,7 @@ from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.tally import Tally
 from waypost._server.features.diagnostics.call_faults import ROUND_S
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def report(harness: TrafficHarness, service: str, statuses: dict[str, int]) -> None:

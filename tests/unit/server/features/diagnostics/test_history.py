@@ -27,6 +27,8 @@ from waypost._server.features.diagnostics.history import changes_of, service_at
 from waypost.errors import Invalid, TooOld
 from waypost.model import Instance
 
+pytestmark = pytest.mark.slow
+
 NAMES = st.sampled_from("ab")  # Ids use the same names, so a service's name occurs in other rows.
 COMMANDS = st.builds(Deregister, NAMES, NAMES) | st.builds(
     Register, st.builds(Instance, NAMES, NAMES, st.just("h"), st.integers(1, 3))

@@ -19,7 +19,7 @@ from waypost._protocol.reports.traffic import CallCounts, TrafficReport
 from waypost._server.features.diagnostics import missing, node_metrics
 from waypost.model import Instance
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def problems(server: LocalServer) -> dict[str, str]:

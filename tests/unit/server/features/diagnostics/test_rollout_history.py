@@ -63,6 +63,7 @@ async def test_history_describes_each_kind_of_change() -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_only_operators_see_witnesses_and_nobody_sees_urls(tmp_path: Path) -> None:
     rule = started(replace(ROLLOUT, limit=10))
     rule = in_state(rule, "paused", "It is slow.", 0, decided_by=("t-witness",))

@@ -13,7 +13,7 @@ from waypost._protocol.reports.tally import Tally
 from waypost._server.features.diagnostics.losses import LOST_MS, STABLE_MS
 from waypost.model import Instance
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def report(server: LocalServer, service: str, consumer: str = "shop", **statuses: str) -> None:

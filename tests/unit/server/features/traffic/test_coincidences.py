@@ -7,6 +7,8 @@ import pytest
 from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 
+pytestmark = pytest.mark.slow
+
 TENANTS = Consumer("shop", 120), Consumer("web", 70), Consumer("billing", 10)
 
 

@@ -25,6 +25,7 @@ def run_with(*consumers: Consumer) -> Run:
     return Run(Version(), consumers=consumers, plan=SHORT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [10, pytest.param(500, marks=pytest.mark.prove)])
 @pytest.mark.parametrize(
     ("new", "source"),
@@ -47,6 +48,7 @@ def test_each_source_rolls_back_within_60_s(
     assert all(f"Reported by: {source}." in why for why in whys)
 
 
+@pytest.mark.slow
 def test_fault_is_found_after_a_long_good_period() -> None:
     plan = RolloutPlan(steps=(10, 100), hold_ms=3_600_000)
     run = Run(consumers=[Consumer(calls_per_s=50)], plan=plan).until(1_000)
@@ -108,6 +110,7 @@ def test_consumers_with_different_workloads_are_not_compared() -> None:
     assert run_with(batch, fixed(quick(100), quick(9_000))).outcome() == "completed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("new", "plan"),
     [

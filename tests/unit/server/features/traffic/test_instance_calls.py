@@ -100,6 +100,7 @@ def test_other_machines_do_not_hide_a_blocked_caller() -> None:
     assert reports.send(".", "...", "m1") == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", [1, 3, 20])
 def test_rare_errors_and_slow_routes_seldom_blame_an_instance(calls: int) -> None:
     reports, rng = Reports(), random.Random(1)

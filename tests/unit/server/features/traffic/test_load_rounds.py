@@ -3,10 +3,13 @@
 from unittest.mock import Mock
 
 import msgspec
+import pytest
 
 from tests.support.waiting import wait_until
 from waypost._server.features.traffic.load_rounds import FRAMES_PER_S, LoadRounds
 from waypost.model import LoadReport
+
+pytestmark = pytest.mark.slow
 
 
 async def test_rounds_slow_down_and_equal_weights_are_not_sent() -> None:

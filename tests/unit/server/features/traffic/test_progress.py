@@ -9,6 +9,8 @@ from waypost._protocol.reports.traffic import TrafficSource
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost.model import Instance, Record
 
+pytestmark = pytest.mark.slow
+
 GOOD = Version(replicas=2)
 FAILING, SLOW = replace(GOOD, errors=0.2), replace(GOOD, slower=5)
 HOOKED = Version(has_hook=True)

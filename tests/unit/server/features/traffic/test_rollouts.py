@@ -133,6 +133,7 @@ def test_step_whose_odds_round_to_zero_is_refused() -> None:
         validate_plan(RolloutPlan(steps=(5e-324, 100)))
 
 
+@pytest.mark.slow
 async def test_repeated_start_follows_the_rollout_until_it_has_ended() -> None:
     async with called_service() as web:
         started = await web.start()
@@ -250,6 +251,7 @@ async def test_marked_calls_decide_nothing(failing: float) -> None:
         assert (await web.status()).label == "not measured"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", ["stopped", "cut off"])
 async def test_outage_of_the_registry_neither_ends_nor_advances_a_rollout(
     outage: str, monkeypatch: pytest.MonkeyPatch
@@ -300,6 +302,7 @@ async def test_costly_rollout_of_another_tenant_does_not_delay_a_rollback(
         assert (await web.status()).state == "rolled_back"
 
 
+@pytest.mark.slow
 async def test_resuming_discards_the_evidence() -> None:
     async with called_service() as web:
         await web.start(hold_ms=20_000, on_failure="pause")
@@ -340,6 +343,7 @@ async def test_promote_of_another_version_does_not_end_a_canary() -> None:
         assert web.shares == {"1": 50, "2": 0, "3": 50}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["resume", "pause"])
 async def test_restored_rollout_waits_for_an_operator_however_old_the_data_is(
     action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -11,6 +11,8 @@ import pytest
 from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 
+pytestmark = pytest.mark.slow
+
 CANARY = Version(replicas=2)
 THREE_TENANTS = (
     Consumer("shop", 120),

@@ -28,7 +28,7 @@ from waypost._server.features.traffic.rollouts import controller, external_check
 from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.errors import Invalid
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 PATH = "/api/v1/rollouts/web"
 SMALL_QUEUE = 16

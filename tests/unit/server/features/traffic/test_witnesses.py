@@ -53,6 +53,7 @@ def test_failing_caller_without_old_calls_rejects_the_version() -> None:
     assert (run.outcome(), run.rollout.decided_by) == ("rolled_back", ("keyed",))
 
 
+@pytest.mark.slow
 def test_short_outage_of_a_caller_without_old_calls_rejects_nothing() -> None:
     run = Run(Version(), consumers=[SHOP, ONLY_NEW]).until(60)
 
@@ -185,6 +186,7 @@ def test_route_that_fails_on_both_versions_is_no_fault_beside_outside_traffic() 
     assert run.outcome() == "completed"
 
 
+@pytest.mark.slow
 def test_outage_of_both_versions_in_the_last_step_is_no_fault() -> None:
     run = Run(Version(), outage=lambda second: (float(second > 110), 1.0))
 

@@ -22,6 +22,8 @@ from waypost._server.api.consul.blocking_queries import Waits
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 
+pytestmark = pytest.mark.slow
+
 SPILLING = (
     "/nacos/v1/ns/instance/list?serviceName=orders",
     "/api/v1/services/orders",

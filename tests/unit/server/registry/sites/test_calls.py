@@ -10,6 +10,8 @@ from tests.support.waiting import wait_until
 from waypost._calls.balancer import Balancer
 from waypost.integrations.httpx import AsyncTransport
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.blocked_hosts("web.a", "web.b")
 async def test_url_host_can_name_a_site(network: SiteNetwork) -> None:

@@ -1,9 +1,13 @@
 """The services of a linked site are known when consumers report failing calls to them."""
 
+import pytest
+
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
 from waypost._protocol.reports.traffic import CallCounts, TrafficReport
 from waypost.model import validate_service
+
+pytestmark = pytest.mark.slow
 
 
 async def test_only_existing_remote_services_are_failing(network: SiteNetwork) -> None:

@@ -1,11 +1,15 @@
 """Tests for watches that include the instances of other sites."""
 
+import pytest
+
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.recorders import Reader
 from waypost._protocol.native.commands import Register
 from waypost._server.registry.reads.watches import WatchOptions
 from waypost.model import Instance
+
+pytestmark = pytest.mark.slow
 
 
 async def test_merged_watch_resumes_after_a_long_history(network: SiteNetwork) -> None:

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 from waypost._client.registry import core_of
 from waypost.errors import TooStale
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("name", ["orders", "orders.b"])

@@ -28,6 +28,8 @@ from waypost._server.registry import observers
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import NO_PORT, Attachment, Instance
 
+pytestmark = pytest.mark.slow
+
 REMOTE = (
     "/v1/health/service/orders?passing&dc=b",
     "/v1/health/service/orders.b?passing",

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.freshness import CUT_OFF_MS
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.fixture
