@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 import waypost
+from tests.support.nodes import running_server
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from waypost._client.registry import Registry
@@ -25,8 +26,8 @@ from waypost.errors import (
 
 
 @asynccontextmanager
-async def connected(address: str, *, timeout: float = 5) -> AsyncIterator[Registry]:
-    async with waypost.connect(address, cache_dir=None, timeout=timeout) as registry:
+async def connected(address: str) -> AsyncIterator[Registry]:
+    async with waypost.connect(address, cache_dir=None) as registry:
         yield registry
 
 
@@ -287,8 +288,9 @@ async def test_resolve_accepts_consistency_and_max_stale(address: str) -> None:
         assert len(exact.instances) == len(bounded.instances) == 1
 
 
-async def test_resolve_rejects_data_older_than_already_seen(address: str) -> None:
-    async with connected(address, timeout=2) as registry:
+@pytest.mark.virtual_time
+async def test_resolve_rejects_data_older_than_already_seen() -> None:
+    async with running_server() as node, connected(node.native_address) as registry:
         await registry.status()
         registry._channel.seen = 10**9
 

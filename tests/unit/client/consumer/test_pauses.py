@@ -73,7 +73,9 @@ async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterato
         machine.server = await asyncio.start_server(machine.relay, "127.0.0.1", 0)
         relayed = f"127.0.0.1:{machine.server.sockets[0].getsockname()[1]}"
         try:
-            async with waypost.connect(relayed, cache_dir=None, timeout=60) as machine.client:
+            async with waypost.connect(
+                relayed, cache_dir=None, timeout=60, connect_timeout=60
+            ) as machine.client:
                 await machine.move(port)
                 await machine.client.service("orders").ready()
                 yield machine

@@ -134,7 +134,8 @@ async def test_instance_is_starting_until_its_check_passes(address: str) -> None
     port = server.sockets[0].getsockname()[1]
     async with waypost.connect(address, cache_dir=None) as registry, server:
         watch = registry.watch("c1")
-        async with registry.register("c1", port=port, checks=[Check(tcp=True, interval=1)]):
+        check = Check(tcp=True, interval=1, timeout=60)
+        async with registry.register("c1", port=port, checks=[check]):
             received: list[tuple[str, str]] = []
             async for change in watch:
                 received.append((change.kind, change.record.health))

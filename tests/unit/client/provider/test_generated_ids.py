@@ -116,6 +116,7 @@ async def test_either_process_at_an_address_can_leave(
     assert both[1].instance.id == default_id(ORDERS)
 
 
+@pytest.mark.virtual_time
 async def test_drain_may_coincide_with_a_takeover(
     node: LocalServer, old: Registry, new: Registry
 ) -> None:

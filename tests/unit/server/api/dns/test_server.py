@@ -277,11 +277,8 @@ async def test_only_foreign_names_are_forwarded() -> None:
         assert code(DNSRecord.parse(await dns.send(bytes(plain.pack())))) == "REFUSED"
 
 
-async def test_mismatched_upstream_reply_falls_back_to_next_server(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("waypost._server.api.dns.forwarder.WAIT_S", 0.2)
-
+@pytest.mark.virtual_time
+async def test_mismatched_upstream_reply_falls_back_to_next_server() -> None:
     async with (
         upstream(wrong_id=True) as (mismatching, first),
         upstream() as (_, second),
@@ -386,6 +383,7 @@ async def test_truncated_upstream_reply_is_fetched_over_tcp(
             assert code(answer) == "SERVFAIL"
 
 
+@pytest.mark.virtual_time
 async def test_oversized_forwarded_reply_is_truncated() -> None:
     long = "\n".join(f"www.example.org 60 A 192.0.2.{n}" for n in range(100))
     async with (

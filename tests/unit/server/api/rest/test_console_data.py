@@ -177,6 +177,7 @@ async def test_only_a_new_version_counts_as_a_deployment(rest: RestHarness) -> N
         ("p99", ["slow", "busy", "failing", "down", "hung", "quiet"]),
     ],
 )
+@pytest.mark.virtual_time
 async def test_overview_is_sorted_by_traffic(
     rest: RestHarness, order: str, expected: list[str]
 ) -> None:
