@@ -42,6 +42,10 @@ $(VENV)/.demo: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --editable '.[nacos,xds]' --group demo
 	@touch $(VENV)/.package $@
 
+$(VENV)/.tests: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --no-compile --editable '.[server]' --group test
+	@touch $(VENV)/.package $@
+
 $(VENV)/.adapters: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --editable '.[server]' --group adapters grpcio pytest
 	@touch $@
@@ -54,7 +58,7 @@ $(VENV)/.docs: $(VENV)/.package
 	$(INSTALL) --group docs
 	@touch $@
 
-# pip would take a minute to compile these packages, and 'make test' imports only a tenth of them.
+# pip would take a minute to compile these packages, and the tests import only a tenth of them.
 $(VENV)/.dev: $(VENV)/.package $(VENV)/.xds-decoder
 	$(INSTALL) --no-compile --group dev
 	@touch $@
@@ -67,14 +71,6 @@ $(VENV)/.xds-decoder: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --no-compile --no-deps --target $(DECODER) --group xds-decoder
 	find $(DECODER)/google $(DECODER)/opentelemetry -name __init__.py -delete
 	echo ../../xds-decoder > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/xds-decoder.pth"
-	@touch $@
-
-# Compile the modules of 'make test' in advance, so that two cores share the work.
-# The run of the tests reports any error.
-$(VENV)/.tests: $(VENV)/.dev
-	@for half in tests/unit/server 'tests/unit --ignore=tests/unit/server'; do \
-		$(BIN)/python -m pytest --collect-only $(LIGHT) $$half >/dev/null 2>&1 & \
-	done; wait
 	@touch $@
 
 # Some packages contain templates that are not valid Python.
@@ -107,8 +103,8 @@ images: $(STAMP)  ## Update the diagrams and screenshots of the docs (needs Grap
 	$(BIN)/python -m docgen.diagrams
 	$(BIN)/python -m tests.system.console.screenshots --docs docs/images
 
-test: $(VENV)/.tests  ## Run the unit tests, which need only Python (5 to 10 minutes)
-	$(if $(filter Linux,$(shell uname)),$(FORKED),$(PYTEST)) $(LIGHT) tests/unit -m "not prove"
+test: $(VENV)/.tests  ## Run the quick unit tests, and a few with real processes (about 2 minutes)
+	$(if $(filter Linux,$(shell uname)),$(FORKED),$(PYTEST)) $(LIGHT) tests -m quick
 
 test-kubernetes: WORKERS = 4
 test-kubernetes: $(STAMP)  ## Test on a disposable cluster (needs TEST_KUBECONFIG, TEST_IMAGE and TEST_GO_IMAGE)

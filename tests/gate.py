@@ -1,14 +1,32 @@
-"""Pytest plugin that gives the marker ``gate`` to the system and interop tests of ``.ci/run``.
+"""Pytest plugin that divides the tests of ``.ci/run`` between the markers ``quick`` and ``gate``.
 
-The gate has every system test on virtual time, and the tests below. Each test with real processes
-costs time and can fail on a busy machine, so list only one for each thing that users run. It must
-not download anything.
+``make test`` runs ``quick``: the unit tests without the marker ``slow``, and ``QUICK_TESTS``. The
+rest of ``.ci/run`` runs ``gate``: the other unit tests, every system test on virtual time, and
+``TESTS``. No test gets both markers, and a test with the marker ``prove`` gets neither.
+
+Each test with real processes costs time and can fail on a busy machine, so list only one for each
+thing that users run. It must not download anything.
 """
 
+import functools
+import re
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
+
+_ROOT: Final = Path(__file__).parent.as_posix()
+_SLOW_MODULE: Final = re.compile(r"^pytestmark = (.*|\[\s+)pytest\.mark\.slow\b", re.MULTILINE)
+
+QUICK_TESTS: Final[dict[str, tuple[str, ...]]] = {
+    "system/processes/test_cluster.py": ("test_acknowledged_writes_survive_leader_failure",),
+    "system/integrations/test_call_settings.py": ("test_running_program_follows_each_policy",),
+    "system/cli/test_wrapper.py": ("test_listening_program_is_registered_once_it_accepts",),
+    "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call[named]",),
+    "system/processes/test_rollback.py": (),
+}
+"""A test for each promise of the README. It may need only the dependency group ``test``."""
 
 _SERVERS: Final = (
     "uvicorn", "uvicorn-workers", "gunicorn", "gunicorn-gevent", "gunicorn-uvicorn", "granian",
@@ -44,7 +62,6 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_gunicorn_worker_of_another_user_logs_in[False]",
     ),
     "system/cli/test_wrapper.py": (
-        "test_listening_program_is_registered_once_it_accepts",
         "test_ctrl_c_is_delivered_once_after_the_drain",
         "test_killing_the_wrapper_ends_the_program[workers]",
     ),
@@ -65,9 +82,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_prometheus_discovers_only_granted_services",
         "test_grpc_authenticates_with_a_certificate",
     ),
-    # A killed leader on each engine, and a restore
+    # A killed leader of etcd, a killed node, and a restore
     "system/processes/test_cluster.py": (
-        "test_acknowledged_writes_survive_leader_failure",
         "test_acknowledged_writes_survive_the_loss_of_the_etcd_leader",
     ),
     "system/processes/test_durability.py": (
@@ -94,23 +110,55 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "gate: runs in .ci/run; see tests/gate.py")
+    config.addinivalue_line("markers", "quick: runs in 'make test'; see tests/gate.py")
+    config.addinivalue_line("markers", "gate: runs in the rest of .ci/run; see tests/gate.py")
 
 
-@pytest.hookimpl(tryfirst=True)  # The option -m must see the marker.
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep ``-m quick`` from importing other modules, whose libraries may not be installed."""
+    if config.option.markexpr != "quick":
+        return None
+    files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
+    return None if any(map(_may_have_quick_tests, files)) else True
+
+
+@functools.cache
+def _may_have_quick_tests(path: Path) -> bool:
+    file = _name_of(path)
+    if file.startswith("unit/") and path.suffix == ".py":
+        return not _SLOW_MODULE.search(path.read_text("utf-8"))
+    return file in QUICK_TESTS
+
+
+def _name_of(path: Path) -> str:
+    return path.as_posix().removeprefix(f"{_ROOT}/")
+
+
+@pytest.hookimpl(tryfirst=True)  # The option -m must see the markers.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    listed = {(file, name) for file, names in TESTS.items() for name in names or ("",)}
-    missing = listed.copy()
+    quick, gate = _entries_of(QUICK_TESTS), _entries_of(TESTS)
+    missing = quick | gate
     for item in items:
-        file = item.nodeid.partition("::")[0].removeprefix("tests/")
         if item.get_closest_marker("prove"):
             continue
-        entries = listed & {(file, name) for name in ("", item.name, item.name.partition("[")[0])}
+        file = _name_of(item.path)
+        entries = {(file, name) for name in ("", item.name, item.name.partition("[")[0])}
         missing -= entries
-        if entries or (file.startswith("system/") and item.get_closest_marker("virtual_time")):
+        if file.startswith("unit/"):
+            is_quick = _may_have_quick_tests(item.path) and not item.get_closest_marker("slow")
+            item.add_marker("quick" if is_quick else "gate")
+        elif entries & quick:
+            item.add_marker("quick")
+        elif entries & gate or (
+            file.startswith("system/") and item.get_closest_marker("virtual_time")
+        ):
             item.add_marker("gate")
     if missing and config.option.check_gate:
         raise pytest.UsageError(f"The gate lacks {sorted(missing)}. Update tests/gate.py.")
+
+
+def _entries_of(tests: dict[str, tuple[str, ...]]) -> set[tuple[str, str]]:
+    return {(file, name) for file, names in tests.items() for name in names or ("",)}
 
 
 @pytest.hookimpl(wrapper=True)

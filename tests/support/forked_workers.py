@@ -1,7 +1,7 @@
 """Pytest plugin that collects the tests once, and runs them in ``--forks`` forked processes.
 
 Each worker of pytest-xdist imports and collects all tests again. Together with its messages, that
-would be a sixth of the CPU time of ``make test``. Forking is safe only on Linux, and only if no
+would be a sixth of the CPU time of the unit tests. Forking is safe only on Linux, and only if no
 test module starts a thread or opens a connection when it is imported.
 
 A worker runs one module at a time, and sends the reports of each test to the main process.
