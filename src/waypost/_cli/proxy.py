@@ -11,7 +11,7 @@ import click
 from waypost._cli.options import address_option, json_option, namespace_option, with_options
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import LANE_VARIABLE, NAMESPACE_VARIABLE, NO_NAMESPACE
-from waypost._proxy.upstreams import LOOPBACK, Upstream, open_fixed
+from waypost._proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
 
 if TYPE_CHECKING:
     import ssl

@@ -1,8 +1,9 @@
 """The local proxy, which gives programs in any language the balancer of ``_calls``.
 
-The proxy is an adapter, so it has no rule for balancing or retries.
+The proxy is an adapter, so it has no rule for balancing or retries. Its connections are those of
+``_net``.
 
-``upstreams`` opens the ports, and ``server`` accepts their connections. An HTTP ``caller`` starts
-an ``exchange`` for each request. Its ``http_call`` sends the request over a connection to an
-``instance``. TCP connections and upgraded HTTP connections go through a ``tunnel``.
+``server`` accepts the connections to the ports of ``outbound``, which chooses the instances.
+``forward`` joins a caller's HTTP stream to that of an instance, and ``blame`` decides which of them
+has caused a failure. TCP connections and upgraded HTTP connections go through a ``tunnel``.
 """

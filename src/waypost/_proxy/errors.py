@@ -3,10 +3,12 @@
 import errno
 import socket
 import ssl
+from http import HTTPStatus
 from typing import Final
 
 from waypost._balance import Outcome
 from waypost._net.host_port import join_host_port
+from waypost._net.http.stream import Part, Response, StreamError, index_of
 from waypost._net.os_errors import failure_reason
 from waypost._protocol.calls.destinations import Destination
 
@@ -45,6 +47,42 @@ class ProxyError(Exception):
 
 def bad_request(message: str) -> ProxyError:
     return ProxyError("http_request_error", message)
+
+
+def response_of(error: ProxyError) -> Part[Response]:
+    """Return the proxy's own response for an error."""
+    text = f"{error.text}\n".encode(errors="replace")
+    headers = [
+        (b"Proxy-Status", b"waypost; error=" + error.kind.encode()),
+        (b"Content-Type", b"text/plain; charset=utf-8"),
+        (b"X-Content-Type-Options", b"nosniff"),
+        (b"Content-Length", b"%d" % len(text)),
+    ]
+    reason = HTTPStatus(error.status).phrase.encode()
+    head = Response(headers, index_of(headers), error.status, reason, ends_upload=True)
+    return Part(head, text, is_last=True)
+
+
+def stream_error(error: StreamError) -> ProxyError:
+    """Describe a stream to an instance that has ended without a response."""
+    if error.kind == "invalid":
+        return ProxyError(
+            "http_protocol_error",
+            f"The instance's response is not valid HTTP/1.1 ({error.detail}). If the instance "
+            "speaks another protocol, write the upstream with https:// or tcp://.",
+        )
+    return ProxyError(
+        "connection_terminated",
+        "The instance closed the connection before its response was complete, and may have acted "
+        "on the request. Check the instance's log.",
+    )
+
+
+def timeout_error(seconds: float, limit: str) -> ProxyError:
+    return ProxyError(
+        "http_response_timeout",
+        f"The instance did not respond within {seconds:.3g} s. Check its load, or raise {limit}.",
+    )
 
 
 def connect_error(error: OSError, to: Destination) -> ProxyError:

@@ -13,10 +13,10 @@ from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._net.event_loop import new_event_loop
 from waypost._os.open_files import raise_files_max
-from waypost._proxy.caller import CallerConnection
-from waypost._proxy.port import LocalPort
-from waypost._proxy.tunnel import TcpCaller
-from waypost._proxy.upstreams import BACKLOG, Upstream
+from waypost._proxy.outbound.http_caller import HttpCaller
+from waypost._proxy.outbound.port import LocalPort
+from waypost._proxy.outbound.tcp_call import TcpCaller
+from waypost._proxy.outbound.upstreams import BACKLOG, Upstream
 from waypost._serving.settings import DRAIN_S, LOOK_S, STREAM_S
 
 
@@ -74,7 +74,7 @@ class Proxy:
         for upstream in self._upstreams:
             port = LocalPort(upstream, self._router, self._allowed_hosts, self._tls_context)
             self._ports.append(port)
-            accept = partial(CallerConnection if upstream.is_http else TcpCaller, port)
+            accept = partial(HttpCaller if upstream.is_http else TcpCaller, port)
             servers += [
                 await port.loop.create_server(accept, sock=each, backlog=BACKLOG)
                 for each in upstream.sockets
@@ -96,7 +96,7 @@ class Proxy:
 
     async def _drain(self, port: LocalPort) -> None:
         """Give requests and streams as much time as ``waypost run`` gives those of a server."""
-        port.is_stopping, began_s = True, monotonic()
+        port.connections.is_stopping, began_s = True, monotonic()
         while port.connections and not self._is_urgent:
             has_requests = any(each.awaits_response for each in port.connections)
             if monotonic() - began_s > (DRAIN_S if has_requests else STREAM_S):
@@ -106,7 +106,7 @@ class Proxy:
             await asyncio.sleep(LOOK_S)
         for each in list(port.connections):
             each.reset()
-            each.transport.abort()
+            each.abort()
         await asyncio.sleep(0)
 
 

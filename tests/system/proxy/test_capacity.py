@@ -15,19 +15,8 @@ import psutil
 import pytest
 
 from tests.support.certificates import Certificates
-from tests.system.proxy.wire import (
-    CHUNKED,
-    UPGRADE,
-    Peer,
-    chunk,
-    length,
-    listen,
-    on_both_loops,
-    proxy_process,
-    request,
-    response,
-    static_registry,
-)
+from tests.support.http_messages import CHUNKED, UPGRADE, chunk, length, request, response
+from tests.system.proxy.wire import Peer, listen, on_both_loops, proxy_process, static_registry
 from waypost._os.open_files import files_max, raise_files_max
 
 pytestmark = [on_both_loops, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]

@@ -8,19 +8,15 @@ from select import select
 
 import pytest
 
+from tests.support.http_messages import CHUNKED, chunk, length, request, response
 from tests.support.replicas import certified
 from tests.support.waiting import poll_until
 from tests.system.proxy.wire import (
-    CHUNKED,
     Peer,
     Service,
-    chunk,
-    length,
     listen,
     on_both_loops,
     proxy_process,
-    request,
-    response,
     static_registry,
 )
 from waypost._calls.instance_pools import UNUSED_S

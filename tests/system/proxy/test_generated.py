@@ -19,18 +19,15 @@ from select import select
 
 import pytest
 
+from tests.support.http_messages import CHUNKED, length, request, response
 from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.system.proxy.wire import (
-    CHUNKED,
     Headers,
     Message,
     Peer,
-    length,
     listen,
     on_both_loops,
     proxy_process,
-    request,
-    response,
     static_registry,
 )
 

@@ -9,28 +9,32 @@ from select import select
 
 import pytest
 
-from tests.support.processes import pause_process, resume_process
-from tests.system.proxy.wire import (
+from tests.support.http_messages import (
+    AMBIGUOUS,
     CHUNKED,
+    LAST_CHUNK,
+    OK,
     SWITCH,
     UPGRADE,
+    chunk,
+    length,
+    request,
+    response,
+)
+from tests.support.processes import pause_process, resume_process
+from tests.system.proxy.wire import (
     Message,
     Peer,
     Service,
-    chunk,
-    length,
     listen,
     on_both_loops,
     proxy_process,
-    request,
-    response,
     static_registry,
 )
 
 pytestmark = on_both_loops
 
-OK = response(b"200 OK", length(2)) + b"ok"
-LAST_CHUNK = chunk(b"")
+PACKAGES_OF_A_CALL = "waypost._proxy", "waypost._net.http", "waypost._net.tunnel"
 
 
 def names(message: Message) -> list[bytes]:
@@ -53,26 +57,6 @@ def test_trailers_are_offered_and_cannot_replace_headers(service: Service) -> No
     head = request(b"POST /", CHUNKED, b"TE: gzip, trailers")
     _, _, arrived = service.forward(head + b"0\r\nHost: other\r\nX-Sum: 1\r\n\r\n")
     assert (arrived.get(b"te"), arrived.trailers) == (b"trailers", [(b"X-Sum", b"1")])
-
-
-AMBIGUOUS = (
-    (length(5), CHUNKED),
-    (CHUNKED, length(5)),
-    (length(5), length(4)),
-    (b"Content-Length: 5, 4",),
-    (b"Content-Length: +5",),
-    (b"Content-Length:",),
-    (b"Content-Length : 5",),
-    (length(1 << 64),),
-    (CHUNKED, CHUNKED),
-    (b"Transfer-Encoding: gzip, chunked",),
-    (b"Transfer-Encoding: chunked, gzip",),
-    (b"Transfer-Encoding: identity",),
-    (b"Transfer-Encoding:", length(5)),
-    (b"X-Folded: a", b" " + CHUNKED),
-    (b"X-Line-Feed: a\n" + CHUNKED,),
-)
-"""Header lines from which two parsers could derive different bodies (RFC 9112, section 6.3)."""
 
 
 def test_ambiguous_framing_is_never_forwarded(service: Service) -> None:
@@ -341,7 +325,7 @@ def test_calls_leave_no_reference_cycles(
     gc.collect()
     # The transports of the standard loop and the clients of earlier tests have their own cycles.
     kinds = [type(each) for each in gc.garbage]
-    assert not {each for each in kinds if each.__module__.startswith("waypost._proxy")}
+    assert not {each for each in kinds if each.__module__.startswith(PACKAGES_OF_A_CALL)}
 
 
 def test_target_with_raw_utf_8_is_forwarded(service: Service) -> None:

@@ -16,35 +16,18 @@ import h11
 import psutil
 import pytest
 
+from tests.support.http_messages import SWITCH, UPGRADE, request
 from tests.support.processes import Cli
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import TIMEOUT_S
 from waypost import Balancer
 from waypost._net.host_port import split_host_port
+from waypost._proxy.outbound.upstreams import open_fixed
 from waypost._proxy.server import Proxy
-from waypost._proxy.upstreams import open_fixed
 
 Headers = list[tuple[bytes, bytes]]
 
 on_both_loops = pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
-CHUNKED = b"Transfer-Encoding: chunked"
-UPGRADE = b"Connection: Upgrade", b"Upgrade: echo"
-
-
-def request(start: bytes = b"GET /", *lines: bytes, version: bytes = b"1.1") -> bytes:
-    return b"\r\n".join((b"%s HTTP/%s" % (start, version), b"Host: localhost", *lines, b"\r\n"))
-
-
-def response(start: bytes = b"200 OK", *lines: bytes, version: bytes = b"1.1") -> bytes:
-    return b"\r\n".join((b"HTTP/%s %s" % (version, start), *lines, b"\r\n"))
-
-
-def length(size: int) -> bytes:
-    return b"Content-Length: %d" % size
-
-
-def chunk(data: bytes) -> bytes:
-    return b"%x\r\n%s\r\n" % (len(data), data)
 
 
 @dataclass
@@ -177,9 +160,6 @@ def proxy_process(
         finally:
             unexpected = [each for each in process.err.splitlines() if "Cannot forward" not in each]
             assert not unexpected, "\n".join(unexpected)
-
-
-SWITCH = response(b"101 Switching Protocols", *UPGRADE)
 
 
 class Service:

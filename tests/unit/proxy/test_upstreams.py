@@ -2,7 +2,7 @@
 
 import pytest
 
-from waypost._proxy.upstreams import loopback_exemptions, open_fixed, open_in_variable
+from waypost._proxy.outbound.upstreams import loopback_exemptions, open_fixed, open_in_variable
 from waypost.errors import Invalid
 
 

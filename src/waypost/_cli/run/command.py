@@ -34,7 +34,12 @@ from waypost._client.settings.variables import (
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._protocol.access.connection_string import may_have_token
-from waypost._proxy.upstreams import Upstream, loopback_exemptions, open_fixed, open_in_variable
+from waypost._proxy.outbound.upstreams import (
+    Upstream,
+    loopback_exemptions,
+    open_fixed,
+    open_in_variable,
+)
 from waypost._serving import channel
 from waypost._serving.settings import DRAIN_S, STREAM_S, InstanceSettings, service_of
 from waypost._serving.sockets import open_ready_port

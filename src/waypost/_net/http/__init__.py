@@ -1,1 +1,6 @@
-"""HTTP messages and connections."""
+"""HTTP messages and connections.
+
+``stream`` is the interface to one request and its response, and knows no version of HTTP.
+``h1_server`` and ``h1_client`` provide streams on HTTP/1.1 connections, whose bytes ``h1_codec``
+reads and writes without I/O. The registry's own HTTP server shares only ``request_parser``.
+"""

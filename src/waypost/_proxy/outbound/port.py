@@ -9,22 +9,21 @@ from typing import Final, TypeVar
 
 from waypost._balance import Outcome
 from waypost._calls.balancer import CallRouter
-from waypost._calls.call import shorter
+from waypost._calls.call import BalancedCall, shorter
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.loops import AsyncCall
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost._client.settings.lanes import Mark, mark_of
+from waypost._net.connection import Connection, Connections
 from waypost._net.tls import TlsTransport
 from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost._proxy.connection import Connection, Connections
 from waypost._proxy.errors import ProxyError, connect_error
-from waypost._proxy.instance import ConnectionPool
-from waypost._proxy.upstreams import Upstream
+from waypost._proxy.outbound.pools import ConnectionPool
+from waypost._proxy.outbound.upstreams import Upstream
 from waypost.errors import WaypostError
 from waypost.model._names import split_lane
 
@@ -52,7 +51,7 @@ class LocalPort:
         self.loop = asyncio.get_running_loop()
         self.pools = InstancePools(ConnectionPool)
         self.connections = Connections()
-        self.is_stopping = self.has_had_input = False
+        self.has_had_request = False
         self.has_tcp_responses = False
         """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
         self._log_limit = LogLimit(1, _LOG_EVERY_S)
@@ -98,7 +97,7 @@ class LocalPort:
             log.warning("Cannot forward to %s. %s", self.upstream.host, error.text)
 
 
-class ProxyCall(AsyncCall[_R]):
+class ProxyCall(BalancedCall[_R]):
     """A call whose attempts raise ``ProxyError``."""
 
     port: LocalPort

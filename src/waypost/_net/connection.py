@@ -1,4 +1,4 @@
-"""The flow control that all connections of the proxy share."""
+"""The flow control, and the ways to close, that HTTP connections and tunnels share."""
 
 import asyncio
 import errno
@@ -12,25 +12,36 @@ from contextlib import suppress
 from typing import Final, cast
 
 BUFFER_BYTES: Final = 64 * 1024
-"""How much input may wait for the other side. It is also the largest body that can be retried.
-
-The size covers ordinary API requests, and equals the write buffer of an asyncio transport.
-"""
+"""How much input may wait for the other side. It equals the write buffer of a transport."""
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 9}
 """The defaults of Go's dialer, which detect a dead peer within 150 seconds."""
 _NO_LINGER: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 
 
 class Connections(set["Connection"]):
-    """The open connections of one local port."""
+    """The open connections of one listener, and those that it has opened for its requests."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.with_postponed: list[Connection] = []
+        self.is_stopping = False
+        """Whether connections close after their current request."""
+        self.requests = 0
+        """The number of HTTP requests in progress."""
+        self.with_input: list[BatchedConnection] = []
+        self.with_output: list[BatchedConnection] = []
 
-    def write_postponed(self) -> None:
-        connections, self.with_postponed = self.with_postponed, []
-        for each in connections:
+    def run_batch(self) -> None:
+        """Deliver all input that waits, and then write all output. See ``BatchedConnection``."""
+        for each in self.with_input:
+            try:
+                each.deliver()
+            except Exception as error:  # noqa: BLE001
+                each.abort()  # A transport does the same if its protocol raises an exception.
+                context = {"message": "A connection cannot deliver its input.", "exception": error}
+                each.loop.call_exception_handler(context)
+        self.with_input.clear()
+        writers, self.with_output = self.with_output, []
+        for each in writers:
             each.write()
 
 
@@ -42,15 +53,15 @@ class Connection(asyncio.Protocol, ABC):
     def __init__(self, open_connections: Connections) -> None:
         self.open_connections = open_connections
         self.is_full = False
-        """Whether the peer reads more slowly than the proxy writes."""
+        """Whether the peer reads more slowly than this side writes."""
         self.is_reading = True
         self.has_eof = False
         self.loop = asyncio.get_running_loop()
-        self._postponed = b""
+        self._postponed: bytes = b""
 
     @abstractmethod
-    def advance(self) -> None:
-        """Forward all that can be forwarded now, and pause or resume reading."""
+    def on_writable(self) -> None:
+        """Continue to write, because the peer has caught up."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -73,22 +84,12 @@ class Connection(asyncio.Protocol, ABC):
     def resume_writing(self) -> None:
         self.is_full = False
         # A transport does not expect to be closed while it calls this method.
-        self.loop.call_soon(self.advance)
+        self.loop.call_soon(self.on_writable)
 
     def set_reading(self, is_reading: bool) -> None:
         if is_reading != self.is_reading and not (self.has_eof or self.transport.is_closing()):
             self.is_reading = is_reading
             (self.transport.resume_reading if is_reading else self.transport.pause_reading)()
-
-    def write_soon(self, data: bytes) -> None:
-        """Write in the next iteration of the event loop, together with the other connections.
-
-        Under load, that saves about 8% of the CPU time. It would only delay a single call.
-        """
-        self._postponed += data
-        if not (waiting := self.open_connections.with_postponed):
-            self.loop.call_soon(self.open_connections.write_postponed)
-        waiting.append(self)
 
     def write(self, data: bytes = b"") -> None:
         if self._postponed:
@@ -113,6 +114,10 @@ class Connection(asyncio.Protocol, ABC):
         self.write()
         if not self.transport.is_closing():
             self.transport.close()
+
+    def abort(self) -> None:
+        """Close the connection without sending the rest of its output."""
+        self.transport.abort()
 
     def was_reset(self) -> bool:
         """Return True if the end of the input is a reset. Only the first call can detect that.
@@ -145,11 +150,46 @@ class Connection(asyncio.Protocol, ABC):
 
     @property
     def awaits_response(self) -> bool:
-        """Whether a caller waits for a response that has not begun."""
+        """Whether a client waits for a response that has not begun."""
         return False
 
     def close_if_idle(self) -> None:
         """Close the connection if that interrupts nothing."""
 
     def close_if_unused(self) -> None:
-        """Close the connection if no caller needs it. The proxy calls this method every second."""
+        """Close the connection if it is no longer needed. Call this method every second."""
+
+
+class BatchedConnection(Connection):
+    """An HTTP connection that, beside other requests, takes each step together with theirs.
+
+    An iteration of the event loop parses the input of all connections, then delivers it, and then
+    writes. Repeating a short step suits the processor's caches, and saves about 15% of the CPU time
+    under load. A request that is alone skips the batch, which would only delay it.
+    """
+
+    @abstractmethod
+    def deliver(self) -> None:
+        """Pass on the parsed input, if there is any."""
+
+    def deliver_soon(self, size: int) -> None:
+        """Deliver now or in the next batch, after a read of this many bytes."""
+        others = self.open_connections
+        # More reads may follow a large one at once, and only a delivery can pause them.
+        if others.requests < 2 or size >= BUFFER_BYTES:
+            self.deliver()
+            return
+        if not (others.with_input or others.with_output):
+            self.loop.call_soon(others.run_batch)
+        others.with_input.append(self)
+
+    def write_last(self, data: bytes) -> None:
+        """Write the end of a message, now or in the next batch."""
+        others = self.open_connections
+        if others.requests < 2:
+            self.write(data)
+            return
+        self._postponed += data
+        if not (others.with_input or others.with_output):
+            self.loop.call_soon(others.run_batch)
+        others.with_output.append(self)

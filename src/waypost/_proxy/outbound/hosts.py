@@ -11,10 +11,10 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from waypost._net.host_port import parse_host_port
+from waypost._net.http.stream import Request
 from waypost._net.ip import is_loopback
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError, bad_request
-from waypost._proxy.messages import Request
 
 _URL: Final = re.compile(rb"(?i)(?:(?P<scheme>https?|wss?):)?//(?P<host>[^/?#]*)(?P<rest>.*)")
 
@@ -36,17 +36,16 @@ class Hosts:
         Raises:
             ProxyError: The request is not allowed, or has no valid host.
         """
-        fields = request.fields
+        headers = request.by_name
         if request.target[:1] != b"/" and request.target != b"*":
             _to_origin_form(request)
-        if (origin := fields.get(b"origin")) is not None:
+        if (origin := headers.get(b"origin")) is not None:
             name, _ = _split(origin.rpartition(b"://")[2])
             if not (self._is_local(name) or name in self._service_names):
                 self._require_allowed("Origin", name)
-        elif fields.get(b"sec-fetch-site") == b"cross-site" and not self._allowed:
+        elif headers.get(b"sec-fetch-site") == b"cross-site" and not self._allowed:
             raise _denial("a request that another web site has caused", "NAME")
-        host = fields.get(b"host", b"")
-        if host == self._own_host or (request.is_http_10 and not host):
+        if (host := request.authority) is None or host == self._own_host:
             return b""
         name, port = _split(host)
         if not name:
@@ -82,7 +81,7 @@ def _to_origin_form(request: Request) -> None:
     """Move the host of an absolute target into ``Host`` (RFC 9112, section 3.2.2)."""
     if (url := _URL.fullmatch(request.target)) is None:
         raise bad_request("The request's target is not valid. Send a path, such as /orders.")
-    request.fields[b"host"], request.target = url["host"], b"/" + url["rest"].removeprefix(b"/")
+    request.authority, request.target = url["host"], b"/" + url["rest"].removeprefix(b"/")
 
 
 def _split(host: bytes) -> tuple[str, int]:

@@ -1,0 +1,191 @@
+"""The client's side of an HTTP/1.1 connection, which carries one stream at a time.
+
+A connection is reusable only if its request and its response have both ended, and no further byte
+has arrived.
+"""
+
+from abc import abstractmethod
+from collections import deque
+from time import monotonic
+
+from waypost._net.connection import BatchedConnection, Connections
+from waypost._net.http.h1_codec import (
+    Framing,
+    Http1Response,
+    ResponseReader,
+    encode_chunk,
+    encode_request,
+)
+from waypost._net.http.stream import (
+    CLOSED,
+    ClientStream,
+    Part,
+    Receiver,
+    Request,
+    Response,
+    StreamError,
+)
+from waypost._net.tunnel import TunnelEnd
+
+
+class Http1Client(BatchedConnection):
+    """Reads the responses, and decides whether the connection can carry another request."""
+
+    def __init__(self, open_connections: Connections) -> None:
+        super().__init__(open_connections)
+        self.stream: _Stream | None = None
+        self.reader = ResponseReader()
+        self.received_s = monotonic()
+        self._parts = deque[Part[Http1Response]]()
+
+    def open_stream(self) -> ClientStream:
+        """Return the stream for a request. The connection must be new or reusable."""
+        self.stream = _Stream(self)
+        return self.stream
+
+    @abstractmethod
+    def on_reusable(self, response: Http1Response) -> None:
+        """Keep the connection for another request, after this response."""
+
+    def on_request_lost(self) -> None:
+        """Note that the server has ended the connection instead of responding."""
+
+    def data_received(self, data: bytes) -> None:
+        if self.stream is None:  # For example, a 408 precedes an idle timeout.
+            self.abort()
+        else:
+            self.received_s = monotonic()
+            self._parts += self.reader.read(data)
+            self.deliver_soon(len(data))
+
+    def deliver(self) -> None:
+        while self._parts and (stream := self.stream) is not None:
+            part = self._parts.popleft()
+            receiver, response = stream.receiver, part.head
+            if response is not None and (response.status >= 200 or response.upgrade):
+                stream.response = response
+            if part.is_last:
+                stream.is_received = True
+                if stream.is_sent:
+                    self.end_stream(stream)
+            receiver.on_part(part)
+        if self.reader.error:
+            self.fail(StreamError("invalid", self.reader.error))
+
+    def end_stream(self, stream: "_Stream") -> None:
+        """Reuse or close the connection, after both messages have ended."""
+        response = stream.response
+        assert response is not None
+        self._detach()
+        # A server that has not read a body may take it for another request, and respond again.
+        may_be_unread = stream.body_sent_s and (
+            stream.body_sent_s > self.received_s
+            or response.status >= 300
+            or stream.method in (b"GET", b"HEAD")
+            or self.transport.get_write_buffer_size()
+        )
+        is_spoiled = self._postponed or self.reader.error or stream.is_half_closed
+        if may_be_unread or is_spoiled or response.ends_upload:
+            self.close()
+            return
+        if not self.is_reading:
+            self.set_reading(True)
+        self.on_reusable(response)
+
+    def on_writable(self) -> None:
+        if self.stream is not None:
+            self.stream.receiver.on_writable()
+
+    def eof_received(self) -> None:
+        self.deliver()
+        response = self.stream and self.stream.response
+        if response and response.framing == "close" and not self.was_reset():
+            self._parts.append(Part(is_last=True))
+            self.deliver()
+        self.fail(CLOSED)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self.deliver()
+        self.fail(CLOSED)
+        self.reader.close()
+
+    def fail(self, error: StreamError) -> None:
+        """Close the connection, and pass the reason to its stream."""
+        if (stream := self.stream) is None:
+            self.abort()
+            return
+        receiver = stream.receiver
+        self.abort()
+        if stream.response is None:
+            self.on_request_lost()
+        receiver.on_error(error)
+
+    def abort(self) -> None:
+        self._detach()
+        if not self.transport.is_closing():
+            self.transport.abort()
+
+    def take_over(self) -> TunnelEnd:
+        self._detach()
+        self.reader.close()
+        return TunnelEnd.taking_over(self, b"".join(part.data for part in self._parts))
+
+    def _detach(self) -> None:
+        if self.stream is not None:
+            del self.stream.receiver  # The receiver refers to its stream.
+            self.stream = None
+
+
+class _Stream:
+    """A ``ClientStream``, which chooses the framing of its request."""
+
+    receiver: Receiver[Response]
+
+    def __init__(self, connection: Http1Client) -> None:
+        self._connection, self.method = connection, b""
+        self._framing: Framing = "length"
+        self.response: Http1Response | None = None
+        """The head of the final response."""
+        self.body_sent_s = 0.0
+        """The time of the latest part of the body, or 0 if the body is empty so far."""
+        self.is_sent = self.is_received = self.is_half_closed = False
+
+    @property
+    def is_full(self) -> bool:
+        return self._connection.is_full
+
+    def send(self, part: Part[Request]) -> None:
+        connection, request, data = self._connection, part.head, b""
+        if connection.stream is not self:
+            return
+        if request is not None:
+            if request.has_body and b"content-length" not in request.by_name:
+                self._framing = "chunks"
+            self.method, data = request.method, encode_request(request, self._framing)
+            connection.reader.expect(request.method, bool(request.upgrade))
+        data += encode_chunk(part) if self._framing == "chunks" else part.data
+        if part.data or self.body_sent_s:
+            self.body_sent_s = monotonic()
+        self.is_sent = part.is_last
+        (connection.write_last if part.is_last else connection.write)(data)
+        if self.is_sent and self.is_received:
+            connection.end_stream(self)
+        elif request is not None and connection.transport.is_closing():
+            connection.fail(CLOSED)
+
+    def set_reading(self, is_wanted: bool) -> None:
+        if self._connection.stream is self:
+            self._connection.set_reading(is_wanted)
+
+    def half_close(self) -> None:
+        if self._connection.stream is self:
+            self.is_half_closed = True
+            self._connection.write_eof()
+
+    def abort(self) -> None:
+        if self._connection.stream is self:
+            self._connection.abort()
+
+    def take_over(self) -> TunnelEnd:
+        return self._connection.take_over()

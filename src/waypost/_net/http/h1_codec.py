@@ -1,0 +1,392 @@
+"""Reads and writes HTTP/1.1 messages (RFC 9112), without I/O.
+
+The readers return only what llhttp has parsed, without the headers that describe the connection.
+The writers frame each body themselves. A peer therefore cannot disagree with a proxy about where a
+forwarded message ends.
+"""
+
+import re
+from collections import deque
+from collections.abc import Sequence
+from typing import Final, Generic, Literal, TypeVar
+
+import httptools
+
+from waypost._net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
+from waypost._net.http.stream import Head, Header, Part, Request, Response, without
+
+HEAD_BYTES_MAX: Final = 1 << 20
+"""The limit on an unfinished head or trailers. Go's server has this limit, and most have less."""
+_PER_HOP: Final = frozenset((
+    b"connection", b"keep-alive", b"proxy-authorization", b"proxy-connection", b"te",
+    b"transfer-encoding", b"upgrade", b"host",
+))  # fmt: skip
+"""The hop-by-hop headers and ``Host``, which become attributes of a head or are dropped."""
+_CHUNKED: Final = b"Transfer-Encoding: chunked"
+_HTTP_UPGRADES: Final = (b"h2", b"http/", b"tls")
+"""Offers to change HTTP itself. After such an upgrade, all requests would go to one server."""
+_RAW_TARGET: Final = re.compile(rb"[A-Z]+ (/[!-~\x80-\xff]*) ")
+_NO_HTTP_2: Final = "This port does not serve HTTP/2. Use HTTP/1.1, or xDS for gRPC."
+_join_header: Final = b": ".join
+
+Framing = Literal["none", "length", "chunks", "close"]
+"""How the end of a body is marked (RFC 9112, section 6.3)."""
+_H = TypeVar("_H", bound=Head)
+
+
+class Http1Request(Request, gc=False):
+    is_http_10: bool = False
+    keeps_alive: bool = False
+
+
+class Http1Response(Response, gc=False):
+    """A response, whose ``ends_upload`` is True if the connection closes after it."""
+
+    framing: Framing = "none"
+
+
+def encode_request(request: Request, framing: Framing) -> bytes:
+    """Return the head of a request."""
+    start = b"%s %s HTTP/1.1\r\nHost: %s" % (
+        request.method,
+        request.target,
+        request.authority or b"",
+    )
+    lines = [start, *map(_join_header, request.headers)]
+    if framing == "chunks":
+        lines.append(_CHUNKED)
+    if request.upgrade:
+        lines += b"Connection: Upgrade", b"Upgrade: " + request.upgrade
+    elif request.accepts_trailers:
+        lines += b"Connection: TE", b"TE: trailers"
+    lines.append(b"\r\n")
+    return b"\r\n".join(lines)
+
+
+def encode_response(response: Response, framing: Framing = "none", option: bytes = b"") -> bytes:
+    """Return the head of a response. ``option`` is the value of its ``Connection`` header."""
+    start = b"HTTP/1.1 %d %s" % (response.status, response.reason)
+    lines = [start, *map(_join_header, response.headers)]
+    if framing == "chunks":
+        lines.append(_CHUNKED)
+    if response.upgrade:
+        lines += b"Connection: Upgrade", b"Upgrade: " + response.upgrade
+    elif option:
+        lines.append(b"Connection: " + option)
+    lines.append(b"\r\n")
+    return b"\r\n".join(lines)
+
+
+def encode_chunk(part: Part[Head]) -> bytes:
+    """Return the data of a part in the chunked coding. A last part also ends the body."""
+    chunk = b"%x\r\n%s\r\n" % (len(part.data), part.data) if part.data else b""
+    if part.is_last:
+        chunk += b"\r\n".join((b"0", *map(_join_header, part.trailers), b"\r\n"))
+    return chunk
+
+
+def has_no_body(method: bytes, status: int) -> bool:
+    """Return True if a final response ends with its head, whatever its headers announce."""
+    return method == b"HEAD" or status in (204, 304)
+
+
+class _Messages(Generic[_H]):
+    """Collects the headers and bodies that ``httptools`` reports, and turns them into parts."""
+
+    def __init__(self) -> None:
+        self.headers: list[Header] = []
+        self.by_name: dict[bytes, bytes] = {}
+        self.per_hop: dict[bytes, bytes] = {}
+        self.is_in_body = False
+        self._head: _H | None = None
+        self._chunks: list[bytes] = []
+        self._parts: list[Part[_H]] = []
+        self._unfinished_bytes = 0
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        key, value = name.lower(), value.rstrip()
+        if key in _PER_HOP:
+            index = self.per_hop
+        else:
+            index = self.by_name
+            self.headers.append((name, value))
+        index[key] = index[key] + b"," + value if key in index else value
+
+    def forget_headers(self) -> None:
+        self.headers, self.by_name, self.per_hop = [], {}, {}
+
+    def begin(self, head: _H) -> None:
+        """Start a message, whose head has taken the headers so far."""
+        if (options := self.per_hop.get(b"connection")) and options != b"keep-alive":
+            # Without its length, a body would be read as the next message.
+            head.remove({e.strip() for e in options.lower().split(b",")} - {b"content-length"})
+        self._head, self.is_in_body = head, True
+        self.headers, self.by_name, self.per_hop = [], {}, {}
+
+    def on_body(self, data: bytes) -> None:
+        if self.is_in_body:
+            self._chunks.append(data)
+
+    def on_message_complete(self) -> None:
+        if self.is_in_body:
+            trailers: Sequence[Header] = ()
+            if self.headers or self.per_hop:
+                trailers = without(self.headers, (b"content-length",))
+                self.forget_headers()
+            self._parts.append(Part(self._head, b"".join(self._chunks), True, trailers))
+            self._head, self._chunks, self.is_in_body = None, [], False
+
+    def end_part(self) -> None:
+        """Make a part of the head and the data of a message that continues."""
+        self._parts.append(Part(self._head, b"".join(self._chunks)))
+        self._head, self._chunks = None, []
+
+    def take_parts(self, size: int) -> list[Part[_H]]:
+        """Return the parts from a read of this many bytes."""
+        if self._head is not None or self._chunks:
+            self.end_part()
+        parts, self._parts = self._parts, []
+        self._unfinished_bytes = 0 if parts else self._unfinished_bytes + size
+        return parts
+
+    @property
+    def has_long_head(self) -> bool:
+        """Whether the unfinished head, chunk header or trailers exceed the limit."""
+        return self._unfinished_bytes > HEAD_BYTES_MAX
+
+    @property
+    def is_chunked(self) -> bool:
+        coding = self.per_hop[b"transfer-encoding"]
+        return coding.lower() == b"chunked" and b"content-length" not in self.by_name
+
+    @property
+    def announces_body(self) -> bool:
+        length = self.by_name.get(b"content-length", b"0")
+        return length != b"0" or b"transfer-encoding" in self.per_hop
+
+
+class RequestReader(BaseRequestParser):
+    """Reads the requests on one connection. ``httptools`` calls the ``on_*`` methods.
+
+    Attributes:
+        error: The problem and the fix, if invalid input follows the parts so far. The reader then
+            ignores further input.
+        unparsed: The input after an upgrade offer, or None if no offer waits for its response.
+    """
+
+    def __init__(self) -> None:
+        self._messages = messages = _Messages[Http1Request]()
+        self.on_header, self.on_body = messages.on_header, messages.on_body
+        super().__init__()
+        self.error, self._raw_target = "", b""
+        self.unparsed: bytes | None = None
+
+    def read(self, data: bytes) -> list[Part[Http1Request]]:
+        """Return the parts that this input completes."""
+        if self.unparsed is not None:
+            self.unparsed += data
+            return []
+        if self.error:
+            return []
+        size = len(data)
+        if not (self.is_in_request or data.isascii()) and (line := _RAW_TARGET.match(data)):
+            # llhttp rejects a target that is not ASCII, which curl sends and Go accepts.
+            self._raw_target, data = line[1], data.replace(line[1], b"/", 1)
+        try:
+            while again := self.feed(data):
+                data = again
+        except ProxyRequest:
+            self._fail("This port leads to one service. Use it as the URL, not as $HTTP_PROXY.")
+        except MalformedRequest as error:
+            self._fail(
+                _NO_HTTP_2
+                if data.startswith(b"PRI * ")
+                else f"{error} Fix the request, or use tcp:// for another protocol."
+            )
+        if not (parts := self._messages.take_parts(size)) and self._messages.has_long_head:
+            self._fail("The request's headers exceed 1 MiB. Send the data in the body.")
+        return parts
+
+    def decline_upgrade(self) -> list[Part[Http1Request]]:
+        """Read the input after an upgrade offer as HTTP."""
+        unparsed, self.unparsed = self.unparsed or b"", None
+        return self.read(unparsed)
+
+    def close(self) -> None:
+        """Break the reference cycle with llhttp."""
+        del self._parser
+
+    def on_headers_complete(self) -> None:
+        parser, messages, per_hop = self._parser, self._messages, self._messages.per_hop
+        version, method = parser.get_http_version(), self.unknown_method or parser.get_method()
+        is_http_10, host, upgrade = version != "1.1", per_hop.get(b"host", b""), b""
+        has_coding = b"transfer-encoding" in per_hop
+        if parser.should_upgrade():
+            if is_http_10 or method == b"CONNECT" or not self._may_upgrade():
+                return
+            upgrade, self.unparsed = per_hop[b"upgrade"], b""
+        if has_coding and (is_http_10 or not messages.is_chunked):
+            self._fail("The body has no clear end. Send Content-Length, or chunks in HTTP/1.1.")
+        elif is_http_10 and version != "1.0":
+            self._fail(f"This port does not serve HTTP/{version}. Use HTTP/1.1.")
+        if self.error:
+            return
+        request = Http1Request(
+            messages.headers,
+            messages.by_name,
+            method,
+            self._raw_target or self._url,
+            None if is_http_10 and not host else host,
+            has_coding or b"content-length" in messages.by_name,
+            b"te" in per_hop and b"trailers" in per_hop[b"te"].lower(),
+            upgrade,
+            is_http_10,
+            parser.should_keep_alive(),
+        )
+        self._url = self._raw_target = self.unknown_method = b""
+        messages.begin(request)
+
+    def on_message_complete(self) -> None:
+        self.is_in_request = False
+        self._parsed_count += 1
+        self._messages.on_message_complete()
+
+    def _fail(self, why: str) -> None:
+        self.error = self.error or why
+
+    def _may_upgrade(self) -> bool:
+        offers = self._messages.per_hop.get(b"upgrade", b"").lower().split(b",")
+        return not self._messages.announces_body and all(
+            each and not each.strip().startswith(_HTTP_UPGRADES) for each in offers
+        )
+
+    def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
+        if self.unparsed is None:
+            return super()._after_upgrade_offer(rest)
+        self.unparsed = rest
+        return None
+
+    def _take_lines_without_upgrade(self) -> list[bytes]:
+        messages, self._url = self._messages, b""
+        messages.per_hop.pop(b"upgrade", None)
+        lines = list(map(_join_header, (*messages.headers, *messages.per_hop.items())))
+        messages.forget_headers()
+        return lines
+
+
+class ResponseReader:
+    """Reads the responses on one connection. ``httptools`` calls the ``on_*`` methods.
+
+    After the status 101, all input is the response's body.
+
+    Attributes:
+        error: A clause about the invalid input that follows the parts so far. The reader then
+            ignores further input.
+    """
+
+    def __init__(self, *, is_lenient: bool = False) -> None:
+        """Start without a request.
+
+        A lenient reader accepts common mistakes, and returns a head even if a header is malformed.
+        Use it only for a connection that carries one response, which is not forwarded.
+        """
+        self._messages = messages = _Messages[Http1Response]()
+        self.on_header, self.on_body = messages.on_header, messages.on_body
+        self.on_message_complete = messages.on_message_complete
+        self._parser = httptools.HttpResponseParser(self)
+        self._parser.set_dangerous_leniencies(
+            # llhttp would accept nothing after an interim response with HTTP/1.0 or Connection:
+            # close. ``on_message_begin`` rejects input after the last response.
+            lenient_keep_alive=True,
+            lenient_headers=is_lenient,
+            lenient_chunked_length=is_lenient,
+            lenient_optional_cr_before_lf=is_lenient,
+        )
+        self.error, self._reason = "", b""
+        self._is_lenient, self._has_switched = is_lenient, False
+        self._requests = deque[tuple[bytes, bool]]()
+
+    def expect(self, method: bytes, offers_upgrade: bool = False) -> None:
+        """Announce a request. A response without one is an error."""
+        self._requests.append((method, offers_upgrade))
+
+    def read(self, data: bytes) -> list[Part[Http1Response]]:
+        """Return the parts that this input completes."""
+        messages = self._messages
+        if self._has_switched:
+            return [Part(None, data)]
+        if self.error:
+            return []
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserUpgrade as upgrade:
+            messages.is_in_body = True
+            messages.on_body(data[upgrade.args[0] :])
+        except httptools.HttpParserCallbackError as error:
+            self.error = str(error.__context__)
+        except httptools.HttpParserError as error:
+            self.error = str(error)
+            if self._is_lenient:
+                self._keep_broken_head()
+        if not (parts := messages.take_parts(len(data))) and messages.has_long_head:
+            self.error = "its headers exceed 1 MiB"
+        return parts
+
+    def close(self) -> None:
+        """Break the reference cycle with llhttp."""
+        del self._parser
+
+    def _keep_broken_head(self) -> None:
+        messages, status = self._messages, self._parser.get_status_code()
+        has_status_line = self._reason or messages.headers or messages.per_hop
+        if has_status_line and status >= 200 and self._requests:
+            messages.begin(Http1Response(messages.headers, messages.by_name, status, self._reason))
+
+    def on_message_begin(self) -> None:
+        if not self._requests:
+            raise ValueError("it has no request")
+        self._reason, messages = b"", self._messages
+        if messages.headers or messages.per_hop:  # A body that is not allowed had trailers.
+            messages.forget_headers()
+
+    def on_status(self, reason: bytes) -> None:
+        self._reason += reason
+
+    def on_headers_complete(self) -> None:
+        parser, messages = self._parser, self._messages
+        status, keeps_alive = parser.get_status_code(), parser.should_keep_alive()
+        has_coding = b"transfer-encoding" in messages.per_hop
+        if has_coding and not (self._is_lenient or messages.is_chunked):
+            raise ValueError("its Transfer-Encoding is not chunked")
+        if status < 200:
+            self._begin_informational(status)
+            return
+        framing: Framing = "none"
+        if has_no_body(self._requests.popleft()[0], status):
+            # llhttp expects a body after HEAD. Some servers also send a body that is not allowed,
+            # which must not become the next response.
+            keeps_alive &= not messages.announces_body
+        elif b"content-length" in messages.by_name:
+            framing = "length"
+        else:
+            framing = "chunks" if has_coding else "close"
+        headers, by_name, reason = messages.headers, messages.by_name, self._reason
+        messages.begin(
+            Http1Response(headers, by_name, status, reason, not keeps_alive, b"", framing)
+        )
+        if framing == "none":
+            messages.on_message_complete()
+
+    def _begin_informational(self, status: int) -> None:
+        messages = self._messages
+        if status < 100 or (status == 101 and not self._parser.should_upgrade()):
+            raise ValueError(f"it has the unexpected status {status}")
+        response = Http1Response(messages.headers, messages.by_name, status, self._reason)
+        if status == 101:
+            if not self._requests[0][1]:
+                raise ValueError("it switches protocols without an offer")
+            response.upgrade, self._has_switched = messages.per_hop[b"upgrade"], True
+        messages.begin(response)
+        messages.is_in_body = False  # llhttp ends the message here, but the response continues.
+        if not self._has_switched:
+            messages.end_part()

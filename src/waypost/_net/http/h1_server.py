@@ -1,0 +1,264 @@
+"""The server's side of an HTTP/1.1 connection, whose requests become streams one after another."""
+
+import asyncio
+from abc import abstractmethod
+from collections import deque
+from time import monotonic
+from typing import Final
+
+from waypost._net.connection import BatchedConnection, Connections
+from waypost._net.http.h1_codec import (
+    Framing,
+    Http1Request,
+    RequestReader,
+    encode_chunk,
+    encode_response,
+    has_no_body,
+)
+from waypost._net.http.stream import (
+    CLOSED,
+    Part,
+    Receiver,
+    Request,
+    Response,
+    ServerStream,
+    StreamError,
+)
+from waypost._net.tunnel import TunnelEnd
+
+_HALF_CLOSE_S: Final = 0.1
+"""How soon after its request a client's end of input is a half-close, as from ``nc -N``.
+
+TCP does not show whether such a client still reads. A client that waits for longer before it closes
+has given up.
+"""
+_HALF_CLOSED_S_MAX: Final = 60.0
+"""How long a half-closed client may wait for a response to start, in case it has left after all.
+
+Linux keeps a connection that its program has closed for the same time.
+"""
+_LINGER_S: Final = 5.0
+"""How long unwanted input is discarded before the connection closes, as by default in nginx.
+
+Closing at once would reset the connection, and the client could lose the response.
+"""
+_UNREADABLE: Final = Http1Request([], {}, b"", b"", None)
+"""The request of a stream whose head is invalid."""
+
+
+class Http1Server(BatchedConnection):
+    """Handles keep-alive, pipelining, half-closes and upgrades."""
+
+    def __init__(self, open_connections: Connections) -> None:
+        super().__init__(open_connections)
+        self.stream: _Stream | None = None
+        self.is_finished = False
+        """Whether the connection carries no more HTTP messages."""
+        self._reader = RequestReader()
+        self._parts = deque[Part[Http1Request]]()
+        """The input that waits for the end of the current stream."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._received_s = 0.0
+
+    @abstractmethod
+    def accept(self, stream: ServerStream) -> None:
+        """Give a new stream its receiver."""
+
+    def data_received(self, data: bytes) -> None:
+        if not self.is_finished:
+            self._received_s = monotonic()
+            self._parts += self._reader.read(data)
+            self.deliver_soon(len(data))
+
+    def deliver(self) -> None:
+        """Start the next stream if there is none, and pass on the input of its request."""
+        parts, error, stream = self._parts, self._reader.error, self.stream
+        if stream is None and (parts or error) and not (self.is_full or self.is_finished):
+            request = parts[0].head if parts else None
+            stream = self.stream = _Stream(self, request or _UNREADABLE)
+            self.open_connections.requests += 1
+            self.accept(stream)
+        while stream and self.stream is stream and not stream.is_received and (parts or error):
+            # The part that directly precedes a fault is not worth forwarding.
+            if error and (not parts or (len(parts) == 1 and not parts[0].is_last)):
+                stream.keeps_alive = False
+                stream.receiver.on_error(StreamError("invalid", error))
+                stream.abort()
+                break
+            part = parts.popleft()
+            stream.is_received = part.is_last
+            stream.receiver.on_part(part)
+            if stream.is_sent and stream.is_received and self.stream is stream:
+                self.end_stream(stream)
+        self.regulate()
+
+    def regulate(self) -> None:
+        """Pause or resume reading. It continues after a request, to notice a client that leaves."""
+        stream, reader = self.stream, self._reader
+        is_wanted = stream is None or stream.is_received or stream.is_reading
+        has_room = is_wanted and not (self._parts or reader.unparsed or reader.error)
+        if has_room != self.is_reading and not self.is_finished:
+            self.set_reading(has_room)
+            self._received_s = monotonic()  # The end of the input may have arrived in a pause.
+
+    def on_writable(self) -> None:
+        if self.stream is None:
+            self.deliver()
+        else:
+            self.stream.receiver.on_writable()
+
+    def end_stream(self, stream: "_Stream") -> None:
+        """Continue with the next request or close, after a complete response."""
+        request, reader = stream.request, self._reader
+        self._detach(stream)
+        if stream.keeps_alive and stream.is_received and not self.has_eof:
+            if request.upgrade:
+                self._parts += reader.decline_upgrade()
+            if self._parts or reader.error or not self.is_reading:
+                self.loop.call_soon(self.deliver)  # Other connections get a turn first.
+            return
+        self.is_finished = True
+        may_send_more = not stream.is_received or request.keeps_alive or self._parts or reader.error
+        if may_send_more and not self.has_eof:
+            self.write_eof()
+            self.set_reading(True)
+            self._timer = self.loop.call_later(_LINGER_S, self.close)
+        else:
+            self.close()
+
+    def break_off(self, stream: "_Stream") -> None:
+        """Close the connection, so that an incomplete response cannot look complete."""
+        self._detach(stream)
+        self.is_finished = True
+        (self.reset if stream.framing == "close" else self.close)()
+
+    def take_over(self, stream: "_Stream") -> TunnelEnd:
+        self._detach(stream)
+        self.is_finished = True
+        self._reader.close()
+        return TunnelEnd.taking_over(self, self._reader.unparsed or b"")
+
+    def _detach(self, stream: "_Stream") -> None:
+        self.stream = None
+        self.open_connections.requests -= 1
+        del stream.receiver  # The receiver refers to its stream.
+
+    def eof_received(self) -> bool:
+        self.deliver()
+        self.has_eof = True
+        if (stream := self.stream) is None:
+            self.close()
+        elif stream.is_received and monotonic() - self._received_s < _HALF_CLOSE_S:
+            self._timer = self.loop.call_later(_HALF_CLOSED_S_MAX, self._give_up)
+            stream.receiver.on_half_close()
+        else:
+            receiver = stream.receiver
+            self.break_off(stream)
+            receiver.on_error(CLOSED)
+        return True
+
+    def _give_up(self) -> None:
+        if self.awaits_response:
+            self.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_finished = True
+        super().connection_lost(exc)
+        if (stream := self.stream) is not None:
+            receiver = stream.receiver
+            self._detach(stream)
+            receiver.on_error(CLOSED)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._reader.close()
+
+    @property
+    def awaits_response(self) -> bool:
+        return self.stream is not None and self.stream.framing is None
+
+    def close_if_abandoned(self, paused_s: float) -> None:
+        """Notice a client that has left, if reading has been paused for this long."""
+        is_stuck = not self.is_reading and monotonic() - self._received_s > paused_s
+        if is_stuck and self.awaits_response:
+            self.enable_keepalive()  # The client's FIN may wait behind its data.
+            if self.has_hung_up():
+                self.abort()
+
+    @property
+    def is_idle(self) -> bool:
+        return self.stream is None and not self._reader.is_in_request
+
+    def close_if_idle(self) -> None:
+        if self.is_idle:
+            self.close()
+
+
+class _Stream:
+    """A ``ServerStream``, which chooses the framing of its response."""
+
+    receiver: Receiver[Request]
+
+    def __init__(self, connection: Http1Server, request: Http1Request) -> None:
+        self._connection, self.request, self.keeps_alive = connection, request, request.keeps_alive
+        self.framing: Framing | None = None
+        """The framing of the response, or None until the response starts."""
+        self.is_received = self.is_sent = False
+        self.is_reading = True
+
+    @property
+    def is_full(self) -> bool:
+        return self._connection.is_full
+
+    def send(self, part: Part[Response]) -> None:
+        connection, response, data = self._connection, part.head, b""
+        if connection.stream is not self:
+            return
+        if response is not None:
+            if response.status < 200 and response.is_interim:
+                if not self.request.is_http_10:
+                    connection.write(encode_response(response))
+                return
+            data = self._start(response)
+        if self.framing != "none":
+            data += encode_chunk(part) if self.framing == "chunks" else part.data
+        if not part.is_last:
+            connection.write(data)
+            return
+        connection.write_last(data)
+        self.is_sent = True
+        if self.is_received:
+            connection.end_stream(self)
+        elif not self.keeps_alive:
+            connection.write_eof()
+
+    def _start(self, response: Response) -> bytes:
+        """Decide how the response ends and whether the connection stays open. Return the head."""
+        request = self.request
+        if response.upgrade:
+            self.framing = "length"  # The new protocol delimits its own messages.
+        elif has_no_body(request.method, response.status):
+            self.framing = "none"
+        elif b"content-length" in response.by_name:
+            self.framing = "length"
+        else:
+            self.framing = "close" if request.is_http_10 else "chunks"
+        is_cut = response.ends_upload and not self.is_received
+        if is_cut or self.framing == "close" or self._connection.open_connections.is_stopping:
+            self.keeps_alive = False
+        option = (b"keep-alive" if request.is_http_10 else b"") if self.keeps_alive else b"close"
+        return encode_response(response, self.framing, option)
+
+    def set_reading(self, is_wanted: bool) -> None:
+        if is_wanted != self.is_reading and self._connection.stream is self:
+            self.is_reading = is_wanted
+            self._connection.regulate()
+
+    def half_close(self) -> None:
+        """Do nothing, because the connection closes by itself after its last response."""
+
+    def abort(self) -> None:
+        if (connection := self._connection).stream is self:
+            (connection.end_stream if self.is_sent else connection.break_off)(self)
+
+    def take_over(self) -> TunnelEnd:
+        return self._connection.take_over(self)

@@ -1,0 +1,157 @@
+"""One request and its response, on a connection of any HTTP version.
+
+Framing, keep-alive and the way to abort belong to the connection. A message therefore has no
+hop-by-hop headers. It travels in parts, each of which has all that one read has received, so that
+forwarding a short message takes one call and one write.
+"""
+
+from collections.abc import Container, Iterable, Sequence
+from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from waypost._net.tunnel import TunnelEnd
+
+Header = tuple[bytes, bytes]
+
+
+class Head(msgspec.Struct, gc=False):
+    """The start of a message. Change its headers only with ``set`` and ``remove``."""
+
+    headers: list[Header]
+    """The end-to-end headers, in their original order and case."""
+    by_name: dict[bytes, bytes]
+    """The index of ``headers``, as ``index_of`` returns it."""
+
+    def set(self, name: bytes, value: bytes) -> None:
+        """Replace all headers that have this name with one header at the end."""
+        if (key := name.lower()) in self.by_name:
+            self.remove((key,))
+        self.headers.append((name, value))
+        self.by_name[key] = value
+
+    def remove(self, names: Container[bytes]) -> None:
+        """Remove the headers that have one of these lowercase names."""
+        self.headers = without(self.headers, names)
+        self.by_name = {key: value for key, value in self.by_name.items() if key not in names}
+
+
+class Request(Head, gc=False):
+    method: bytes
+    target: bytes
+    authority: bytes | None
+    """The ``Host``, or None if the request has none and its version of HTTP allows that."""
+    has_body: bool = False
+    accepts_trailers: bool = False
+    upgrade: bytes = b""
+    """The protocols to which the client offers to switch."""
+
+
+class Response(Head, gc=False):
+    status: int
+    reason: bytes = b""
+    ends_upload: bool = False
+    """Whether the server may not read the rest of an incomplete request."""
+    upgrade: bytes = b""
+    """The protocol to which the status 101 switches."""
+
+    @property
+    def is_interim(self) -> bool:
+        return self.status < 200 and self.status != 101
+
+    @property
+    def content_type(self) -> str:
+        return self.by_name.get(b"content-type", b"").decode("latin-1")
+
+
+_H_co = TypeVar("_H_co", bound=Head, covariant=True)
+
+
+class Part(msgspec.Struct, Generic[_H_co], frozen=True, gc=False):
+    """The next part of a message. An interim response is a part that has only a head."""
+
+    head: _H_co | None = None
+    """The message's head, if this is its first part."""
+    data: bytes = b""
+    is_last: bool = False
+    trailers: Sequence[Header] = ()
+
+
+class StreamError(NamedTuple):
+    """The reason why a stream has ended early."""
+
+    kind: Literal["closed", "invalid"]
+    """Whether the peer has left, or has sent an invalid message."""
+    detail: str = ""
+
+
+CLOSED: Final = StreamError("closed")
+_Out_contra = TypeVar("_Out_contra", bound=Head, contravariant=True)
+_In_contra = TypeVar("_In_contra", bound=Head, contravariant=True)
+_In = TypeVar("_In", bound=Head)
+
+
+class Receiver(Protocol[_In_contra]):
+    """The callbacks of a stream. None is called after the stream has ended."""
+
+    def on_part(self, part: Part[_In_contra]) -> None: ...
+
+    def on_error(self, error: StreamError) -> None:
+        """End the stream. A server can still respond to an invalid request during this call."""
+
+    def on_writable(self) -> None:
+        """Continue to send, because the stream may no longer be full."""
+
+    def on_half_close(self) -> None:
+        """Note that the peer has stopped sending after its message, and may have left."""
+
+
+class Stream(Protocol[_Out_contra, _In]):
+    """Sends one message and receives the other.
+
+    A stream ends with the last parts of both messages, an error, ``abort`` or ``take_over``. The
+    two directions are independent, so a response can end before its request. The methods of a
+    stream that has ended do nothing.
+    """
+
+    receiver: Receiver[_In]
+    """The owner of a new stream sets this attribute first."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the peer reads too slowly. ``send`` still accepts any part."""
+        ...
+
+    def send(self, part: Part[_Out_contra]) -> None: ...
+
+    def set_reading(self, is_wanted: bool) -> None:
+        """Pause or resume the parts from the peer. Those that were already read still arrive."""
+
+    def half_close(self) -> None:
+        """Pass on a half-close after the last part, if the version of HTTP has one."""
+
+    def abort(self) -> None:
+        """End the stream, so that the peer cannot take an incomplete message for a complete one."""
+
+    def take_over(self) -> TunnelEnd:
+        """End the stream after the status 101, and return the tunnel's end that replaces it."""
+        ...
+
+
+ServerStream = Stream[Response, Request]
+"""A stream that a client has opened."""
+ClientStream = Stream[Request, Response]
+"""A stream to a server."""
+
+
+def index_of(headers: Iterable[Header]) -> dict[bytes, bytes]:
+    """Return the values by lowercase name. Commas join those of a repeated name."""
+    values: dict[bytes, list[bytes]] = {}
+    for name, value in headers:
+        values.setdefault(name.lower(), []).append(value)
+    return {key: b",".join(each) for key, each in values.items()}
+
+
+def without(headers: Iterable[Header], names: Container[bytes]) -> list[Header]:
+    """Return the headers, except for those with one of these lowercase names."""
+    return [each for each in headers if each[0].lower() not in names]

@@ -1,0 +1,87 @@
+"""Copies bytes in both directions, for a TCP connection or after an HTTP upgrade."""
+
+from waypost._net.connection import Connection, Connections
+
+
+class TunnelEnd(Connection):
+    """A connection whose input waits for its ``Tunnel``.
+
+    Attributes:
+        is_lost: Whether the connection has closed.
+        is_broken: Whether it has ended with a reset or another error.
+    """
+
+    def __init__(self, open_connections: Connections) -> None:
+        super().__init__(open_connections)
+        self.tunnel: Tunnel | None = None
+        self.input = b""
+        self.is_lost = self.is_broken = False
+
+    @staticmethod
+    def taking_over(old: Connection, unparsed: bytes) -> "TunnelEnd":
+        """Return the end that replaces an HTTP connection as the protocol of its transport."""
+        end = TunnelEnd(old.open_connections)
+        end.is_full, end.is_reading, end.has_eof = old.is_full, old.is_reading, old.has_eof
+        end.input = unparsed
+        end.connection_made(old.transport)
+        old.open_connections.discard(old)
+        old.transport.set_protocol(end)
+        return end
+
+    def data_received(self, data: bytes) -> None:
+        self.input += data
+        self._notify()
+
+    def eof_received(self) -> bool:
+        if self.was_reset():
+            self.is_broken = True
+            return False
+        self.has_eof = True
+        self._notify()
+        return self.transport.can_write_eof()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self.is_lost = True
+        self.is_broken |= exc is not None and not self.has_eof
+        self._notify()
+        self.tunnel = None
+
+    def on_writable(self) -> None:
+        self._notify()
+
+    def _notify(self) -> None:
+        if self.tunnel is None:
+            self.set_reading(not self.input)
+        else:
+            self.tunnel.copy()
+
+
+class Tunnel:
+    """Passes the data, the half-close or the reset of each end to the other end."""
+
+    def __init__(self, client: TunnelEnd, server: TunnelEnd) -> None:
+        self._client, self._server = client, server
+
+    def start(self) -> None:
+        self._client.tunnel = self._server.tunnel = self
+        self.copy()
+
+    def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
+        """Look at the new input and the state of both ends, before they are passed on."""
+
+    def copy(self) -> None:
+        self.observe(self._client, self._server)
+        for source, sink in (self._client, self._server), (self._server, self._client):
+            data, source.input = source.input, b""
+            sink.write(data)
+            source.set_reading(not sink.is_full)
+            if sink.transport.is_closing():
+                continue
+            if source.is_broken:
+                sink.reset()
+            elif source.is_lost:
+                sink.close()
+            elif source.has_eof:
+                can_stay = not sink.has_eof and sink.transport.can_write_eof()
+                (sink.write_eof if can_stay else sink.close)()

@@ -1,0 +1,50 @@
+"""Decides whether the caller or the instance has caused an attempt to end early.
+
+A caller's own behavior must not count against an instance, or one caller could eject a healthy
+instance or roll back its version.
+"""
+
+from math import inf
+from typing import Literal, NamedTuple
+
+from waypost._protocol.reports.traffic import PATIENCE_S
+
+Side = Literal["caller", "instance"]
+Upload = Literal["complete", "waits_for_caller", "waits_for_instance"]
+"""The state of a request. An instance holds it up by not reading, or by not sending a 100."""
+Cause = Literal["caller", "instance", "wait"]
+"""With "wait", the caller has stopped waiting. The duration then decides, as for Python callers."""
+
+
+class Ending(NamedTuple):
+    """The facts about an attempt that has ended before its response was complete."""
+
+    by: Side
+    """The side that has ended the attempt. The instance also ends it by exceeding a time limit."""
+    has_response: bool
+    """Whether the caller has received the head of the response."""
+    upload: Upload = "complete"
+    upload_idle_s: float = 0.0
+    """The time since the latest part of the request was sent."""
+    is_half_closed: bool = False
+    """Whether the caller has closed its sending side."""
+    had_slow_caller: bool = False
+    """Whether the response has ever had to wait for the caller."""
+    is_event_stream: bool = False
+
+
+def cause_of(ending: Ending, limit_s: float = inf) -> Cause:
+    """Return the cause of an ending. ``limit_s`` is the attempt's time limit for a response."""
+    is_callers_turn = ending.upload == "waits_for_caller"
+    if ending.by == "caller":
+        if not ending.has_response:
+            return "caller" if is_callers_turn else "wait"
+        # Silence is normal in an event stream, which only its caller ends.
+        may_pause = ending.is_event_stream or ending.had_slow_caller or ending.upload != "complete"
+        return "caller" if may_pause else "wait"
+    # An instance may give up on a caller that has closed, reads slowly or has stopped its upload.
+    if ending.has_response:
+        is_stalled = ending.had_slow_caller
+    else:
+        is_stalled = is_callers_turn and ending.upload_idle_s >= min(PATIENCE_S, limit_s / 2)
+    return "caller" if is_stalled or ending.is_half_closed else "instance"

@@ -1,0 +1,338 @@
+"""Joins a caller's stream to the stream of an instance, whatever their versions of HTTP.
+
+A call makes attempts until it accepts a response. Until then, the forwarder keeps the request for
+the next attempt. An instance may respond before it has read the request. The upload then continues,
+so forwarding lasts until both messages have ended.
+"""
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from time import monotonic
+from typing import Any, Final, Protocol
+
+from waypost._calls.open_body import OpenBody
+from waypost._calls.reuse import is_event_stream
+from waypost._net.connection import BUFFER_BYTES
+from waypost._net.http.stream import (
+    ClientStream,
+    Header,
+    Part,
+    Request,
+    Response,
+    ServerStream,
+    StreamError,
+    without,
+)
+from waypost._protocol.calls.call_target import TARGET_HEADER
+from waypost._protocol.reports.statuses import RESET
+from waypost._proxy.blame import Ending, Side, Upload, cause_of
+from waypost._proxy.errors import ProxyError, bad_request, response_of
+from waypost._proxy.tunnel import CallTunnel, WebSocketTunnel
+
+RETRY_BYTES_MAX: Final = BUFFER_BYTES
+"""The largest body that is kept for another attempt. It covers ordinary API requests."""
+TARGET: Final = TARGET_HEADER.encode()
+_NOT_IN_TRAILERS: Final = frozenset((
+    TARGET, b"baggage", b"content-type", b"expect", b"location", b"origin", b"sec-fetch-site",
+))  # fmt: skip
+"""The headers that the proxy checks or writes. Some servers merge trailers into the headers."""
+
+
+class Handler(Protocol):
+    """Chooses the instances for the requests of a caller."""
+
+    def start(self, forwarder: "Forwarder") -> None:
+        """Start the call for a request, which must end with ``respond`` or ``refuse``."""
+
+    def warn(self, error: ProxyError) -> None:
+        """Log an error that a caller gets instead of a response."""
+
+
+class Call(Protocol):
+    """The attempts of one request."""
+
+    def on_result(self, attempt: "Attempt") -> None:
+        """Handle an attempt that has failed, or accept or abort one that has a response."""
+
+    def cancel(self) -> None:
+        """End the call, because the caller no longer waits for it."""
+
+
+class Forwarder:
+    """Receives a caller's request, and sends it to the current attempt.
+
+    Attributes:
+        size: The number of bytes of the request's body that have arrived.
+        call: The call that has yet to choose a response.
+        attempt: The attempt whose stream is open.
+        awaits_continue: Whether the caller waits for the status 100 before it sends its body.
+    """
+
+    request: Request
+
+    def __init__(self, caller: ServerStream, handler: Handler) -> None:
+        self.caller, self._handler = caller, handler
+        self.call: Call | None = None
+        self.attempt: Attempt | None = None
+        self.size = 0
+        self.is_complete = self.is_half_closed = self.awaits_continue = False
+        self._body: list[bytes] = []
+        self._trailers: Sequence[Header] = ()
+        self._task: asyncio.Task[None] | None = None
+        self._has_response = self._has_continued = False
+
+    def on_part(self, part: Part[Request]) -> None:
+        if (request := part.head) is not None:
+            self.request, self.awaits_continue = request, b"expect" in request.by_name
+            if TARGET in request.by_name:
+                request.remove((TARGET,))
+        if part.trailers:
+            part = Part(None, part.data, True, without(part.trailers, _NOT_IN_TRAILERS))
+            self._trailers = part.trailers
+        self.is_complete = part.is_last
+        if part.data:
+            self._body.append(part.data)
+            self.size += len(part.data)
+            self.awaits_continue = False
+        if self.attempt is not None:
+            self._upload(self.attempt, part)
+            return
+        if not part.is_last:
+            self.regulate_upload()
+        if request is not None:
+            try:
+                self._handler.start(self)
+            except Exception:
+                self.abort()
+                raise
+
+    def run_task(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a step of the call that has to wait. It is canceled if the caller leaves."""
+        self._task = asyncio.create_task(work)
+        self._task.add_done_callback(self._after_task)
+
+    def _after_task(self, task: asyncio.Task[None]) -> None:
+        if self._task is task:
+            self._task = None
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.abort()
+            raise error
+
+    def send(self, instance: ClientStream) -> "Attempt":
+        """Start an attempt with all of the request that has arrived."""
+        instance.receiver = attempt = self.attempt = Attempt(self, instance)
+        body = b"".join(self._body)
+        self._upload(attempt, Part(self.request, body, self.is_complete, self._trailers))
+        if self.is_half_closed:
+            instance.half_close()
+        return attempt
+
+    def _upload(self, attempt: "Attempt", part: Part[Request]) -> None:
+        if self.size > RETRY_BYTES_MAX:
+            self._body.clear()
+        attempt.sent_s = monotonic()
+        attempt.instance.send(part)
+        if not part.is_last:
+            self.regulate_upload()
+        elif attempt.is_complete:
+            self.attempt = None
+
+    def regulate_upload(self) -> None:
+        """Read the request only as fast as the instance does, or until the buffer is full."""
+        if self.attempt is None:
+            self.caller.set_reading(self.size <= RETRY_BYTES_MAX)
+        else:
+            self.caller.set_reading(not self.attempt.instance.is_full)
+
+    def respond(self, attempt: "Attempt") -> None:
+        """End the call with the response of one of its attempts."""
+        self.call, self._has_response = None, True
+        attempt.release()
+
+    def refuse(self, error: ProxyError) -> None:
+        """End the call with the proxy's own response."""
+        self.call = None
+        self._handler.warn(error)
+        self.caller.send(response_of(error))
+        self.caller.abort()  # The rest of the request has no destination.
+
+    def abort(self) -> None:
+        """End the call and both streams, so that a fault of the proxy leaves no caller waiting."""
+        self.caller.abort()
+        self._cancel()
+
+    def send_interim(self, part: Part[Response], status: int) -> None:
+        """Pass on an interim response. Only the first attempt's status 100 reaches the caller."""
+        if status != 100 or not self._has_continued:
+            self.caller.send(part)
+        if status == 100:
+            self._has_continued, self.awaits_continue = True, False
+
+    def on_error(self, error: StreamError) -> None:
+        self._cancel()
+        if error.kind == "invalid" and not self._has_response:
+            self.refuse(bad_request(error.detail))
+
+    def _cancel(self) -> None:
+        call, self.call = self.call, None
+        if self._task is not None:
+            self._task.cancel()
+        if self.attempt is not None:
+            self.attempt.abort()
+        if call is not None:
+            call.cancel()
+
+    def on_writable(self) -> None:
+        if self.attempt is not None:
+            self.attempt.regulate_download()
+
+    def on_half_close(self) -> None:
+        self.is_half_closed = True
+        if self.attempt is not None:
+            self.attempt.instance.half_close()
+
+
+class Attempt:
+    """Receives an instance's response, and passes it to the caller if the call accepts it.
+
+    Attributes:
+        error: The reason why the stream has failed.
+        open_body: The record of an accepted attempt, which lasts until the response ends.
+    """
+
+    _first: Part[Response]
+
+    def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
+        self._forwarder, self.instance = forwarder, instance
+        self.response: Response | None = None
+        self.status = 0
+        self.error: StreamError | None = None
+        self.open_body: OpenBody | None = None
+        self.sent_s = self._received_s = 0.0
+        self.is_complete = self._had_slow_caller = False
+
+    @property
+    def headers(self) -> dict[str, str]:
+        index = self.response.by_name if self.response else {}
+        return {name.decode(): value.decode("latin-1") for name, value in index.items()}
+
+    @property
+    def upload(self) -> Upload:
+        if self._forwarder.is_complete:
+            return "complete"
+        is_held_up = self._forwarder.awaits_continue or self.instance.is_full
+        return "waits_for_instance" if is_held_up else "waits_for_caller"
+
+    def ending(self, by: Side) -> Ending:
+        """Return the facts about this attempt, which one side has just ended."""
+        return Ending(
+            by,
+            has_response=self.response is not None,
+            upload=self.upload,
+            upload_idle_s=monotonic() - self.sent_s,
+            is_half_closed=self._forwarder.is_half_closed,
+            had_slow_caller=self._had_slow_caller,
+            is_event_stream=bool(self.response and is_event_stream(self.response.content_type)),
+        )
+
+    def on_part(self, part: Part[Response]) -> None:
+        forwarder = self._forwarder
+        if (response := part.head) is not None:
+            if TARGET in response.by_name:
+                response.remove((TARGET,))
+            if response.status < 200 and response.is_interim:
+                forwarder.send_interim(part, response.status)
+                self.regulate_download()
+                return
+            self.response, self.status = response, response.status
+        if part.is_last:
+            self.is_complete = True
+            if forwarder.is_complete:
+                forwarder.attempt = None
+            if part.trailers:
+                part = Part(response, part.data, True, without(part.trailers, _NOT_IN_TRAILERS))
+        else:
+            self._received_s = monotonic()
+        if response is None:
+            self._download(part)
+        else:
+            self._first = part
+            self._report()
+
+    def _report(self) -> None:
+        forwarder = self._forwarder
+        assert forwarder.call is not None
+        try:
+            forwarder.call.on_result(self)
+        except Exception:
+            forwarder.abort()
+            raise
+
+    def release(self) -> None:
+        """Send the response to the caller, and the rest of it as it arrives."""
+        response = self.response
+        assert response is not None
+        if response.upgrade:
+            self._switch_protocols(response)
+        else:
+            response.ends_upload |= self._forwarder.awaits_continue
+            self._download(self._first)
+
+    def _download(self, part: Part[Response]) -> None:
+        caller = self._forwarder.caller
+        caller.send(part)
+        if not part.is_last:
+            self._had_slow_caller |= caller.is_full
+            self.regulate_download()
+        elif (body := self.open_body) is not None:
+            # The time until the end is a latency only if the caller has not prolonged it.
+            (body.close if self._had_slow_caller else body.arrive)()
+
+    def regulate_download(self) -> None:
+        """Read the response only as fast as the caller does."""
+        self.instance.set_reading(not self._forwarder.caller.is_full)
+
+    def _switch_protocols(self, response: Response) -> None:
+        caller, self._forwarder.attempt = self._forwarder.caller, None
+        assert self.open_body is not None
+        caller.send(Part(response))
+        instance = self.instance.take_over()
+        instance.input = self._first.data + instance.input
+        tunnel = WebSocketTunnel if response.upgrade.lower() == b"websocket" else CallTunnel
+        tunnel(caller.take_over(), instance, self.open_body).start()
+
+    def on_error(self, error: StreamError) -> None:
+        self.error, self._forwarder.attempt = error, None
+        if self.response is None:
+            self._report()
+        else:
+            self._record("instance")
+            self._forwarder.caller.abort()
+
+    def time_out(self) -> None:
+        """Fail an attempt whose response has not begun in time."""
+        self.abort()
+        self._report()
+
+    def abort(self) -> None:
+        """Close the stream to the instance, because its response is no longer wanted."""
+        if self._forwarder.attempt is self:
+            self._forwarder.attempt = None
+            self._record("caller")
+            self.instance.abort()
+
+    def _record(self, by: Side) -> None:
+        """End the record of a response that the caller has begun to receive."""
+        if (body := self.open_body) is None:
+            return
+        cause = cause_of(self.ending(by))
+        if cause == "wait":
+            body.abandon(monotonic() - self._received_s)
+        else:
+            body.end_with(RESET if cause == "instance" else "")
+
+    def on_writable(self) -> None:
+        self._forwarder.regulate_upload()
+
+    def on_half_close(self) -> None:
+        """Do nothing, because an instance that closes ends its stream."""

@@ -1,0 +1,5 @@
+"""The calls of a local program to other services.
+
+``upstreams`` opens one ``port`` for each service. An ``http_call`` checks a request's ``hosts``,
+and sends it over a connection from the ``pools``. A ``tcp_call`` opens a tunnel.
+"""
