@@ -2,7 +2,7 @@
 
 The native port is the only one that a connection string names, and its fingerprint verifies the
 node without a certificate authority. No HTTP library can open such a connection, so this module
-has a minimal HTTP/1.1 client. Each request in progress and each stream has its own connection.
+uses the HTTP/1.1 codec itself. Each request in progress and each stream has its own connection.
 """
 
 import asyncio
@@ -11,13 +11,15 @@ from collections.abc import AsyncGenerator, Callable
 from http import HTTPStatus
 from typing import Final, Literal, cast
 
-import httptools
 import msgspec
 
 from waypost._client.link.connection import TLS_TIMEOUT_FACTOR, error_of
 from waypost._client.link.node_tls import connect_to_node
 from waypost._client.settings.options import CONNECT_TIMEOUT_S
 from waypost._net.host_names import server_names
+from waypost._net.http.h1_codec import Http1Response, ResponseReader, encode_request
+from waypost._net.http.stream import Request as RequestHead
+from waypost._net.http.stream import index_of, without
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
@@ -54,7 +56,8 @@ BACKGROUND: Final = ""
 NO_TOKEN: Final = "anonymous"
 """A token that stands for no token, and not for the default token. The value is Consul's."""
 _Api = Literal["http", "xds"]
-_HOP_HEADERS: Final = (b"connection", b"content-length", b"date", b"transfer-encoding")
+_OWN_HEADERS: Final = (b"content-length", b"date")
+"""The headers of a response that the agent's HTTP server writes itself."""
 
 
 class NotSent(Unavailable):
@@ -120,7 +123,7 @@ class Tunnels:
         self._busy[tunnel] = request.method != "GET"
         tunnel.account = account
         try:
-            response = await tunnel.exchange(_encode(request, token))
+            response = await tunnel.send(request, token)
             await pause(Priority.INPUT)  # One commit can end thousands of requests.
         except Overloaded as error:
             if request.method != "GET":
@@ -203,14 +206,25 @@ class _Tunnel(asyncio.Protocol):
         self.used_s = 0.0
         self._transport: asyncio.Transport | None = None
         self._frames: FrameReader | None = FrameReader(HANDSHAKE_BYTES_MAX)
-        self._parser = httptools.HttpResponseParser(self)
+        self._reader = ResponseReader()
         self._response: asyncio.Future[BufferedResponse] | None = None
-        self._headers: Headers = []
+        self._head: Http1Response | None = None
         self._body: list[bytes] = []
 
     @property
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
+
+    async def send(self, request: Request, token: str) -> BufferedResponse:
+        """Send an HTTP request with a token, and return the response."""
+        headers, method = list(request.headers), request.method.encode()
+        if token not in ("", NO_TOKEN):
+            headers.append((b"x-consul-token", token.encode()))
+        if request.body or method != b"GET":
+            headers.append((b"content-length", b"%d" % len(request.body)))
+        head = RequestHead(headers, index_of(headers), method, request.target, b"localhost")
+        self._reader.expect(method)
+        return await self.exchange(encode_request(head, "length") + request.body)
 
     async def exchange(self, message: bytes) -> BufferedResponse:
         """Send a message and return the response, which is empty for the native frame."""
@@ -248,7 +262,8 @@ class _Tunnel(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self._transport, self._parser = None, httptools.HttpResponseParser(None)
+        self._transport = None
+        self._reader.close()
         self._finish(
             TimedOut(
                 "The agent lost its connection to the node, so the outcome of the request is "
@@ -259,12 +274,12 @@ class _Tunnel(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         try:
             self._parse(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade, WaypostError, ValueError):
+        except (WaypostError, ValueError):
             self.abort()  # The request in progress fails when the connection is lost.
 
     def _parse(self, data: bytes) -> None:
         if self._frames is None:
-            self._parser.feed_data(data)
+            self._parse_response(data)
             return
         for kind, _, body in self._frames.feed(data):
             self._frames = None
@@ -275,15 +290,17 @@ class _Tunnel(asyncio.Protocol):
             else:
                 self._finish(NotSent(f"The node sent an unexpected frame of type {kind}."))
 
-    def on_message_begin(self) -> None:
-        if self._response is None or self._response.done():
-            self.abort()  # The next request must not receive a response that is not its own.
+    def _parse_response(self, data: bytes) -> None:
+        for part in self._reader.read(data):
+            self._head = part.head or self._head
+            if part.data:
+                self._add_to_body(part.data)
+            if part.is_last and self._head is not None:
+                self._end_response(self._head)
+        if self._reader.error:  # The next request must not receive a response that is not its own.
+            self.abort()
 
-    def on_header(self, name: bytes, value: bytes) -> None:
-        if name.lower() not in _HOP_HEADERS:
-            self._headers.append((name.lower(), value))
-
-    def on_body(self, body: bytes) -> None:
+    def _add_to_body(self, body: bytes) -> None:
         received, account = self._received, self.account
         if self._response is None or self._response.done():
             return
@@ -303,14 +320,14 @@ class _Tunnel(asyncio.Protocol):
                 )
             )
 
-    def on_message_complete(self) -> None:
-        status = self._parser.get_status_code()
-        if status == HTTPStatus.MISDIRECTED_REQUEST:
+    def _end_response(self, head: Http1Response) -> None:
+        if head.status == HTTPStatus.MISDIRECTED_REQUEST:
             self._finish(NotSent("The node closed the connection."))
         else:
-            self._finish(BufferedResponse(status, self._headers, b"".join(self._body)))
-        self._headers, self._body = [], []
-        if not self._parser.should_keep_alive():
+            headers = [(name.lower(), value) for name, value in without(head.headers, _OWN_HEADERS)]
+            self._finish(BufferedResponse(head.status, headers, b"".join(self._body)))
+        self._head, self._body = None, []
+        if head.ends_upload:
             self.abort()
 
     def _finish(self, result: BufferedResponse | WaypostError) -> None:
@@ -320,13 +337,3 @@ class _Tunnel(asyncio.Protocol):
             self._response.set_exception(result)
         else:
             self._response.set_result(result)
-
-
-def _encode(request: Request, token: str) -> bytes:
-    headers = [(b"host", b"localhost"), *request.headers]
-    if token not in ("", NO_TOKEN):
-        headers.append((b"x-consul-token", token.encode()))
-    if request.body or request.method != "GET":
-        headers.append((b"content-length", b"%d" % len(request.body)))
-    start = b"%b %b HTTP/1.1" % (request.method.encode(), request.target)
-    return b"\r\n".join([start, *map(b": ".join, headers), b"", request.body])

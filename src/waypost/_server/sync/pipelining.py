@@ -13,11 +13,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, cast
 
-import httptools
 import httpx2
 import msgspec
 
 from waypost._net.host_names import lookup_allowance_s
+from waypost._net.http.h1_codec import ResponseReader
 from waypost._server.sync.backend import TIMEOUT_S
 from waypost.errors import Unavailable
 
@@ -42,30 +42,6 @@ class PipelinedResponse(msgspec.Struct):
     body: bytearray = msgspec.field(default_factory=bytearray)
 
 
-class _ResponseReader:
-    """Splits a byte stream into responses. httptools calls the ``on_*`` methods."""
-
-    def __init__(self) -> None:
-        self._parser = httptools.HttpResponseParser(self)
-        self._present, self._whole = PipelinedResponse(), list[PipelinedResponse]()
-
-    def feed(self, data: bytes) -> list[PipelinedResponse]:
-        self._whole = list[PipelinedResponse]()
-        self._parser.feed_data(data)
-        return self._whole
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._present.headers[name.lower()] = value
-
-    def on_body(self, part: bytes) -> None:
-        self._present.body += part
-
-    def on_message_complete(self) -> None:
-        self._present.status = self._parser.get_status_code()
-        self._whole.append(self._present)
-        self._present = PipelinedResponse()
-
-
 async def get_each(
     base: httpx2.URL,
     tls: ssl.SSLContext,
@@ -88,19 +64,31 @@ async def get_each(
                 ssl=tls if has_tls else None,
                 limit=_READ_BYTES,
             )
-        first, parser = done, _ResponseReader()
+        first, responses, response = done, ResponseReader(), PipelinedResponse()
+        for _ in ahead:
+            responses.expect(b"GET")
         try:
             writer.write(
                 "".join(f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead).encode()
             )
             while done < first + len(ahead) and (data := await _read(reader)):
-                for response in parser.feed(data):
-                    take(done, response)
-                    done += 1
+                for part in responses.read(data):
+                    if part.head is not None:
+                        response = PipelinedResponse(part.head.status, part.head.by_name)
+                    response.body += part.data
+                    if part.is_last:
+                        take(done, response)
+                        done += 1
+                if responses.error:
+                    raise Unavailable(
+                        f"The server's response is not valid HTTP/1.1 ({responses.error}). Check "
+                        "the address and its scheme."
+                    )
                 if len(data) < _FEW_BYTES and done < first + len(ahead):
                     await _let_responses_gather(writer)
         finally:
             writer.transport.abort()
+            responses.close()
         if done == first:
             raise Unavailable("The server closed the connection without a response.")
 

@@ -12,7 +12,7 @@ from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._protocol.native import wire
 from waypost._protocol.native.frames import encode_frame
-from waypost._server.agent.tunnels import RECEIVED_BYTES_MAX, NotSent, _Tunnel
+from waypost._server.agent.tunnels import RECEIVED_BYTES_MAX, NotSent, Request, _Tunnel
 from waypost._server.listeners import HttpListener
 from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded, TimedOut
@@ -24,7 +24,8 @@ OK = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
 
 async def exchange(tunnel: _Tunnel, response: bytes) -> None:
     asyncio.get_running_loop().call_soon(tunnel.data_received, response)
-    await tunnel.exchange(b"")
+    is_http = response.startswith(b"HTTP")
+    await (tunnel.send(Request("GET", b"/"), "") if is_http else tunnel.exchange(b""))
 
 
 async def open_tunnel(received: SharedLimit | None = None, account: str = "") -> _Tunnel:

@@ -1,4 +1,4 @@
-"""The HTTP health check, which encodes the request and parses the response with httptools.
+"""The HTTP health check, which encodes the request and judges the response.
 
 A client library would retain connections and cookies, decompress bodies of any size, and add about
 a millisecond per request. A probe only needs the status code and the first 4 KiB of the body, which
@@ -13,9 +13,10 @@ from base64 import b64encode
 from typing import Final
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoin, urlsplit
 
-import httptools
 from msgspec import structs
 
+from waypost._net.http.h1_codec import ResponseReader
+from waypost._net.http.stream import Response
 from waypost._protocol.calls.call_target import PROBE_HEADER
 from waypost._protocol.health_checks import Check, CheckStatus, validate_check
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -90,49 +91,42 @@ def status_of(code: int) -> CheckStatus:
 
 
 class HttpResponseReader:
-    """Parses an HTTP response into a probe result. httptools calls the ``on_*`` methods."""
+    """Turns an HTTP response into a probe result."""
 
     def __init__(self, check: Check) -> None:
         self._check = check
-        self._parser = httptools.HttpResponseParser(self)
-        # Parse leniently, because health endpoints often use handwritten HTTP code. This is safe,
-        # because strict parsing only protects proxies against request smuggling, and a probe is not
-        # a proxy.
-        self._parser.set_dangerous_leniencies(
-            lenient_headers=True, lenient_chunked_length=True, lenient_optional_cr_before_lf=True
-        )
-        self._received = 0
-        self._preludes = 0
-        self._code = 0
-        """The status code of the final response, or 0 until its status line has been parsed."""
-        self._reason = self._body = b""
-        self._location = ""
-        self._has_head = self._is_complete = False
+        # Health endpoints often use handwritten HTTP code. Leniency is safe, because strict parsing
+        # only protects proxies against request smuggling, and a probe is not a proxy.
+        self._reader = ResponseReader(is_lenient=True)
+        self._reader.expect(check.method.encode())
+        self._received = self._preludes = 0
+        self._head: Response | None = None
+        """The head of the final response."""
+        self._body = b""
 
     @property
     def has_error_status(self) -> bool:
         """Whether the headers have arrived, with a status of 400 or more."""
-        return self._has_head and self._code >= 400
+        return self._head is not None and self._head.status >= 400
 
     def feed(self, data: bytes) -> ProbeResult | None:
         """Parse more response bytes. Return the probe result, or None if more data is needed."""
         while data:
-            room = (_RESPONSE_BYTES_MAX if self._has_head else HEAD_BYTES_MAX) - self._received
-            part, data = data[:room], data[room:]
-            self._received += len(part)
-            try:
-                self._parser.feed_data(part)
-            except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-                # If the status code was parsed, use it as the result, even though a header or the
-                # body is malformed.
-                return self._found() if self._code else self._failure("The response is not HTTP/1.")
+            room = (HEAD_BYTES_MAX if self._head is None else _RESPONSE_BYTES_MAX) - self._received
+            chunk, data = data[:room], data[room:]
+            self._received += len(chunk)
+            is_complete = self._read(chunk)
             if self._preludes > PRELUDES_MAX:
                 return self._failure(
                     f"The server sent more than {PRELUDES_MAX} informational responses."
                 )
-            if self._has_head and self._has_enough_body():
-                return self._found()
-            if not self._has_head and self._received >= HEAD_BYTES_MAX:
+            if self._head is not None:
+                # The status decides, even if a header or the body is malformed.
+                if is_complete or self._reader.error or self._has_enough_body():
+                    return self._found(self._head)
+            elif self._reader.error:
+                return self._failure("The response is not HTTP/1.")
+            elif self._received >= HEAD_BYTES_MAX:
                 return self._failure(
                     f"The response headers are longer than {HEAD_BYTES_MAX // 1024} KiB."
                 )
@@ -142,61 +136,36 @@ class HttpResponseReader:
         """Return the result after the target has closed the connection."""
         if not self._received:
             return self._failure("The connection was closed without a response.")
-        if not self._has_head:
+        if self._head is None:
             return self._failure("The connection was closed before the end of the headers.")
-        return self._found()
+        return self._found(self._head)
 
-    def on_status(self, reason: bytes) -> None:
-        if self._is_in_final_head():
-            self._reason += reason
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        if not self._is_in_final_head():
-            return
-        if name.lower() == b"location" and self._code in _REDIRECTS:
-            self._location = value.decode("utf-8", "replace").strip()
-
-    def on_headers_complete(self) -> None:
-        if self._is_in_final_head():
-            self._has_head = True
-            self._is_complete = self._check.method == "HEAD"
-        elif not self._has_head:
-            self._preludes += 1
-
-    def on_body(self, part: bytes) -> None:
-        if self._has_head and not self._is_complete:
-            self._body += part[: OUTPUT_BYTES_MAX - len(self._body)]
-
-    def on_message_complete(self) -> None:
-        self._is_complete = self._has_head
-
-    def _is_in_final_head(self) -> bool:
-        """Return True if the parser is reading the headers of the final (non-1xx) response.
-
-        In that case, also record the status code.
-        """
-        if self._has_head or (code := self._parser.get_status_code()) < 200:
-            return False
-        self._code = code
-        return True
+    def _read(self, data: bytes) -> bool:
+        """Collect the head and the start of the body. Return True if the response has ended."""
+        parts = self._reader.read(data)
+        for part in parts:
+            if part.head is not None and part.head.is_interim:
+                self._preludes += 1
+            elif part.head is not None:
+                self._head = part.head
+            self._body += part.data[: OUTPUT_BYTES_MAX - len(self._body)]
+        return any(part.is_last for part in parts)
 
     def _has_enough_body(self) -> bool:
-        return (
-            self._is_complete
-            or len(self._body) >= OUTPUT_BYTES_MAX
-            or self._received >= _RESPONSE_BYTES_MAX
-        )
+        return len(self._body) >= OUTPUT_BYTES_MAX or self._received >= _RESPONSE_BYTES_MAX
 
-    def _found(self) -> ProbeResult:
-        output = self._body.decode("utf-8", "replace")
-        text = f"{shown(self._check)}: {self._code} {self._reason[:200].decode('latin-1').strip()}"
+    def _found(self, head: Response) -> ProbeResult:
+        code, output = head.status, self._body.decode("utf-8", "replace")
+        text = f"{shown(self._check)}: {code} {head.reason[:200].decode('latin-1').strip()}"
         elsewhere = None
-        if self._location:
-            text += f" Location: {_without_password(self._location)[:500]}"
+        locations = [value for name, value in head.headers if name.lower() == b"location"]
+        if code in _REDIRECTS and any(locations):
+            location = locations[-1].decode("utf-8", "replace").strip()
+            text += f" Location: {_without_password(location)[:500]}"
             if self._check.follow_redirects:
-                elsewhere = _redirected(self._check, self._code, self._location)
+                elsewhere = _redirected(self._check, code, location)
         text += f" Output: {output}"
-        return ProbeResult(status_of(self._code), text, elsewhere=elsewhere, http_status=self._code)
+        return ProbeResult(status_of(code), text, elsewhere=elsewhere, http_status=code)
 
     def _failure(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"{shown(self._check)}: {why}")
