@@ -356,10 +356,16 @@ async def test_hook_registers_reports_and_rejects_by_its_full_name(cluster: Clus
         stack.push_async_callback(runner.cleanup)
         await web.TCPSite(runner, "127.0.0.1", port).start()
         await wait_until(lambda: cluster.registered("dev/ratings"))
-        for target, status in {"dev/ratings": 200, "prod/ratings": 421, "ratings": 421}.items():
+
+        async def is_rejected(target: str = "prod/ratings") -> bool:
             headers = {"waypost-service": f"{target}@127.0.0.1:{port}"}
             async with http.get(f"http://127.0.0.1:{port}/", headers=headers) as response:
-                assert response.status == status, target
+                assert response.status in (200, 421)
+                return response.status == 421
+
+        # The hook learns its full name from the response to its registration.
+        await wait_until(is_rejected, "the hook rejects its name in another namespace")
+        assert (await is_rejected("dev/ratings"), await is_rejected("ratings")) == (False, True)
     await wait_until(lambda: "dev/ratings" in cluster.node.features.traffic.store.services)
 
 
