@@ -164,6 +164,7 @@ def _entries_of(tests: dict[str, tuple[str, ...]]) -> set[tuple[str, str]]:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
     report = yield
-    if report.skipped and item.config.option.check_gate:
+    is_promise = item.get_closest_marker("quick") and _name_of(item.path) in QUICK_TESTS
+    if report.skipped and (is_promise or item.config.option.check_gate):
         report.outcome, report.longrepr = "failed", f"The gate must run this: {report.longrepr}"
     return report
