@@ -63,7 +63,7 @@ _R = TypeVar("_R")
 
 
 class BalancedCall(ABC, Generic[_R]):
-    """One call, whose response has the type ``_R``. ``loops`` runs it.
+    """One call, whose response has the type ``_R``. ``loops`` or the proxy runs it.
 
     Attributes:
         ends_s: The time at which the caller's timeout or the deadline expires.

@@ -36,7 +36,7 @@ class Connections(set["Connection"]):
             try:
                 each.deliver()
             except Exception as error:  # noqa: BLE001
-                each.abort()  # A transport does the same if its protocol raises an exception.
+                each.transport.abort()  # A transport does the same if its protocol raises.
                 context = {"message": "A connection cannot deliver its input.", "exception": error}
                 each.loop.call_exception_handler(context)
         self.with_input.clear()
@@ -115,10 +115,6 @@ class Connection(asyncio.Protocol, ABC):
         if not self.transport.is_closing():
             self.transport.close()
 
-    def abort(self) -> None:
-        """Close the connection without sending the rest of its output."""
-        self.transport.abort()
-
     def was_reset(self) -> bool:
         """Return True if the end of the input is a reset. Only the first call can detect that.
 
@@ -161,11 +157,11 @@ class Connection(asyncio.Protocol, ABC):
 
 
 class BatchedConnection(Connection):
-    """An HTTP connection that, beside other requests, takes each step together with theirs.
+    """An HTTP connection that batches its input and output with other connections under load.
 
     An iteration of the event loop parses the input of all connections, then delivers it, and then
     writes. Repeating a short step suits the processor's caches, and saves about 15% of the CPU time
-    under load. A request that is alone skips the batch, which would only delay it.
+    under load. A request that is alone skips the batch where it can, which would only delay it.
     """
 
     @abstractmethod
@@ -174,11 +170,15 @@ class BatchedConnection(Connection):
 
     def deliver_soon(self, size: int) -> None:
         """Deliver now or in the next batch, after a read of this many bytes."""
-        others = self.open_connections
         # More reads may follow a large one at once, and only a delivery can pause them.
-        if others.requests < 2 or size >= BUFFER_BYTES:
+        if self.open_connections.requests < 2 or size >= BUFFER_BYTES:
             self.deliver()
-            return
+        else:
+            self.deliver_in_batch()
+
+    def deliver_in_batch(self) -> None:
+        """Deliver after the other events of this iteration of the event loop."""
+        others = self.open_connections
         if not (others.with_input or others.with_output):
             self.loop.call_soon(others.run_batch)
         others.with_input.append(self)

@@ -11,7 +11,7 @@ from waypost._protocol.reports.traffic import PATIENCE_S
 
 Side = Literal["caller", "instance"]
 Upload = Literal["complete", "waits_for_caller", "waits_for_instance"]
-"""The state of a request. An instance holds it up by not reading, or by not sending a 100."""
+"""The state of a request. An instance delays it by not reading, or by not sending a 100."""
 Cause = Literal["caller", "instance", "wait"]
 """With "wait", the caller has stopped waiting. The duration then decides, as for Python callers."""
 
@@ -31,6 +31,8 @@ class Ending(NamedTuple):
     had_slow_caller: bool = False
     """Whether the response has ever had to wait for the caller."""
     is_event_stream: bool = False
+    is_malformed: bool = False
+    """Whether the instance has sent an invalid response."""
 
 
 def cause_of(ending: Ending, limit_s: float = inf) -> Cause:
@@ -44,7 +46,7 @@ def cause_of(ending: Ending, limit_s: float = inf) -> Cause:
         return "caller" if may_pause else "wait"
     # An instance may give up on a caller that has closed, reads slowly or has stopped its upload.
     if ending.has_response:
-        is_stalled = ending.had_slow_caller
+        is_stalled = ending.had_slow_caller and not ending.is_malformed
     else:
         is_stalled = is_callers_turn and ending.upload_idle_s >= min(PATIENCE_S, limit_s / 2)
     return "caller" if is_stalled or ending.is_half_closed else "instance"

@@ -233,6 +233,7 @@ class Attempt:
             is_half_closed=self._forwarder.is_half_closed,
             had_slow_caller=self._had_slow_caller,
             is_event_stream=bool(self.response and is_event_stream(self.response.content_type)),
+            is_malformed=self.error is not None and self.error.kind == "invalid",
         )
 
     def on_part(self, part: Part[Response]) -> None:

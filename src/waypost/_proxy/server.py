@@ -106,7 +106,7 @@ class Proxy:
             await asyncio.sleep(LOOK_S)
         for each in list(port.connections):
             each.reset()
-            each.abort()
+            each.transport.abort()
         await asyncio.sleep(0)
 
 

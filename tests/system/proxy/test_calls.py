@@ -33,6 +33,7 @@ async def client() -> AsyncIterator[httpx2.AsyncClient]:
         {"Host": "localhost.example.com"},
         {"Origin": "https://example.com"},
         {"Origin": "null"},
+        {"Origin": "null", "Connection": "Origin"},
         {"Sec-Fetch-Site": "cross-site"},
     ],
     ids=str,

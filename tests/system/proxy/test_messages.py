@@ -22,6 +22,7 @@ from tests.support.http_messages import (
     response,
 )
 from tests.support.processes import pause_process, resume_process
+from tests.support.waiting import TIMEOUT_S
 from tests.system.proxy.wire import (
     Message,
     Peer,
@@ -198,6 +199,37 @@ def test_reset_that_arrives_with_data_is_not_a_normal_end(
     instance.reset()
     resume_process(proxy.pid)
     assert not caller.read_response().is_complete
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_request_avoids_idle_connections_that_close_at_the_same_time(
+    stack: ExitStack, tmp_path: Path, loop: str, is_retry: bool
+) -> None:
+    listener = stack.enter_context(listen())
+    running = proxy_process(tmp_path, loop, static_registry([listener]), "orders:0")
+    address, proxy = stack.enter_context(running)
+    callers, instances = [stack.enter_context(Peer.to(address)) for _ in range(2)], []
+    for caller in callers:
+        caller.send(request())
+        instances.append(instance := stack.enter_context(Peer(listener.accept()[0])))
+        instance.read_request()
+    for caller, instance in zip(callers, instances, strict=True):
+        instance.send(OK)
+        caller.read_response()
+    if is_retry:
+        callers[0].send(request())
+        instances[1].read_request()
+    pause_process(proxy.pid)  # The proxy gets the next events together, in this order.
+    if not is_retry:
+        callers[0].send(request(b"POST /"))
+    instances[1].close()
+    instances[0].close()
+    resume_process(proxy.pid)
+
+    assert listener in select([listener, callers[0].socket], [], [], TIMEOUT_S)[0]
+    (instance := stack.enter_context(Peer(listener.accept()[0]))).read_request()
+    instance.send(OK)
+    assert callers[0].read_response().body == b"ok"
 
 
 @pytest.mark.parametrize("version", [b"1.0", b"1.1"])

@@ -17,6 +17,7 @@ STOPPED_UPLOAD = Ending("instance", False, "waits_for_caller", upload_idle_s=0.3
         (Ending("instance", False, is_half_closed=True), "caller"),
         (Ending("instance", True, is_event_stream=True), "instance"),
         (Ending("instance", True, had_slow_caller=True), "caller"),
+        (Ending("instance", True, had_slow_caller=True, is_malformed=True), "instance"),
         (Ending("instance", True, is_half_closed=True), "caller"),
         (Ending("caller", False), "wait"),
         (Ending("caller", False, "waits_for_instance"), "wait"),

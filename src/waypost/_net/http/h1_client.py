@@ -85,7 +85,7 @@ class Http1Client(BatchedConnection):
             or self.transport.get_write_buffer_size()
         )
         is_spoiled = self._postponed or self.reader.error or stream.is_half_closed
-        if may_be_unread or is_spoiled or response.ends_upload:
+        if may_be_unread or is_spoiled or not response.keeps_alive:
             self.close()
             return
         if not self.is_reading:
@@ -122,6 +122,7 @@ class Http1Client(BatchedConnection):
         receiver.on_error(error)
 
     def abort(self) -> None:
+        """Close the connection at once, without a callback to its stream."""
         self._detach()
         if not self.transport.is_closing():
             self.transport.abort()

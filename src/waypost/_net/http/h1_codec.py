@@ -40,9 +40,8 @@ class Http1Request(Request, gc=False):
 
 
 class Http1Response(Response, gc=False):
-    """A response, whose ``ends_upload`` is True if the connection closes after it."""
-
     framing: Framing = "none"
+    keeps_alive: bool = False
 
 
 def encode_request(request: Request, framing: Framing) -> bytes:
@@ -119,7 +118,8 @@ class _Messages(Generic[_H]):
         """Start a message, whose head has taken the headers so far."""
         if (options := self.per_hop.get(b"connection")) and options != b"keep-alive":
             # Without its length, a body would be read as the next message.
-            head.remove({e.strip() for e in options.lower().split(b",")} - {b"content-length"})
+            names = {each.strip() for each in options.lower().split(b",")} - {b"content-length"}
+            head.headers = without(head.headers, names)
         self._head, self.is_in_body = head, True
         self.headers, self.by_name, self.per_hop = [], {}, {}
 
@@ -171,6 +171,7 @@ class RequestReader(BaseRequestParser):
     Attributes:
         error: The problem and the fix, if invalid input follows the parts so far. The reader then
             ignores further input.
+        rejected_method: The method of the request whose head has the error, if it is known.
         unparsed: The input after an upgrade offer, or None if no offer waits for its response.
     """
 
@@ -178,7 +179,7 @@ class RequestReader(BaseRequestParser):
         self._messages = messages = _Messages[Http1Request]()
         self.on_header, self.on_body = messages.on_header, messages.on_body
         super().__init__()
-        self.error, self._raw_target = "", b""
+        self.error, self.rejected_method, self._raw_target = "", b"", b""
         self.unparsed: bytes | None = None
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
@@ -230,6 +231,7 @@ class RequestReader(BaseRequestParser):
         elif is_http_10 and version != "1.0":
             self._fail(f"This port does not serve HTTP/{version}. Use HTTP/1.1.")
         if self.error:
+            self.rejected_method = self.rejected_method or method
             return
         request = Http1Request(
             messages.headers,
@@ -280,8 +282,8 @@ class ResponseReader:
     After the status 101, all input is the response's body.
 
     Attributes:
-        error: A clause about the invalid input that follows the parts so far. The reader then
-            ignores further input.
+        error: The reason why the input after the parts so far is invalid. The reader then ignores
+            further input.
     """
 
     def __init__(self, *, is_lenient: bool = False) -> None:
@@ -334,7 +336,7 @@ class ResponseReader:
 
     def close(self) -> None:
         """Break the reference cycle with llhttp."""
-        del self._parser
+        vars(self).pop("_parser", None)
 
     def _keep_broken_head(self) -> None:
         messages, status = self._messages, self._parser.get_status_code()
@@ -372,7 +374,9 @@ class ResponseReader:
             framing = "chunks" if has_coding else "close"
         headers, by_name, reason = messages.headers, messages.by_name, self._reason
         messages.begin(
-            Http1Response(headers, by_name, status, reason, not keeps_alive, b"", framing)
+            Http1Response(
+                headers, by_name, status, reason, not keeps_alive, b"", framing, keeps_alive
+            )
         )
         if framing == "none":
             messages.on_message_complete()

@@ -6,7 +6,7 @@ from collections import deque
 from time import monotonic
 from typing import Final
 
-from waypost._net.connection import BatchedConnection, Connections
+from waypost._net.connection import BUFFER_BYTES, BatchedConnection, Connections
 from waypost._net.http.h1_codec import (
     Framing,
     Http1Request,
@@ -42,8 +42,6 @@ _LINGER_S: Final = 5.0
 
 Closing at once would reset the connection, and the client could lose the response.
 """
-_UNREADABLE: Final = Http1Request([], {}, b"", b"", None)
-"""The request of a stream whose head is invalid."""
 
 
 class Http1Server(BatchedConnection):
@@ -65,17 +63,25 @@ class Http1Server(BatchedConnection):
         """Give a new stream its receiver."""
 
     def data_received(self, data: bytes) -> None:
-        if not self.is_finished:
-            self._received_s = monotonic()
-            self._parts += self._reader.read(data)
+        if self.is_finished:
+            return
+        self._received_s = monotonic()
+        self._parts += self._reader.read(data)
+        if self.stream is not None:
             self.deliver_soon(len(data))
+            return
+        # A request must not be forwarded on a connection whose end is among the same events.
+        self.deliver_in_batch()
+        if len(data) >= BUFFER_BYTES:
+            self.set_reading(False)
 
     def deliver(self) -> None:
         """Start the next stream if there is none, and pass on the input of its request."""
         parts, error, stream = self._parts, self._reader.error, self.stream
         if stream is None and (parts or error) and not (self.is_full or self.is_finished):
-            request = parts[0].head if parts else None
-            stream = self.stream = _Stream(self, request or _UNREADABLE)
+            head = parts[0].head if parts else None
+            request = head or Http1Request([], {}, self._reader.rejected_method, b"", None)
+            stream = self.stream = _Stream(self, request)
             self.open_connections.requests += 1
             self.accept(stream)
         while stream and self.stream is stream and not stream.is_received and (parts or error):
@@ -159,7 +165,7 @@ class Http1Server(BatchedConnection):
 
     def _give_up(self) -> None:
         if self.awaits_response:
-            self.abort()
+            self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_finished = True
@@ -182,11 +188,11 @@ class Http1Server(BatchedConnection):
         if is_stuck and self.awaits_response:
             self.enable_keepalive()  # The client's FIN may wait behind its data.
             if self.has_hung_up():
-                self.abort()
+                self.transport.abort()
 
     @property
     def is_idle(self) -> bool:
-        return self.stream is None and not self._reader.is_in_request
+        return self.stream is None and not (self._parts or self._reader.is_in_request)
 
     def close_if_idle(self) -> None:
         if self.is_idle:

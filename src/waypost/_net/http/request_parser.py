@@ -30,11 +30,6 @@ class BaseRequestParser(ABC):
         self._url = b""
         self.unknown_method = b""
         """The request's original method, if llhttp does not support it."""
-        self.unfinished_bytes = 0
-        """The approximate size of the unfinished head, chunk header or trailers.
-
-        The connection adds to it, and the parser resets it.
-        """
         self.is_in_request = False
         self._parsed_count = 0
         """The number of requests that llhttp has finished, which a subclass counts."""
@@ -66,7 +61,7 @@ class BaseRequestParser(ABC):
         return None
 
     def on_message_begin(self) -> None:
-        self.is_in_request, self.unfinished_bytes = True, 0
+        self.is_in_request = True
 
     def on_url(self, url: bytes) -> None:
         self._url += url

@@ -1,7 +1,7 @@
 """One request and its response, on a connection of any HTTP version.
 
 Framing, keep-alive and the way to abort belong to the connection. A message therefore has no
-hop-by-hop headers. It travels in parts, each of which has all that one read has received, so that
+hop-by-hop headers. It travels in parts, each of which holds the data of one read, so that
 forwarding a short message takes one call and one write.
 """
 
@@ -21,7 +21,10 @@ class Head(msgspec.Struct, gc=False):
     headers: list[Header]
     """The end-to-end headers, in their original order and case."""
     by_name: dict[bytes, bytes]
-    """The index of ``headers``, as ``index_of`` returns it."""
+    """The index of ``headers`` from ``index_of``.
+
+    It keeps a header that ``Connection`` has named, so that a client cannot hide it from a check.
+    """
 
     def set(self, name: bytes, value: bytes) -> None:
         """Replace all headers that have this name with one header at the end."""
@@ -92,7 +95,7 @@ _In = TypeVar("_In", bound=Head)
 
 
 class Receiver(Protocol[_In_contra]):
-    """The callbacks of a stream. None is called after the stream has ended."""
+    """The callbacks of a stream, which calls no more after the one that reports its end."""
 
     def on_part(self, part: Part[_In_contra]) -> None: ...
 
@@ -110,8 +113,8 @@ class Stream(Protocol[_Out_contra, _In]):
     """Sends one message and receives the other.
 
     A stream ends with the last parts of both messages, an error, ``abort`` or ``take_over``. The
-    two directions are independent, so a response can end before its request. The methods of a
-    stream that has ended do nothing.
+    two directions are independent, so a response can end before its request. Only an open
+    stream may be taken over. The other methods do nothing after the end.
     """
 
     receiver: Receiver[_In]
@@ -131,7 +134,10 @@ class Stream(Protocol[_Out_contra, _In]):
         """Pass on a half-close after the last part, if the version of HTTP has one."""
 
     def abort(self) -> None:
-        """End the stream, so that the peer cannot take an incomplete message for a complete one."""
+        """End the stream, so that the peer cannot take an incomplete message for a complete one.
+
+        A response whose last part has been sent still reaches the peer.
+        """
 
     def take_over(self) -> TunnelEnd:
         """End the stream after the status 101, and return the tunnel's end that replaces it."""

@@ -1,8 +1,7 @@
 """The adapter that sends a caller's HTTP request to the instances that the balancer picks.
 
 The call carries out its steps like the loops of ``_calls``, but in callbacks. It starts a task only
-to look up the service, to connect or to wait, because a task would add about 10% to the CPU time of
-an ordinary call.
+to look up the service, to connect, to wait or to retry, so that an ordinary call avoids that cost.
 """
 
 import asyncio
@@ -183,12 +182,21 @@ class _HttpCall(ProxyCall[Attempt]):
         self._attempt = attempt
         started = self._end_attempt()
         if attempt.response is None:
-            self._take(self.after_error(started, self._error_of(attempt)))
-        elif (step := self.after_response(started, attempt)) is None:
+            step = self.after_error(started, self._error_of(attempt))
+        elif (following := self.after_response(started, attempt)) is None:
             self._respond(attempt)
+            return
         else:
+            step = following
             attempt.abort()
+        if isinstance(step, TrackedEndpoint):
+            self._forwarder.run_task(self._retry(step))
+        else:
             self._take(step)
+
+    async def _retry(self, endpoint: TrackedEndpoint) -> None:
+        """Begin after the other events, which may close the instance's idle connections too."""
+        self._begin_attempt(endpoint)
 
     def cancel(self) -> None:
         if self._started is not None:

@@ -327,7 +327,7 @@ class _Tunnel(asyncio.Protocol):
             headers = [(name.lower(), value) for name, value in without(head.headers, _OWN_HEADERS)]
             self._finish(BufferedResponse(head.status, headers, b"".join(self._body)))
         self._head, self._body = None, []
-        if head.ends_upload:
+        if not head.keeps_alive:
             self.abort()
 
     def _finish(self, result: BufferedResponse | WaypostError) -> None:

@@ -54,7 +54,8 @@ def test_request_keeps_only_its_end_to_end_headers(size: int) -> None:
     (head,) = message.heads
     assert (head.method, head.target, head.authority) == (b"POST", b"/a?b", b"localhost")
     assert head.headers == [(b"Cookie", b"a"), (b"cookie", b"b")]
-    assert (head.by_name, head.has_body, head.accepts_trailers) == ({b"cookie": b"a,b"}, True, True)
+    assert head.by_name == {b"cookie": b"a,b", b"x-one": b"1"}
+    assert (head.has_body, head.accepts_trailers) == (True, True)
     assert (message.body, message.parts[-1].trailers) == (b"hi", [(b"X-Sum", b"1")])
 
 
@@ -117,7 +118,7 @@ def test_response_without_a_request_is_an_error() -> None:
 
 def test_response_to_head_ends_with_its_head() -> None:
     message = read(reader_for(b"HEAD"), OK)
-    assert (message.body, message.is_complete, message.heads[0].ends_upload) == (b"", True, True)
+    assert (message.body, message.is_complete, message.heads[0].keeps_alive) == (b"", True, False)
 
 
 @in_any_split

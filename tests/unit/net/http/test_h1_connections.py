@@ -36,6 +36,7 @@ class Server(Http1Server):
         self.requests: list[Recorder] = []
         self.wire = MemoryTransport(self)
         self.data_received(data)
+        self.open_connections.run_batch()
 
     def accept(self, stream: Any) -> None:
         self.requests.append(Recorder(stream))
@@ -88,6 +89,7 @@ async def test_stream_that_has_ended_cannot_affect_the_next_one() -> None:
     (server := Server(request())).respond(LENGTH_2)
     old, output = server.requests[0].stream, server.wire.output
     server.data_received(request(b"POST /", length(2)))
+    await asyncio.sleep(0)
     old.send(Part(None, b"late"))
     old.set_reading(False)
     old.abort()
@@ -117,18 +119,39 @@ async def test_lost_client_ends_its_stream() -> None:
 
 
 async def test_busy_server_delivers_and_writes_in_batches() -> None:
-    server = Server(request(), other_requests=2)
-    assert not server.requests
+    (server := Server(request(b"PUT /", length(2)), other_requests=2)).data_received(b"hi")
+    assert not server.requests[0].body
     await asyncio.sleep(0)
+    assert server.requests[0].body == b"hi"
     server.respond(LENGTH_2)
     assert not server.wire.output
     await asyncio.sleep(0)
     assert server.wire.output.endswith(b"ok")
 
 
-async def test_large_read_does_not_wait_for_a_batch() -> None:
-    server = Server(request(b"PUT /", length(1 << 30)) + bytes(BUFFER_BYTES), other_requests=2)
-    assert len(server.requests[0].body) == BUFFER_BYTES
+async def test_large_reads_cannot_pile_up_before_a_batch() -> None:
+    server = Server(b"", other_requests=2)
+    server.data_received(request(b"PUT /", length(1 << 30)) + bytes(BUFFER_BYTES))
+    assert server.wire.is_paused
+    await asyncio.sleep(0)
+    server.data_received(bytes(BUFFER_BYTES))
+    assert (len(server.requests[0].body), server.wire.is_paused) == (2 * BUFFER_BYTES, False)
+
+
+async def test_request_that_waits_for_a_batch_is_not_idle() -> None:
+    (server := Server(b"")).data_received(request())
+    server.close_if_idle()
+    assert not server.wire.is_closed
+
+
+async def test_error_response_to_an_invalid_head_request_has_no_body() -> None:
+    class Refusing(Server):
+        def accept(self, stream: Any) -> None:
+            super().accept(stream)
+            self.requests[0].on_error = lambda _: self.respond(LENGTH_2)
+
+    server = Refusing(request(b"HEAD /", CHUNKED, version=b"1.0"))
+    assert server.wire.output.endswith(b"\r\n\r\n")
 
 
 @pytest.mark.parametrize("other_requests", [0, 2])
@@ -178,3 +201,13 @@ async def test_tunnel_gets_the_input_that_waits_for_a_batch() -> None:
     received.on_part = lambda _: ends.append(received.stream.take_over())
     await asyncio.sleep(0)
     assert [each.input for each in ends] == [b"early"]
+
+
+async def test_tunnel_learns_of_a_connection_that_was_lost_before_its_switch() -> None:
+    (offer := request_head(b"GET")).upgrade = b"echo"
+    client, ends = Client(Part(offer, is_last=True), other_requests=2), []
+    client.response.on_part = lambda _: ends.append(client.response.stream.take_over())
+    client.data_received(SWITCH)
+    client.connection_lost(None)
+    await asyncio.sleep(0)
+    assert ([each.is_lost for each in ends], client.open_connections) == ([True], set())

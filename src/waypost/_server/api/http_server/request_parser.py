@@ -31,6 +31,11 @@ class RequestParser(BaseRequestParser):
         self._headers: dict[str, str] = {}
         self.header_count = self._header_bytes = 0
         self._is_in_body = False
+        self.unfinished_bytes = 0
+        """The approximate size of the unfinished head, chunk header or trailers.
+
+        The connection adds to it, and the parser resets it.
+        """
 
     def forget_head(self) -> None:
         """Free the part of a head that has been parsed."""
@@ -40,6 +45,9 @@ class RequestParser(BaseRequestParser):
     def close(self) -> None:
         """Break the reference cycles with llhttp and the receiver."""
         del self._parser, self._receiver
+
+    def on_message_begin(self) -> None:
+        self.is_in_request, self.unfinished_bytes = True, 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self._is_in_body:  # The parser also reports trailers through this callback.

@@ -159,8 +159,8 @@ class HttpResponseReader:
         text = f"{shown(self._check)}: {code} {head.reason[:200].decode('latin-1').strip()}"
         elsewhere = None
         locations = [value for name, value in head.headers if name.lower() == b"location"]
-        if code in _REDIRECTS and any(locations):
-            location = locations[-1].decode("utf-8", "replace").strip()
+        location = locations[-1].decode("utf-8", "replace").strip() if locations else ""
+        if location and code in _REDIRECTS:
             text += f" Location: {_without_password(location)[:500]}"
             if self._check.follow_redirects:
                 elsewhere = _redirected(self._check, code, location)
