@@ -50,9 +50,11 @@ asyncio.run(session())
 @asynccontextmanager
 async def mcp_servers(count: int) -> AsyncIterator[Fleet]:
     """Start instances of the guide's MCP server."""
-    (command,) = re.findall(r"(?m)^waypost run orders -- uvicorn orders:app --port 8000$", GUIDE)
+    (command,) = re.findall(
+        r"(?m)^waypost run orders -- uvicorn orders:app \S+ \S+ --port 8000$", GUIDE
+    )
     (code,) = re.findall(r'(?s)```python title="orders.py"\n(.*?)```', GUIDE)
-    async with empty_fleet(command, count) as replicas:
+    async with empty_fleet(command.replace("0.0.0.0", "127.0.0.1"), count) as replicas:
         (replicas.folder / "orders.py").write_text(code + TOOLS)
         await replicas.start(*replicas.ports)
         yield replicas

@@ -4,8 +4,11 @@ from typing import Self
 
 from waypost._server.api.http_server.app import HttpApi
 from waypost._server.api.http_server.errors import NotSupported
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import AnyRoute, Router
 from waypost._server.registry.views.interface import ReadView
+from waypost.errors import WaypostError
 
 
 class DisabledApi(HttpApi[AnyRoute]):
@@ -17,6 +20,10 @@ class DisabledApi(HttpApi[AnyRoute]):
 
     def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
         return self
+
+    async def public_response(self, request: Request, error: WaypostError) -> BufferedResponse:  # noqa: ARG002
+        """Give the same response without a token, because no token would help."""
+        return self.error_response(self.unknown_route(request.path))
 
     def unknown_route(self, path: str) -> NotSupported:  # noqa: ARG002
         return NotSupported(self._message)

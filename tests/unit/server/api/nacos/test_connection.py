@@ -108,6 +108,12 @@ async def test_disabled_api_names_its_option():
         assert "--nacos" in (await server.request("/nacos/v1/cs/configs?dataId=a", 501)).text
 
 
+async def test_disabled_api_names_its_option_to_a_client_without_a_token(tmp_path: Path):
+    async with running_server(secured_config(tmp_path)) as server:
+        await server.request("/api/v1/services", 401)
+        assert "--nacos" in (await server.request("/nacos/v1/auth/login", 501)).text
+
+
 async def test_port_zero_holds_the_grpc_port_during_startup(monkeypatch: pytest.MonkeyPatch):
     async def take_port(_: NacosServer, http_port: int) -> None:
         socket.create_server(("127.0.0.1", http_port + 1000)).close()
