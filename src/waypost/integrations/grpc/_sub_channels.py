@@ -12,10 +12,10 @@ import grpc
 from grpc import StatusCode
 
 from waypost._balance import Outcome, TrackedEndpoint
-from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._balance.retries import SHORTEST_S, FailureKind, Return, Wait
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
+from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import (
     HeaderItems,
@@ -42,16 +42,8 @@ _REFUSAL_S: Final = 0.25
 """The time in which a refusal arrives. The start of a stream should not block for longer."""
 Options = Sequence[tuple[str, Any]]
 _USER_AGENT: Final = "grpc.secondary_user_agent"
-_PUSHBACK: Final = "grpc-retry-pushback-ms"
-"""The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
 _BROKEN: Final = re.compile("Socket closed|Connection reset|Broken pipe|Stream removed")
 """Details with which gRPC reports a broken connection, which has no status code of its own."""
-_MESSAGE_ERRORS: Final = (
-    "message larger than max",
-    "Exception serializing request",
-    "Invalid metadata",
-)
-"""Details of the errors with which gRPC itself rejects a message, whichever instance is called."""
 
 
 def method_classes(base: type, api: Any) -> dict[str, Callable[..., Any]]:
@@ -200,12 +192,8 @@ def _declared_idempotency(path: str) -> int:
     return 0
 
 
-def _pushback_s(trailers: Any) -> float | None:
-    """Return the delay that a server demands before a retry. It is infinite to forbid a retry."""
-    for key, value in trailers or ():
-        if key == _PUSHBACK:
-            return int(value) / 1_000 if re.fullmatch(r"\d{1,15}", str(value)) else inf
-    return None
+def _pushback_in(trailers: Any) -> object:
+    return next((value for key, value in trailers or () if key == PUSHBACK), None)
 
 
 class GrpcCall(BalancedCall[Any]):
@@ -306,15 +294,9 @@ class GrpcCall(BalancedCall[Any]):
         return self._outcome_of_status(error.code(), error.details(), error.trailing_metadata())
 
     def _outcome_of_status(self, code: StatusCode, details: str | None, trailers: Any) -> Outcome:
-        if code is StatusCode.OK:
-            return "success"
-        if self.rpc.channel.is_closed or any(map((details or "").__contains__, _MESSAGE_ERRORS)):
+        if self.rpc.channel.is_closed and code is not StatusCode.OK:
             return "client_error"
-        if code is StatusCode.CANCELLED:  # A server that is shutting down cancels its calls.
-            return "failed_after_sending"
-        if code is StatusCode.UNAVAILABLE and _pushback_s(trailers) is not None:
-            return "overloaded"
-        return outcome_of_grpc_code(code.name)
+        return outcome_of_grpc_status(code.name, details or "", _pushback_in(trailers))
 
     def is_timeout(self, error: Any) -> bool:
         return error.code() is StatusCode.DEADLINE_EXCEEDED
@@ -331,8 +313,7 @@ class GrpcCall(BalancedCall[Any]):
         return "refused" in (error.details() or "")
 
     def retry_at_s(self, error: Any) -> float | None:
-        pushback_s = _pushback_s(error.trailing_metadata())
-        return None if pushback_s is None else monotonic() + pushback_s
+        return retry_time_s(_pushback_in(error.trailing_metadata()), monotonic())
 
     def name_of(self, error: Any) -> str:
         return str(error.code().name) if self.is_response(error) else super().name_of(error)
