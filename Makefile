@@ -39,7 +39,7 @@ $(VENV)/.package: $(VENV)/.made pyproject.toml $(LOCK)
 	@touch $@
 
 $(VENV)/.demo: $(VENV)/.made pyproject.toml $(LOCK)
-	$(INSTALL) --editable '.[nacos,xds]' --group demo
+	$(INSTALL) --editable '.[xds]' --group demo
 	@touch $(VENV)/.package $@
 
 $(VENV)/.tests: $(VENV)/.made pyproject.toml $(LOCK)
@@ -144,7 +144,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-a
 lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
 	$(COMPILE) examples/shop/requirements.txt --all-extras --group dev --group xds-decoder --group docs --group packaging --output-file $(LOCK)
 	printf '%s\n' patchelf setuptools | $(COMPILE) - --constraint $(LOCK) --generate-hashes --output-file requirements/image.txt \
-		$(addprefix --extra=,consul etcd kubernetes nacos xds zookeeper)
+		$(addprefix --extra=,consul etcd kubernetes xds zookeeper)
 
 format: $(STAMP)  ## Format in place
 	$(BIN)/ruff format .

@@ -26,9 +26,14 @@ class Connections(set["Connection"]):
         self.is_stopping = False
         """Whether connections close after their current request."""
         self.requests = 0
-        """The number of HTTP requests in progress."""
+        """The number of HTTP/1.1 requests in progress."""
         self.with_input: list[BatchedConnection] = []
         self.with_output: list[BatchedConnection] = []
+
+    def schedule_batch(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Call this method before adding to a batch."""
+        if not (self.with_input or self.with_output):
+            loop.call_soon(self.run_batch)
 
     def run_batch(self) -> None:
         """Deliver all input that waits, and then write all output. See ``BatchedConnection``."""
@@ -66,6 +71,15 @@ class Connection(asyncio.Protocol, ABC):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.open_connections.add(self)
+
+    def replace(self, old: "Connection") -> None:
+        """Become the protocol of another connection's transport."""
+        self.is_full, self.is_reading, self.has_eof = old.is_full, old.is_reading, old.has_eof
+        old.transport.set_protocol(self)
+        self.connection_made(old.transport)
+        if old not in old.open_connections:  # Its last input was read after a reset.
+            self.loop.call_soon(self.connection_lost, None)
+        old.open_connections.discard(old)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
@@ -160,8 +174,8 @@ class BatchedConnection(Connection):
     """An HTTP connection that batches its input and output with other connections under load.
 
     An iteration of the event loop parses the input of all connections, then delivers it, and then
-    writes. Repeating a short step suits the processor's caches, and saves about 15% of the CPU time
-    under load. A request that is alone skips the batch where it can, which would only delay it.
+    writes. Repeating a short step suits the processor's caches, and saves CPU time under load.
+    A request that is alone skips the batch where it can, because the batch would only delay it.
     """
 
     @abstractmethod
@@ -178,18 +192,18 @@ class BatchedConnection(Connection):
 
     def deliver_in_batch(self) -> None:
         """Deliver after the other events of this iteration of the event loop."""
-        others = self.open_connections
-        if not (others.with_input or others.with_output):
-            self.loop.call_soon(others.run_batch)
-        others.with_input.append(self)
+        self.open_connections.schedule_batch(self.loop)
+        self.open_connections.with_input.append(self)
+
+    def write_in_batch(self) -> None:
+        """Call ``write`` after the deliveries of this iteration of the event loop."""
+        self.open_connections.schedule_batch(self.loop)
+        self.open_connections.with_output.append(self)
 
     def write_last(self, data: bytes) -> None:
         """Write the end of a message, now or in the next batch."""
-        others = self.open_connections
-        if others.requests < 2:
+        if self.open_connections.requests < 2:
             self.write(data)
-            return
-        self._postponed += data
-        if not (others.with_input or others.with_output):
-            self.loop.call_soon(others.run_batch)
-        others.with_output.append(self)
+        else:
+            self._postponed += data
+            self.write_in_batch()

@@ -21,13 +21,8 @@ class TunnelEnd(Connection):
     def taking_over(old: Connection, unparsed: bytes) -> "TunnelEnd":
         """Return the end that replaces an HTTP connection as the protocol of its transport."""
         end = TunnelEnd(old.open_connections)
-        end.is_full, end.is_reading, end.has_eof = old.is_full, old.is_reading, old.has_eof
         end.input = unparsed
-        end.connection_made(old.transport)
-        if old not in old.open_connections:  # Its last input was read after a reset.
-            end.loop.call_soon(end.connection_lost, None)
-        old.open_connections.discard(old)
-        old.transport.set_protocol(end)
+        end.replace(old)
         return end
 
     def data_received(self, data: bytes) -> None:

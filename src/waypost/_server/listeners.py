@@ -376,7 +376,7 @@ def _import_nacos() -> None:
     except ModuleNotFoundError as error:
         raise Rejected(
             f"The Nacos API requires {error.name}, which is not installed. Run pip install "
-            "'./waypost[nacos]', where ./waypost is your clone of the repository."
+            "'./waypost[server]', where ./waypost is your clone of the repository."
         ) from None
 
 

@@ -14,4 +14,4 @@ def test_missing_dependency_error_names_the_extra() -> None:
 
     assert done.returncode == 4
     assert "The Nacos API requires ngh2, which is not installed." in done.stderr
-    assert "Run pip install './waypost[nacos]'" in done.stderr
+    assert "Run pip install './waypost[server]'" in done.stderr

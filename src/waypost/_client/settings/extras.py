@@ -32,7 +32,7 @@ def require_server() -> None:
 
 def require_proxy() -> None:
     """Raise ``Rejected`` if the proxy cannot run here."""
-    if find_spec("httptools") is None:
+    if not all(map(find_spec, ("httptools", "ngh2"))):
         raise Rejected(
             "The proxy's dependencies are not installed. Run pip install './waypost[proxy]', "
             "where ./waypost is your clone of the repository."

@@ -13,10 +13,8 @@ from typing import Final, Generic, Literal, TypeVar
 import httptools
 
 from waypost._net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
-from waypost._net.http.stream import Head, Header, Part, Request, Response, without
+from waypost._net.http.stream import HEAD_BYTES_MAX, Head, Header, Part, Request, Response, without
 
-HEAD_BYTES_MAX: Final = 1 << 20
-"""The limit on an unfinished head or trailers. Go's server has this limit, and most have less."""
 _PER_HOP: Final = frozenset((
     b"connection", b"keep-alive", b"proxy-authorization", b"proxy-connection", b"te",
     b"transfer-encoding", b"upgrade", b"host",
@@ -26,7 +24,6 @@ _CHUNKED: Final = b"Transfer-Encoding: chunked"
 _HTTP_UPGRADES: Final = (b"h2", b"http/", b"tls")
 """Offers to change HTTP itself. After such an upgrade, all requests would go to one server."""
 _RAW_TARGET: Final = re.compile(rb"[A-Z]+ (/[!-~\x80-\xff]*) ")
-_NO_HTTP_2: Final = "This port does not serve HTTP/2. Use HTTP/1.1, or xDS for gRPC."
 _join_header: Final = b": ".join
 
 Framing = Literal["none", "length", "chunks", "close"]
@@ -199,11 +196,7 @@ class RequestReader(BaseRequestParser):
         except ProxyRequest:
             self._fail("This port leads to one service. Use it as the URL, not as $HTTP_PROXY.")
         except MalformedRequest as error:
-            self._fail(
-                _NO_HTTP_2
-                if data.startswith(b"PRI * ")
-                else f"{error} Fix the request, or use tcp:// for another protocol."
-            )
+            self._fail(f"{error} Fix the request, or use tcp:// for another protocol.")
         if not (parts := self._messages.take_parts(size)) and self._messages.has_long_head:
             self._fail("The request's headers exceed 1 MiB. Send the data in the body.")
         return parts
@@ -229,7 +222,7 @@ class RequestReader(BaseRequestParser):
         if has_coding and (is_http_10 or not messages.is_chunked):
             self._fail("The body has no clear end. Send Content-Length, or chunks in HTTP/1.1.")
         elif is_http_10 and version != "1.0":
-            self._fail(f"This port does not serve HTTP/{version}. Use HTTP/1.1.")
+            self._fail(f"This request line cannot have HTTP/{version}. Use HTTP/1.1.")
         if self.error:
             self.rejected_method = self.rejected_method or method
             return

@@ -12,6 +12,10 @@ import msgspec
 
 from waypost._net.tunnel import TunnelEnd
 
+HEAD_BYTES_MAX: Final = 1 << 20
+"""The limit on a head or on trailers. Go's server has this limit, and most have less."""
+HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+"""The first bytes from a client that speaks HTTP/2 (RFC 9113, section 3.4)."""
 Header = tuple[bytes, bytes]
 
 
@@ -81,14 +85,21 @@ class Part(msgspec.Struct, Generic[_H_co], frozen=True, gc=False):
 
 
 class StreamError(NamedTuple):
-    """The reason why a stream has ended early."""
+    """The reason why a stream has ended early.
 
-    kind: Literal["closed", "invalid"]
-    """Whether the peer has left, or has sent an invalid message."""
+    - ``closed``: The peer has left.
+    - ``invalid``: The peer has sent an invalid message, whose fault is the detail.
+    - ``refused``: The server guarantees that it has not processed the request.
+    - ``reset``: The peer has ended only this stream. The detail is the name of its error code.
+    - ``silent``: The peer has stopped responding, for the time in the detail.
+    """
+
+    kind: Literal["closed", "invalid", "refused", "reset", "silent"]
     detail: str = ""
 
 
 CLOSED: Final = StreamError("closed")
+REFUSED: Final = StreamError("refused")
 _Out_contra = TypeVar("_Out_contra", bound=Head, contravariant=True)
 _In_contra = TypeVar("_In_contra", bound=Head, contravariant=True)
 _In = TypeVar("_In", bound=Head)

@@ -1,0 +1,160 @@
+"""The client's side of an HTTP/2 connection, which carries many streams at a time.
+
+To notice a dead server, the client sends an empty SETTINGS frame, which the server must
+acknowledge. A PING would serve as well, but a gRPC server disconnects a client that pings it more
+often than every five minutes (gRFC A8).
+"""
+
+import asyncio
+import errno
+from contextlib import suppress
+from typing import Final
+
+import ngh2
+from ngh2 import NGH2Error, Setting
+
+from waypost._net.connection import Connections
+from waypost._net.http.h2_connection import (
+    STREAMS_MAX,
+    Http2Connection,
+    Http2Stream,
+    split_head,
+)
+from waypost._net.http.stream import (
+    CLOSED,
+    REFUSED,
+    ClientStream,
+    Part,
+    Request,
+    Response,
+    StreamError,
+)
+
+PROBE_AFTER_S: Final = 5
+"""The silence after which a connection with streams probes its server. A probe has nine bytes."""
+PROBE_TIMEOUT_S: Final = 20
+"""How long a server may take to acknowledge a probe, as for gRPC's keepalive by default."""
+_TRAILERS: Final = ((b"te", b"trailers"),)
+
+
+class Http2Client(Http2Connection):
+    """Opens streams, as far as the server's settings and its GOAWAY allow.
+
+    Attributes:
+        ready: A future that completes when the server's settings have arrived. It fails with an
+            ``OSError`` with the number EPROTO if the connection ends before that.
+        streams_max: The number of streams that the connection can carry at a time.
+    """
+
+    def __init__(self, open_connections: Connections, scheme: bytes, unused_s: float) -> None:
+        """Prepare a connection, which closes itself after ``unused_s`` without traffic."""
+        super().__init__(open_connections, ngh2.Role.CLIENT)
+        self.scheme, self._unused_s = scheme, unused_s
+        self.ready: asyncio.Future[None] = self.loop.create_future()
+        self.streams_max = STREAMS_MAX
+        self._silent_s = self._unanswered_s = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self.start({Setting.ENABLE_PUSH: 0})
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the connection accepts further streams, now or after others have ended."""
+        return (
+            self.error is None and self.http2.can_send_request and not self.transport.is_closing()
+        )
+
+    def open_stream(self) -> ClientStream:
+        """Return the stream for a request, which must be sent at once."""
+        return _Stream(self, 0)
+
+    def data_received(self, data: bytes) -> None:
+        self._silent_s = self._unanswered_s = 0
+        super().data_received(data)
+
+    def on_event(self, event: ngh2.Event) -> None:
+        if type(event) is ngh2.ResponseReceived:
+            if (stream := self.streams.get(event.stream_id)) is not None:
+                stream.head, stream.has_last = _response_of(event), event.end_stream
+                self.changed[stream] = None
+        elif type(event) is ngh2.InformationalResponseReceived:
+            if isinstance(stream := self.streams.get(event.stream_id), _Stream):
+                stream.interim += (_response_of(event),)
+                self.changed[stream] = None
+        elif type(event) is ngh2.SettingsReceived:
+            # With a limit of 0, a stream waits in nghttp2 instead of causing endless connections.
+            limit = event.settings.get(Setting.MAX_CONCURRENT_STREAMS, self.streams_max)
+            self.streams_max = min(max(limit, 1), STREAMS_MAX)
+            if not self.ready.done():
+                self.ready.set_result(None)
+
+    def on_end(self, error: StreamError) -> None:
+        if not self.ready.done():
+            why = (
+                "it sent something else" if error.kind == "invalid" else "it closed the connection"
+            )
+            self.ready.set_exception(OSError(errno.EPROTO, why))
+
+    def close_if_unused(self) -> None:
+        # Counting the calls, unlike a clock, ignores the time for which this process was suspended.
+        self._silent_s += 1
+        if self._unanswered_s >= PROBE_TIMEOUT_S:
+            self.fail(StreamError("silent", f"{self._silent_s} s"))
+        elif self._unanswered_s:
+            self._unanswered_s += 1
+        elif self.streams and self._silent_s >= PROBE_AFTER_S:
+            self._unanswered_s = 1
+            with suppress(NGH2Error):
+                self.http2.update_settings({})
+            self.write_soon()
+        elif self._silent_s > self._unused_s:
+            self.close_if_idle()
+
+    def close_if_idle(self) -> None:
+        if self.ready.done() and not self.streams:
+            with suppress(NGH2Error):
+                self.http2.send_goaway()
+            self.close()
+
+
+class _Stream(Http2Stream[Request, Response]):
+    """A ``ClientStream``, which gets its id with its first part."""
+
+    connection: Http2Client
+    interim: tuple[Response, ...] = ()
+
+    def deliver(self) -> None:
+        if self.interim:
+            interim, self.interim = self.interim, ()
+            for response in interim:
+                if self.is_open:
+                    self.receiver.on_part(Part(response))
+        if self.is_open:
+            super().deliver()
+
+    def send(self, part: Part[Request]) -> None:
+        if not self.is_open:
+            return
+        connection, is_all = self.connection, False
+        try:
+            if (request := part.head) is not None:
+                fields = (
+                    (b":method", request.method),
+                    (b":scheme", connection.scheme),
+                    (b":authority", request.authority or b""),
+                    (b":path", request.target),
+                    *(_TRAILERS if request.accepts_trailers else ()),
+                    *request.headers,
+                )
+                is_all = part.is_last and not (part.data or part.trailers)
+                self.id = connection.http2.send_request(fields, end_stream=is_all)
+                connection.streams[self.id] = self
+            self.send_body(part, is_all)
+        except NGH2Error:
+            self.fail(CLOSED if self.id else REFUSED)
+
+
+def _response_of(event: ngh2.ResponseReceived | ngh2.InformationalResponseReceived) -> Response:
+    """Convert the fields, whose only pseudo-header nghttp2 has checked to be a status."""
+    return Response(*split_head(event.headers, 1), int(event.headers[0][1]))
