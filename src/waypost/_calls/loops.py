@@ -6,7 +6,6 @@ from typing import TypeVar
 
 from waypost._balance import TrackedEndpoint
 from waypost._balance.retries import Return, Wait
-from waypost._calls import any_loop
 from waypost._calls.call import BalancedCall
 
 _R = TypeVar("_R")
@@ -68,7 +67,7 @@ class AsyncCall(BalancedCall[_R]):
             step = self.first()
             while not isinstance(step, Return):
                 if isinstance(step, Wait):
-                    await self.pause(step)
+                    await self.route.pause(step)
                     step = self.next_step()
                     continue
                 started = self.begin(step)
@@ -86,9 +85,3 @@ class AsyncCall(BalancedCall[_R]):
         finally:
             if self.needs_finish:
                 self.finish()
-
-    async def pause(self, wait: Wait) -> None:
-        if wait.subject == "registry":
-            await self.route.catch_up(wait.seconds)
-        else:
-            await any_loop.sleep(wait.seconds)

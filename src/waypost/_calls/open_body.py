@@ -129,14 +129,24 @@ class OpenBody:
         status = status_of_error(error, otherwise=RESET)
         self._end("failed_after_sending" if is_broken else None, status, None)
 
-    def end_with(self, status: str) -> None:
-        """End the attempt with one of ``STATUSES``, or with "" if nothing went wrong."""
+    def forget(self) -> None:
+        """End the attempt without counting it, because the caller has never used it."""
+        if self._open:
+            (started := self._open.pop()).stop()
+            if started.service.traffic is not None:
+                started.service.traffic.tally.forget_stream(started)
+
+    def end_with(self, status: str, outcome: Outcome | None = None) -> None:
+        """End the attempt with one of ``STATUSES``, or with "" if nothing went wrong.
+
+        By default, the status decides the outcome.
+        """
         if not status:
             self.close()
             return
         if self._open and self._report is not None:
             self._report.error = status
-        self._end(outcome_of_error(status), status, self._waited_ns)
+        self._end(outcome or outcome_of_error(status), status, self._waited_ns)
 
     def _end(self, outcome: Outcome | None, status: str, waited_ns: int | None) -> None:
         try:

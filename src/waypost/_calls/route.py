@@ -12,6 +12,7 @@ from typing import Final
 
 from waypost._balance import Outcome
 from waypost._balance.budget import RetryBudget
+from waypost._balance.retries import Wait
 from waypost._calls import any_loop
 from waypost._calls.tls import TlsPicker
 from waypost._client.consumer.service import LiveService, StartedCall
@@ -73,6 +74,10 @@ class Route:
             await self.service.catch_up(time_left_s)
         else:
             await any_loop.to_thread(partial(self.service.catch_up_blocking, time_left_s))
+
+    async def pause(self, wait: Wait) -> None:
+        """Carry out a call's decision to wait, on asyncio or on Trio."""
+        await (self.catch_up if wait.subject == "registry" else any_loop.sleep)(wait.seconds)
 
     def record_ended(self) -> None:
         """Pass the outcomes in ``ended`` to the pool."""

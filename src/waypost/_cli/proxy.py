@@ -84,7 +84,7 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     """Listen on a local port for each UPSTREAM, and balance its calls over a service's instances.
 
     \b
-    orders:9000           HTTP and WebSockets, balanced per request
+    orders:9000           HTTP, gRPC and WebSockets, balanced per request
     https://orders:9000   the same, with TLS between the proxy and the instances
     tcp://redis:6379      any other protocol, balanced per connection
 
@@ -126,7 +126,8 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
 
 def announcement(upstream: Upstream) -> str:
     unit = "request" if upstream.is_http else "connection"
-    return f"Forwarding {upstream.address} to {upstream.host}, balanced per {unit}."
+    exception = ", or per call for gRPC" if upstream.detects_http2 else ""
+    return f"Forwarding {upstream.address} to {upstream.host}, balanced per {unit}{exception}."
 
 
 @contextmanager

@@ -8,7 +8,8 @@ from typing import Final
 
 from waypost._balance import Outcome
 from waypost._net.host_port import join_host_port
-from waypost._net.http.stream import Part, Response, StreamError, index_of
+from waypost._net.http import grpc
+from waypost._net.http.stream import Header, Part, Request, Response, StreamError, index_of
 from waypost._net.os_errors import failure_reason
 from waypost._protocol.calls.destinations import Destination
 
@@ -23,11 +24,29 @@ _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "connection_timeout": (504, "failed_before_sending"),
     "tls_certificate_error": (502, "failed_before_sending"),
     "tls_protocol_error": (502, "failed_before_sending"),
+    "http_upgrade_failed": (502, "failed_before_sending"),
     "connection_terminated": (502, "failed_after_sending"),
     "http_protocol_error": (502, "failed_after_sending"),
     "http_response_timeout": (504, "failed_after_sending"),
 }
 """The HTTP status of each type, and the outcome of an attempt that ends with it."""
+_GRPC_CODES: Final = {
+    "http_request_error": "INTERNAL",
+    "http_request_denied": "PERMISSION_DENIED",
+    "http_response_timeout": "DEADLINE_EXCEEDED",
+}
+"""The types whose gRPC status is not UNAVAILABLE."""
+_MAY_HAVE_ACTED: Final = "and may have acted on the request. Check the instance's log."
+_STREAM_ERRORS: Final = {
+    "closed": "The instance closed the connection before its response was complete, "
+    + _MAY_HAVE_ACTED,
+    "invalid": "The instance's response is not valid HTTP ({}). If the instance speaks another "
+    "protocol, write the upstream with https:// or tcp://.",
+    "refused": "The instance refused the request without acting on it. Check its load, and whether "
+    "it is stopping.",
+    "reset": "The instance reset the stream with {}, " + _MAY_HAVE_ACTED,
+    "silent": "The instance has not responded on its connection for {}, " + _MAY_HAVE_ACTED,
+}
 
 
 class ProxyError(Exception):
@@ -38,44 +57,48 @@ class ProxyError(Exception):
         self.kind = kind
         self.status = _TYPES[kind][0]
         self.outcome: Outcome = _TYPES[kind][1]
+        self.grpc_code = _GRPC_CODES.get(kind, "UNAVAILABLE")
 
     @property
     def text(self) -> str:
         """The message, and the notes that the call has added."""
         return " ".join((str(self), *getattr(self, "__notes__", ())))
 
+    @property
+    def grpc_status(self) -> list[Header]:
+        """The error as the headers or trailers that end a gRPC call."""
+        return grpc.encode_status(self.grpc_code, f"Waypost's proxy: {self.text}")
+
 
 def bad_request(message: str) -> ProxyError:
     return ProxyError("http_request_error", message)
 
 
-def response_of(error: ProxyError) -> Part[Response]:
-    """Return the proxy's own response for an error."""
-    text = f"{error.text}\n".encode(errors="replace")
-    headers = [
-        (b"Proxy-Status", b"waypost; error=" + error.kind.encode()),
-        (b"Content-Type", b"text/plain; charset=utf-8"),
-        (b"X-Content-Type-Options", b"nosniff"),
-        (b"Content-Length", b"%d" % len(text)),
-    ]
-    reason = HTTPStatus(error.status).phrase.encode()
-    head = Response(headers, index_of(headers), error.status, reason, ends_upload=True)
+def response_of(error: ProxyError, request: Request | None) -> Part[Response]:
+    """Return the proxy's own response for an error, in the protocol of the request."""
+    headers = [(b"Proxy-Status", b"waypost; error=" + error.kind.encode())]
+    if request is not None and grpc.is_grpc(request):
+        status, text = HTTPStatus.OK, b""
+        content_type = b"application/grpc-web" if grpc.is_web(request) else grpc.CONTENT_TYPE
+        headers.append((b"Content-Type", content_type))
+        headers += error.grpc_status
+    else:
+        status, text = HTTPStatus(error.status), f"{error.text}\n".encode(errors="replace")
+        headers += (
+            (b"Content-Type", b"text/plain; charset=utf-8"),
+            (b"X-Content-Type-Options", b"nosniff"),
+            (b"Content-Length", b"%d" % len(text)),
+        )
+    head = Response(headers, index_of(headers), status, status.phrase.encode(), ends_upload=True)
     return Part(head, text, is_last=True)
 
 
 def stream_error(error: StreamError) -> ProxyError:
-    """Describe a stream to an instance that has ended without a response."""
-    if error.kind == "invalid":
-        return ProxyError(
-            "http_protocol_error",
-            f"The instance's response is not valid HTTP/1.1 ({error.detail}). If the instance "
-            "speaks another protocol, write the upstream with https:// or tcp://.",
-        )
-    return ProxyError(
-        "connection_terminated",
-        "The instance closed the connection before its response was complete, and may have acted "
-        "on the request. Check the instance's log.",
-    )
+    """Describe a stream to an instance that has ended before its response was complete."""
+    kind = "http_protocol_error" if error.kind == "invalid" else "connection_terminated"
+    described = ProxyError(kind, _STREAM_ERRORS[error.kind].format(error.detail))
+    described.grpc_code = grpc.code_of(error)
+    return described
 
 
 def timeout_error(seconds: float, limit: str) -> ProxyError:
@@ -95,6 +118,12 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
         fix = (
             f"The instance needs a certificate for {to.name}. Pass its CA with --upstream-ca, or "
             "set server_name for the service if the certificate has another name."
+        )
+    elif error.errno == errno.EPROTO:
+        kind, why = "http_upgrade_failed", f"HTTP/2 did not start, because {error.strerror}"
+        fix = (
+            "Check that the instance serves gRPC or HTTP/2 on this port, or register that port "
+            "with the name grpc. If it requires TLS, write the upstream with grpcs:// or https://."
         )
     elif isinstance(error, ConnectionRefusedError):
         kind = "connection_refused"

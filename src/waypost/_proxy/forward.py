@@ -118,14 +118,19 @@ class Forwarder:
             self.abort()
             raise error
 
-    def send(self, instance: ClientStream) -> "Attempt":
+    @property
+    def has_whole_request(self) -> bool:
+        """Whether all of the request that an attempt has sent is kept for another attempt."""
+        return self.size <= RETRY_BYTES_MAX
+
+    def send(self, attempt: "Attempt") -> None:
         """Start an attempt with all of the request that has arrived."""
-        instance.receiver = attempt = self.attempt = Attempt(self, instance)
+        instance = attempt.instance
+        instance.receiver = self.attempt = attempt
         body = b"".join(self._body)
         self._upload(attempt, Part(self.request, body, self.is_complete, self._trailers))
         if self.is_half_closed:
             instance.half_close()
-        return attempt
 
     def _upload(self, attempt: "Attempt", part: Part[Request]) -> None:
         if self.size > RETRY_BYTES_MAX:
@@ -147,13 +152,19 @@ class Forwarder:
     def respond(self, attempt: "Attempt") -> None:
         """End the call with the response of one of its attempts."""
         self.call, self._has_response = None, True
+        is_detached = self.attempt is not attempt
         attempt.release()
+        if is_detached and not self.is_complete:
+            self.caller.abort()  # The rest of the request has no destination.
 
     def refuse(self, error: ProxyError) -> None:
         """End the call with the proxy's own response."""
+        self._send_error(error, self.request)
+
+    def _send_error(self, error: ProxyError, request: Request | None) -> None:
         self.call = None
         self._handler.warn(error)
-        self.caller.send(response_of(error))
+        self.caller.send(response_of(error, request))
         self.caller.abort()  # The rest of the request has no destination.
 
     def abort(self) -> None:
@@ -171,7 +182,7 @@ class Forwarder:
     def on_error(self, error: StreamError) -> None:
         self._cancel()
         if error.kind == "invalid" and not self._has_response:
-            self.refuse(bad_request(error.detail))
+            self._send_error(bad_request(error.detail), None)
 
     def _cancel(self) -> None:
         call, self.call = self.call, None
@@ -203,7 +214,7 @@ class Attempt:
     _first: Part[Response]
 
     def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
-        self._forwarder, self.instance = forwarder, instance
+        self.forwarder, self.instance = forwarder, instance
         self.response: Response | None = None
         self.status = 0
         self.error: StreamError | None = None
@@ -218,9 +229,9 @@ class Attempt:
 
     @property
     def upload(self) -> Upload:
-        if self._forwarder.is_complete:
+        if self.forwarder.is_complete:
             return "complete"
-        is_held_up = self._forwarder.awaits_continue or self.instance.is_full
+        is_held_up = self.forwarder.awaits_continue or self.instance.is_full
         return "waits_for_instance" if is_held_up else "waits_for_caller"
 
     def ending(self, by: Side) -> Ending:
@@ -230,14 +241,14 @@ class Attempt:
             has_response=self.response is not None,
             upload=self.upload,
             upload_idle_s=monotonic() - self.sent_s,
-            is_half_closed=self._forwarder.is_half_closed,
+            is_half_closed=self.forwarder.is_half_closed,
             had_slow_caller=self._had_slow_caller,
             is_event_stream=bool(self.response and is_event_stream(self.response.content_type)),
             is_malformed=self.error is not None and self.error.kind == "invalid",
         )
 
     def on_part(self, part: Part[Response]) -> None:
-        forwarder = self._forwarder
+        forwarder = self.forwarder
         if (response := part.head) is not None:
             if TARGET in response.by_name:
                 response.remove((TARGET,))
@@ -261,7 +272,7 @@ class Attempt:
             self._report()
 
     def _report(self) -> None:
-        forwarder = self._forwarder
+        forwarder = self.forwarder
         assert forwarder.call is not None
         try:
             forwarder.call.on_result(self)
@@ -276,25 +287,29 @@ class Attempt:
         if response.upgrade:
             self._switch_protocols(response)
         else:
-            response.ends_upload |= self._forwarder.awaits_continue
+            response.ends_upload |= self.forwarder.awaits_continue
             self._download(self._first)
 
     def _download(self, part: Part[Response]) -> None:
-        caller = self._forwarder.caller
+        caller = self.forwarder.caller
         caller.send(part)
         if not part.is_last:
             self._had_slow_caller |= caller.is_full
             self.regulate_download()
-        elif (body := self.open_body) is not None:
-            # The time until the end is a latency only if the caller has not prolonged it.
-            (body.close if self._had_slow_caller else body.arrive)()
+        elif self.open_body is not None:
+            self.end_record(self.open_body)
+
+    def end_record(self, body: OpenBody) -> None:
+        """End the record of a response whose last part has been sent."""
+        # The time until the end is a latency only if the caller has not prolonged it.
+        (body.close if self._had_slow_caller else body.arrive)()
 
     def regulate_download(self) -> None:
         """Read the response only as fast as the caller does."""
-        self.instance.set_reading(not self._forwarder.caller.is_full)
+        self.instance.set_reading(not self.forwarder.caller.is_full)
 
     def _switch_protocols(self, response: Response) -> None:
-        caller, self._forwarder.attempt = self._forwarder.caller, None
+        caller, self.forwarder.attempt = self.forwarder.caller, None
         assert self.open_body is not None
         caller.send(Part(response))
         instance = self.instance.take_over()
@@ -303,12 +318,16 @@ class Attempt:
         tunnel(caller.take_over(), instance, self.open_body).start()
 
     def on_error(self, error: StreamError) -> None:
-        self.error, self._forwarder.attempt = error, None
+        self.error, self.forwarder.attempt = error, None
         if self.response is None:
             self._report()
         else:
             self._record("instance")
-            self._forwarder.caller.abort()
+            self.break_off(error)
+
+    def break_off(self, _error: StreamError, /) -> None:
+        """Show the caller that the instance's stream has failed after its response began."""
+        self.forwarder.caller.abort()
 
     def time_out(self) -> None:
         """Fail an attempt whose response has not begun in time."""
@@ -317,8 +336,8 @@ class Attempt:
 
     def abort(self) -> None:
         """Close the stream to the instance, because its response is no longer wanted."""
-        if self._forwarder.attempt is self:
-            self._forwarder.attempt = None
+        if self.forwarder.attempt is self:
+            self.forwarder.attempt = None
             self._record("caller")
             self.instance.abort()
 
@@ -333,7 +352,7 @@ class Attempt:
             body.end_with(RESET if cause == "instance" else "")
 
     def on_writable(self) -> None:
-        self._forwarder.regulate_upload()
+        self.forwarder.regulate_upload()
 
     def on_half_close(self) -> None:
         """Do nothing, because an instance that closes ends its stream."""

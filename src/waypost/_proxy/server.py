@@ -13,7 +13,7 @@ from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._net.event_loop import new_event_loop
 from waypost._os.open_files import raise_files_max
-from waypost._proxy.outbound.http_caller import HttpCaller
+from waypost._proxy.outbound.callers import NewCaller
 from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.tcp_call import TcpCaller
 from waypost._proxy.outbound.upstreams import BACKLOG, Upstream
@@ -74,7 +74,7 @@ class Proxy:
         for upstream in self._upstreams:
             port = LocalPort(upstream, self._router, self._allowed_hosts, self._tls_context)
             self._ports.append(port)
-            accept = partial(HttpCaller if upstream.is_http else TcpCaller, port)
+            accept = partial(NewCaller if upstream.is_http else TcpCaller, port)
             servers += [
                 await port.loop.create_server(accept, sock=each, backlog=BACKLOG)
                 for each in upstream.sockets

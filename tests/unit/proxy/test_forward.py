@@ -15,8 +15,9 @@ from waypost._calls.balancer import router_of
 from waypost._client.consumer.service import LiveService
 from waypost._net.http.stream import CLOSED, Header, Part, StreamError
 from waypost._proxy.forward import RETRY_BYTES_MAX, Forwarder
-from waypost._proxy.outbound.http_call import HttpHandler
-from waypost._proxy.outbound.port import LocalPort, ProxyCall
+from waypost._proxy.outbound.dialer import Dialer
+from waypost._proxy.outbound.handler import HttpHandler
+from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.upstreams import Upstream
 
 OK = Part(response_head(200), b"ok", is_last=True)
@@ -38,7 +39,7 @@ class Proxy:
         self.statuses: list[str] = []
         """The statuses of the attempts that have ended, with "" for no failure."""
         monkeypatch.setattr(LiveService, "count", lambda *each: self.statuses.append(each[-1]))
-        monkeypatch.setattr(ProxyCall, "connect", self._connect)
+        monkeypatch.setattr(Dialer, "dial", self._connect)
 
     async def _connect(self, to: Any, _make: Any) -> Any:
         self.ports.append(to.port)
@@ -49,7 +50,8 @@ class Proxy:
         self, method: bytes = b"GET", *headers: Header, data: bytes = b"", is_last: bool = True
     ) -> MemoryStream:
         caller = MemoryStream()
-        caller.receiver = Forwarder(caller, HttpHandler(self.port, ("127.0.0.1", 9000)))
+        handler = HttpHandler(self.port, ("127.0.0.1", 9000), self.port.http1_pools)
+        caller.receiver = Forwarder(caller, handler)
         caller.receiver.on_part(Part(request_head(method, *headers), data, is_last))
         return caller
 

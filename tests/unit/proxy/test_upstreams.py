@@ -19,7 +19,7 @@ from waypost.errors import Invalid
         (
             "nats://a.waypost,b.waypost",
             "nats://LOCAL,LOCAL",
-            [("nats", "a", None), ("tcp", "b", None)],
+            [("nats", "a", None), ("", "b", None)],
         ),
         ("wss://chat.waypost", "ws://LOCAL", [("wss", "chat", None)]),
         (
@@ -32,8 +32,10 @@ from waypost.errors import Invalid
             "jdbc:postgresql://LOCAL/a",
             [("postgresql", "db", 5432)],
         ),
-        ("ann:pw@tcp(db.waypost:3306)/a", "ann:pw@tcp(LOCAL)/a", [("tcp", "db", 3306)]),
-        ("a.waypost:1,b.waypost:2,c:3", "LOCAL,LOCAL,c:3", [("tcp", "a", 1), ("tcp", "b", 2)]),
+        ("ann:pw@tcp(db.waypost:3306)/a", "ann:pw@tcp(LOCAL)/a", [("", "db", 3306)]),
+        ("a.waypost:1,b.waypost:2,c:3", "LOCAL,LOCAL,c:3", [("", "a", 1), ("", "b", 2)]),
+        ("dns:///a.waypost:3550", "dns:///LOCAL", [("", "a", 3550)]),
+        ("grpcs://a.waypost", "grpc://LOCAL", [("grpcs", "a", None)]),
     ],
 )
 def test_variable_gets_a_local_port(value: str, expected: str, targets: list) -> None:

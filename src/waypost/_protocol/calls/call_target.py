@@ -18,8 +18,8 @@ from waypost._net.host_port import join_host_port
 TARGET_HEADER: Final = "waypost-service"
 """The request header with the target. If a request has several targets, the last one counts.
 
-gRPC calls have the target in their user agent instead, after this name and a slash. The user agent
-belongs to the connection, while metadata would add 4% to the CPU time of every call.
+Python's gRPC channels put the target in their user agent instead, after this name and a slash. The
+user agent belongs to the connection, while metadata would add 4% to the CPU time of every call.
 """
 REJECTED_HEADER: Final = "waypost-rejected"
 """The response header or gRPC trailer with which a hook repeats the target that it has rejected."""

@@ -78,8 +78,14 @@ class Tally:
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
-        self.streams[stream] = now_ns
-        self.uncounted[stream] = success
+        if stream not in self.streams:  # Its request may have begun to stream before its response.
+            self.streams[stream] = now_ns
+            self.uncounted[stream] = success
+
+    def forget_stream(self, stream: Hashable) -> None:
+        """Stop following a stream that has turned out to be no attempt."""
+        self.streams.pop(stream, None)
+        self.uncounted.pop(stream, None)
 
     def count_open_streams(self, now_ns: int) -> None:
         """Count the streams that have been open for ``SERVED_S`` as successes."""

@@ -1,6 +1,12 @@
-"""The idle HTTP connections to an instance."""
+"""The HTTP connections to an instance."""
 
+import asyncio
+import errno
+from abc import ABC, abstractmethod
+from functools import partial
+from math import inf
 from time import monotonic
+from typing import TYPE_CHECKING, Final, Protocol
 
 from waypost._balance import TrackedEndpoint
 from waypost._calls.instance_pools import UNUSED_S
@@ -8,22 +14,110 @@ from waypost._calls.reuse import is_event_stream, is_too_old, reuse_of
 from waypost._net.connection import Connections
 from waypost._net.http.h1_client import Http1Client
 from waypost._net.http.h1_codec import Http1Response
+from waypost._net.http.stream import ClientStream
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.calls.destinations import Destination
+from waypost._proxy.outbound.dialer import Dialer
 from waypost.model import Instance
 
+if TYPE_CHECKING:
+    from waypost._net.http.h2_client import Http2Client
 
-class ConnectionPool:
-    """The idle connections to one instance, with the most recently used one last."""
+_OPENING_S: Final = 20.0
+"""The timeout for opening an HTTP/2 connection, as in gRPC. A call may stop waiting earlier."""
 
-    def __init__(self, instance: Instance, to: Destination) -> None:
-        self.to, self.reuse = to, reuse_of(to.host, to.port)
+
+class ClientConnection(Protocol):
+    def open_stream(self) -> ClientStream: ...
+
+
+class Pool(ABC):
+    """The connections to one instance, in one version of HTTP.
+
+    With ``checks_age``, a call avoids a connection that the instance may be closing as idle.
+    """
+
+    def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
+        self._dialer, self.to = dialer, to
         self.authority = to.authority.encode()
         self.target = target_of(instance.service, instance.host, instance.port).encode()
+
+    @abstractmethod
+    def take(self, endpoint: TrackedEndpoint, checks_age: bool, /) -> ClientConnection | None:
+        """Return a connection that can carry a request now, if there is one."""
+
+    @abstractmethod
+    async def acquire(self, endpoint: TrackedEndpoint, checks_age: bool) -> ClientConnection:
+        """Return a connection, which may be a new one, or raise ``OSError``."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connections that carry no request."""
+
+
+class Http2Pool(Pool):
+    """One shared connection, and further ones while the instance's limit on streams is reached.
+
+    The age of a connection does not matter, because a server announces its end with a GOAWAY.
+    """
+
+    def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
+        super().__init__(dialer, instance, to)
+        self._connections: list[Http2Client] = []
+        self._opening: asyncio.Task[Http2Client] | None = None
+        self._streams_max = self._room = inf
+        """The latest connection's limit, and how many more calls may wait for ``_opening``."""
+
+    def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
+        for each in self._connections:
+            if len(each.streams) < each.streams_max and each.is_usable:
+                return each
+        return None
+
+    async def acquire(self, endpoint: TrackedEndpoint, checks_age: bool) -> "Http2Client":
+        while (connection := self.take(endpoint, checks_age)) is None:
+            if self._opening is None or self._opening.done() or not self._room:
+                self._opening, self._room = asyncio.create_task(self._open()), self._streams_max
+                # All calls may have stopped waiting by the time that the task fails.
+                self._opening.add_done_callback(lambda task: task.cancelled() or task.exception())
+            opening, self._room = self._opening, self._room - 1
+            await asyncio.wait((opening,))
+            if not opening.result().is_usable:
+                raise OSError(errno.EPROTO, "it accepts no requests")
+        return connection
+
+    async def _open(self) -> "Http2Client":
+        from waypost._net.http.h2_client import Http2Client  # It imports ngh2.
+
+        scheme = b"https" if self.to.uses_tls else b"http"
+        make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S)
+        async with asyncio.timeout(_OPENING_S):
+            connection = await self._dialer.dial(self.to, make, ("h2",))
+            try:
+                # The kernel of a frozen instance accepts connections, but sends no settings.
+                await connection.ready
+            except BaseException:
+                connection.transport.abort()
+                raise
+        self._connections = [each for each in self._connections if each.is_usable] + [connection]
+        self._streams_max = connection.streams_max
+        return connection
+
+    def close(self) -> None:
+        for each in self._connections:
+            each.close_if_idle()
+
+
+class Http1Pool(Pool):
+    """The idle connections, with the most recently used one last."""
+
+    def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
+        super().__init__(dialer, instance, to)
+        self.reuse = reuse_of(to.host, to.port)
         self.idle: dict[PooledConnection, None] = {}
 
     def take(
-        self, endpoint: TrackedEndpoint, checks_age: bool, can_watch: bool = False
+        self, endpoint: TrackedEndpoint, checks_age: bool, /, can_watch: bool = False
     ) -> "PooledConnection | None":
         """Return an idle connection that the instance is unlikely to be closing. See ``reuse``.
 
@@ -42,6 +136,12 @@ class ConnectionPool:
             connection.close()
         return None
 
+    async def acquire(self, endpoint: TrackedEndpoint, checks_age: bool) -> "PooledConnection":
+        while connection := self.take(endpoint, checks_age, can_watch=True):
+            if await connection.stays_open():
+                return connection
+        return await self._dialer.dial(self.to, partial(PooledConnection, pool=self))
+
     def close(self) -> None:
         while self.idle:
             self.idle.popitem()[0].close()
@@ -50,7 +150,7 @@ class ConnectionPool:
 class PooledConnection(Http1Client):
     """A connection that returns to its pool."""
 
-    def __init__(self, open_connections: Connections, pool: ConnectionPool) -> None:
+    def __init__(self, open_connections: Connections, pool: Http1Pool) -> None:
         super().__init__(open_connections)
         self._pool = pool
         self.chunked_type: str | None = None

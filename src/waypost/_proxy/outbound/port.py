@@ -2,8 +2,8 @@
 
 import asyncio
 import ssl
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -15,14 +15,14 @@ from waypost._calls.instance_pools import InstancePools
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost._client.settings.lanes import Mark, mark_of
-from waypost._net.connection import Connection, Connections
-from waypost._net.tls import TlsTransport
+from waypost._net.connection import Connections
 from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.errors import ProxyError, connect_error
-from waypost._proxy.outbound.pools import ConnectionPool
+from waypost._proxy.outbound.dialer import Dialer
+from waypost._proxy.outbound.pools import Http1Pool, Http2Pool, Pool
 from waypost._proxy.outbound.upstreams import Upstream
 from waypost.errors import WaypostError
 from waypost.model._names import split_lane
@@ -31,7 +31,7 @@ log = SafeLogger("waypost.client")
 
 _LOG_EVERY_S: Final = 10.0
 """The minimum time between warnings of one type, so that failing calls cannot flood the log."""
-_C = TypeVar("_C", bound=Connection)
+_C = TypeVar("_C")
 _R = TypeVar("_R")
 
 
@@ -46,12 +46,14 @@ class LocalPort:
         tls_context: Callable[[], ssl.SSLContext],
     ) -> None:
         self.upstream, self.router, self.lane = upstream, router, router.own_lane
-        self.allowed_hosts, self.tls_context = allowed_hosts, tls_context
+        self.allowed_hosts = allowed_hosts
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
         self.loop = asyncio.get_running_loop()
-        self.pools = InstancePools(ConnectionPool)
         self.connections = Connections()
-        self.has_had_request = False
+        self.dialer = Dialer(self.connections, tls_context)
+        self.http1_pools = InstancePools[Pool](partial(Http1Pool, self.dialer))
+        self.http2_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
+        self.has_had_request = self.has_tunneled_http2 = False
         self.has_tcp_responses = False
         """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
         self._log_limit = LogLimit(1, _LOG_EVERY_S)
@@ -68,11 +70,22 @@ class LocalPort:
         except WaypostError as error:
             raise ProxyError("destination_unavailable", str(error)) from None
         assert route is not None, "A host under .waypost is always a service."
+        self._name_source(route)
+        return route
+
+    def note_http2(self) -> None:
+        """Record that a caller speaks HTTP/2, whose calls the reports count instead of tunnels."""
+        self.has_had_request = True
+        if (route := self.router.routes.get(self.upstream.host)) is not None:
+            self._name_source(route)
+
+    def _name_source(self, route: Route) -> None:
         if (traffic := route.service.traffic) is not None:
             name = split_lane(route.service.live_view.service)[0]
-            if self.upstream.is_http or name not in traffic.proxied:
-                traffic.proxied[name] = "proxy" if self.upstream.is_http else "tcp"
-        return route
+            if self.upstream.is_http or self.has_had_request:
+                traffic.proxied[name] = "proxy"
+            else:
+                traffic.proxied.setdefault(name, "tcp")
 
     async def watch(self) -> None:
         """Load the service and keep it loaded, so that a first call needs no registry."""
@@ -86,7 +99,7 @@ class LocalPort:
 
     def close_unused(self) -> None:
         """Close the connections that no caller needs."""
-        for pool in self.pools.take_unused():
+        for pool in *self.http1_pools.take_unused(), *self.http2_pools.take_unused():
             pool.close()
         for each in list(self.connections):
             each.close_if_unused()
@@ -102,32 +115,13 @@ class ProxyCall(BalancedCall[_R]):
 
     port: LocalPort
 
-    async def connect(self, to: Destination, make: Callable[[], _C]) -> _C:
-        """Open a connection for the current attempt."""
+    async def connect(self, to: Destination, opening: Awaitable[_C]) -> _C:
+        """Wait for the connection of the current attempt, or raise ``ProxyError``."""
         try:
             async with asyncio.timeout(shorter(None, min(self.connect_s, self.limit_s))):
-                if to.uses_tls:
-                    connection = await self._connect_with_tls(to, make)
-                else:
-                    _, connection = await self.port.loop.create_connection(make, to.host, to.port)
+                return await opening
         except OSError as error:
             raise connect_error(error, to) from error
-        connection.enable_keepalive()  # The caller's own probes test only the proxy.
-        return connection
-
-    async def _connect_with_tls(self, to: Destination, make: Callable[[], _C]) -> _C:
-        # The TLS transport of uvloop 0.24 loses data if the server closes while reading is paused.
-        context = self.port.tls_context()
-        context.options |= ssl.OP_NO_RENEGOTIATION
-        tls = TlsTransport(context, to.name)
-        with ExitStack() as on_error:
-            on_error.callback(tls.handshake.cancel)
-            await self.port.loop.create_connection(lambda: tls, to.host, to.port)
-            on_error.callback(tls.abort)
-            await tls.handshake
-            tls.start(connection := make())
-            on_error.pop_all()
-        return connection
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if isinstance(error, ProxyError):  # Its traceback refers to the future that holds it.

@@ -1,35 +1,90 @@
-"""The adapter that connects a caller's TCP connection to an instance that the balancer picks."""
+"""The adapter that connects a caller's TCP connection to an instance that the balancer picks.
+
+Unless the upstream says ``tcp://``, a caller that begins with HTTP/2 is balanced per request
+instead. Some protocols begin with the server, so the proxy cannot wait for the caller. It connects
+at once, and discards that connection if the caller's preface arrives. An HTTP/2 server begins with
+its settings, which the proxy holds back until the caller has spoken.
+"""
 
 import asyncio
-from functools import partial
+import re
 from math import inf
+from typing import Final
 
 from waypost._balance import TrackedEndpoint
+from waypost._calls.failover import Step
 from waypost._calls.loops import AsyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
+from waypost._client.consumer.service import StartedCall
 from waypost._client.settings.lanes import mark_of
+from waypost._net.http.stream import HTTP2_PREFACE
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.calls.destinations import tcp_destination_of
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.errors import ProxyError
-from waypost._proxy.outbound.port import LocalPort, ProxyCall
+from waypost._proxy.outbound.callers import serve_http2
+from waypost._proxy.outbound.port import LocalPort, ProxyCall, log
 from waypost._proxy.tunnel import CallTunnel
+
+_PREFACE_S: Final = 0.5
+"""How long a silent caller has to send a preface, if no instance can be reached.
+
+A gRPC caller then gets the cause instead of a reset. A JVM that has just started needs that long.
+"""
+_SETTINGS_FRAME: Final = re.compile(rb"\x00..\x04\x00{5}", re.DOTALL)
+"""The header of the frame with which an HTTP/2 server begins (RFC 9113, sections 3.4 and 4.1)."""
 
 
 class TcpCaller(TunnelEnd):
-    """A caller's TCP connection, which is one call."""
+    """A caller's TCP connection, which is one call unless it turns out to be HTTP/2.
+
+    Attributes:
+        may_be_http2: Whether the caller can still switch to HTTP/2, or has done so.
+    """
 
     _task: asyncio.Task[None]
 
     def __init__(self, port: LocalPort) -> None:
         super().__init__(port.connections)
-        self._port = port
+        self._port, self._accepted_s = port, self.loop.time()
+        self.may_be_http2, self.is_http2 = port.upstream.detects_http2, False
+        self._has_spoken = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._task = self.loop.create_task(self._connect())
+
+    def data_received(self, data: bytes) -> None:
+        if not self._has_spoken:
+            received = self.input + data
+            if self.may_be_http2 and received.startswith(HTTP2_PREFACE):
+                self._switch_to_http2(received)
+                return
+            if self.may_be_http2 and HTTP2_PREFACE.startswith(received):
+                self.input = received
+                return
+            self._has_spoken, self.may_be_http2 = True, False
+            if received.startswith(HTTP2_PREFACE):
+                self._warn_of_http2()
+        super().data_received(data)
+
+    def _switch_to_http2(self, received: bytes) -> None:
+        self.is_http2 = True
+        self._task.cancel()
+        if isinstance(self.tunnel, _TcpTunnel):
+            self.tunnel.discard()
+        serve_http2(self._port, self, received)
+
+    def _warn_of_http2(self) -> None:
+        if not self._port.has_tunneled_http2:
+            self._port.has_tunneled_http2 = True
+            log.warning(
+                "A caller speaks HTTP/2 to %s through tcp://, so all of its calls go to one "
+                "instance. To balance each call, write the upstream without tcp://.",
+                self._port.upstream.host,
+            )
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -38,16 +93,25 @@ class TcpCaller(TunnelEnd):
     async def _connect(self) -> None:
         port = self._port
         try:
-            await _TcpCall(port, await port.route(mark_of("", port.lane)), self).run()
+            route = await port.route(mark_of("", port.lane))
+            if not route.service.pool.serving:
+                await self._wait_for_preface()
+            await _TcpCall(port, route, self).run()
         except ProxyError as error:
+            await self._wait_for_preface()
             port.warn(error)
         finally:
-            if self.tunnel is None:
+            if self.tunnel is None and not self.is_http2:
                 self.reset()
+
+    async def _wait_for_preface(self) -> None:
+        """Give the caller time to switch to HTTP/2, which cancels this task."""
+        if self.may_be_http2 and not self._port.has_tcp_responses:
+            await asyncio.sleep(self._accepted_s + _PREFACE_S - self.loop.time())
 
 
 class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
-    def __init__(self, port: LocalPort, route: Route, caller: TunnelEnd) -> None:
+    def __init__(self, port: LocalPort, route: Route, caller: TcpCaller) -> None:
         self.port, self._caller = port, caller
         super().__init__(port.router, route, "CONNECT", False, inf)
 
@@ -59,7 +123,17 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
 
     async def send(self, endpoint: TrackedEndpoint) -> TunnelEnd:
         to = tcp_destination_of(endpoint.instance, self.port.upstream.port)
-        return await self.connect(to, partial(TunnelEnd, self.port.connections))
+        return await self.connect(to, self.port.dialer.dial(to, TunnelEnd))
+
+    def after_error(self, started: StartedCall, error: BaseException) -> Step:
+        if not self._caller.is_http2:
+            return super().after_error(started, error)
+        self.forget(started)
+        raise error
+
+    def finish(self) -> None:
+        if not self._caller.is_http2:
+            super().finish()
 
     def has_open_body(self, _response: TunnelEnd, /) -> bool:
         return True
@@ -72,10 +146,27 @@ class _TcpTunnel(CallTunnel):
     """Also notices a frozen instance, whose kernel still accepts connections."""
 
     def __init__(
-        self, caller: TunnelEnd, instance: TunnelEnd, attempt: OpenBody, port: LocalPort
+        self, caller: TcpCaller, instance: TunnelEnd, attempt: OpenBody, port: LocalPort
     ) -> None:
         super().__init__(caller, instance, attempt)
         self._port, self._is_waiting, self._sent_s = port, True, inf
+        self._caller = caller
+
+    def copy(self) -> None:
+        caller, server = self._caller, self._server
+        if caller.may_be_http2:
+            has_ended = caller.has_eof or caller.is_lost or server.has_eof or server.is_lost
+            if not has_ended and (not server.input or _SETTINGS_FRAME.match(server.input)):
+                server.set_reading(not server.input)
+                return
+            caller.may_be_http2 = False
+        super().copy()
+
+    def discard(self) -> None:
+        """Close the connection to the instance, which has carried nothing and counts as no call."""
+        self._caller.tunnel = self._server.tunnel = None
+        self._attempt.forget()
+        self._server.close()
 
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
         port = self._port

@@ -19,16 +19,18 @@ from waypost.model import validate_service
 LOOPBACK: Final = "127.0.0.1"
 BACKLOG: Final = 4_096
 """The default maximum of Linux. A program may open many connections before the proxy runs."""
-_LOCAL_SCHEMES: Final = {"http": "http", "https": "http", "ws": "ws", "wss": "ws"}
+_LOCAL_SCHEMES: Final = {
+    "http": "http", "https": "http", "ws": "ws", "wss": "ws", "grpc": "grpc", "grpcs": "grpc",
+}  # fmt: skip
 """The schemes that are balanced per request, and the scheme with which a program calls the port."""
 _SCHEME: Final = r"(?P<scheme>[a-z][a-z0-9+.-]*)://"
 _FIXED: Final = re.compile(rf"(?:{_SCHEME})?(?P<name>[a-z0-9_./-]+):(?P<port>[0-9]{{1,5}})/?")
 _IN_VARIABLE: Final = re.compile(
-    rf"(?:{_SCHEME}(?P<user>[^/?#\s]*@)?|(?<![\w./-]))"
+    rf"(?:{_SCHEME}(?P<user>[^/?#\s]*@)?|(?<![\w./-])|(?<=:///))"
     r"(?P<host>[\w.-]+\.waypost)\.?(?::(?P<port>[0-9]{1,5}))?(?![\w.:@-])",
     re.IGNORECASE | re.ASCII,
 )
-"""Matches a service's host in a URL, or in addresses such as ``a.waypost:9092,b:9092``."""
+"""Matches a service's host in a URL, or in ``a.waypost:9092,b:9092`` or ``dns:///a.waypost:80``."""
 _IN_QUERY: Final = re.compile(r"://[^?]*\?\S*=$")
 
 
@@ -36,6 +38,7 @@ class Upstream(NamedTuple):
     """A service and the local port that leads to it."""
 
     scheme: str
+    """The scheme, or "" for a host and a port alone."""
     host: str
     """The service's host under ".waypost"."""
     port: int | None
@@ -45,6 +48,11 @@ class Upstream(NamedTuple):
     @property
     def is_http(self) -> bool:
         return self.scheme in _LOCAL_SCHEMES
+
+    @property
+    def detects_http2(self) -> bool:
+        """Whether a connection is a tunnel only if its caller does not begin with HTTP/2."""
+        return not self.is_http and self.scheme != "tcp"
 
     @property
     def address(self) -> str:
@@ -57,7 +65,7 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
     if match is None or int(match["port"]) > 65_535:
         raise Invalid(
             "An upstream must be a service and a local port, without a path or a password. Write "
-            "orders:9000 for HTTP, or tcp://redis:6379 for another protocol.",
+            "orders:9000 for HTTP or gRPC, or tcp://redis:6379 for another protocol.",
             field="upstream",
         )
     if not (host := match["name"]).endswith(".waypost"):
@@ -85,7 +93,7 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
         may_have_port = match["scheme"] or match["port"] or (upstreams and before.endswith(","))
         if not may_have_port or _IN_QUERY.search(before):
             return match[0]
-        scheme, port = (match["scheme"] or "tcp").lower(), int(match["port"] or 0) or None
+        scheme, port = (match["scheme"] or "").lower(), int(match["port"] or 0) or None
         _validate_host(host := match["host"].lower())
         upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)]))
         prefix = match["scheme"] and f"{_LOCAL_SCHEMES.get(scheme, match['scheme'])}://"

@@ -26,11 +26,10 @@ class Rejecter(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details: Any) -> Any:
         """Return a handler that rejects the call, or None if the call must be served."""
-        agent = dict[str, str](handler_call_details.invocation_metadata or ()).get("user-agent", "")
-        if not self.name or _PRODUCT not in agent:
-            return None
-        called = agent.rpartition(_PRODUCT)[2].partition(" ")[0]
-        if not (target := rejected_target(self.name, called, None)):
+        metadata = dict[str, str](handler_call_details.invocation_metadata or ())
+        _, product, rest = metadata.get("user-agent", "").rpartition(_PRODUCT)
+        called = rest.partition(" ")[0] if product else metadata.get(TARGET_HEADER)
+        if not (self.name and called and (target := rejected_target(self.name, called, None))):
             return None
 
         def reject(_: Any, context: Any) -> Iterator[bytes]:

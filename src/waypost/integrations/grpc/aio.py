@@ -133,7 +133,7 @@ async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
     try:
         for step in call.candidates():
             if isinstance(step, Wait):
-                await call.pause(step)
+                await call.route.pause(step)
             elif await _connects(step, call.connect_wait_s):
                 break
         opened.set_result(real := call.open())

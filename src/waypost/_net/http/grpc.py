@@ -1,0 +1,145 @@
+"""Reads and writes the timeouts and the statuses of gRPC and gRPC-Web, without I/O.
+
+Sources: ``doc/PROTOCOL-HTTP2.md``, ``doc/PROTOCOL-WEB.md`` and ``doc/statuscodes.md`` in the gRPC
+repository.
+"""
+
+import binascii
+import re
+from collections.abc import Mapping
+from math import ceil, inf
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote
+
+from waypost._net.connection import BUFFER_BYTES
+from waypost._net.http.stream import Head, Header, StreamError
+
+CONTENT_TYPE: Final = b"application/grpc"
+"""The start of the content types of gRPC and gRPC-Web."""
+STATUS: Final = b"grpc-status"
+TIMEOUT: Final = b"grpc-timeout"
+_CODES: Final = (
+    "OK", "CANCELLED", "UNKNOWN", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED", "NOT_FOUND",
+    "ALREADY_EXISTS", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "FAILED_PRECONDITION", "ABORTED",
+    "OUT_OF_RANGE", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS", "UNAUTHENTICATED",
+)  # fmt: skip
+_NAMES: Final = {b"%d" % number: name for number, name in enumerate(_CODES)}
+_RESETS: Final = {
+    "CANCEL": "CANCELLED",
+    "ENHANCE_YOUR_CALM": "RESOURCE_EXHAUSTED",
+    "INADEQUATE_SECURITY": "PERMISSION_DENIED",
+}
+_UNITS_S: Final = {b"H": 3_600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_TIMEOUT_DIGITS: Final = 8
+_PRINTABLE: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_PREFIX_BYTES: Final = 5
+"""The size of a frame's prefix, which has one byte of flags and four bytes of length."""
+_TRAILERS_FLAG: Final = 0x80
+_BASE64_RUN: Final = re.compile(rb"[^=]+=*")
+
+
+class Status(NamedTuple):
+    """The end of a call."""
+
+    code: str
+    """The name of the code, such as "NOT_FOUND"."""
+    message: str = ""
+    trailers: Mapping[bytes, bytes] = {}
+
+
+OK: Final = Status("OK")
+
+
+def is_grpc(head: Head) -> bool:
+    return head.by_name.get(b"content-type", b"").startswith(CONTENT_TYPE)
+
+
+def is_web(head: Head) -> bool:
+    return head.by_name.get(b"content-type", b"").startswith(b"application/grpc-web")
+
+
+def status_in(fields: Mapping[bytes, bytes]) -> Status | None:
+    """Return the status in some headers or trailers, whose names are lowercase."""
+    if (number := fields.get(STATUS)) is None:
+        return None
+    if number == b"0":
+        return OK
+    message = unquote(fields.get(b"grpc-message", b""))
+    return Status(_NAMES.get(number, "UNKNOWN"), message, fields)
+
+
+def encode_status(code: str, message: str) -> list[Header]:
+    text = quote(message, _PRINTABLE, errors="replace").encode()
+    return [(STATUS, b"%d" % _CODES.index(code)), (b"grpc-message", text)]
+
+
+def code_of(error: StreamError) -> str:
+    """Return the code that a client reports if its stream ends with this error."""
+    if error.kind == "reset":
+        return _RESETS.get(error.detail, "INTERNAL")
+    return "INTERNAL" if error.kind == "invalid" else "UNAVAILABLE"
+
+
+def timeout_of(request: Head) -> float:
+    """Return the timeout in seconds, or infinity if it is missing or malformed."""
+    value = request.by_name.get(TIMEOUT, b"")
+    digits, unit_s = value[:-1], _UNITS_S.get(value[-1:])
+    return (
+        int(digits) * unit_s
+        if unit_s and len(digits) <= _TIMEOUT_DIGITS and digits.isdigit()
+        else inf
+    )
+
+
+def encode_timeout(seconds: float) -> bytes:
+    """Return the value for a timeout that ``timeout_of`` has read, or for a shorter one."""
+    counts = ((max(ceil(seconds / _UNITS_S[unit]), 1), unit) for unit in (b"m", b"S", b"M", b"H"))
+    return next(b"%d%s" % each for each in counts if each[0] < 10**_TIMEOUT_DIGITS)
+
+
+class WebTrailers:
+    """Finds the trailers of a gRPC-Web response, which are the last frame of its body.
+
+    Attributes:
+        fields: The trailers by lowercase name. They stay empty if the body cannot be read.
+    """
+
+    def __init__(self, response: Head) -> None:
+        self.fields: dict[bytes, bytes] = {}
+        self._is_text = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
+        self._is_done = response.by_name.get(b"content-encoding", b"identity") != b"identity"
+        self._text = b""
+        self._frame: bytes = b""
+        self._skipped = 0
+        """The number of bytes that the current message still has."""
+
+    def read(self, data: bytes) -> None:
+        if self._is_done:
+            return
+        data = self._frame + (self._decode(data) if self._is_text else data)
+        start = self._skipped
+        while start + _PREFIX_BYTES <= len(data):
+            flags, size = data[start], int.from_bytes(data[start + 1 : start + _PREFIX_BYTES])
+            end = start + _PREFIX_BYTES + size
+            if not flags & _TRAILERS_FLAG:
+                start = end
+                continue
+            if flags != _TRAILERS_FLAG or size > BUFFER_BYTES:  # The frame may be compressed.
+                self._is_done = True
+            elif end <= len(data):
+                lines = (each.partition(b":") for each in data[end - size : end].splitlines())
+                self.fields = {name.lower(): value.strip() for name, _, value in lines}
+                self._is_done = True
+            break
+        self._frame, self._skipped = data[start:], max(start - len(data), 0)
+
+    def _decode(self, data: bytes) -> bytes:
+        """Decode the complete groups of base64. A server may pad each of its writes."""
+        text = self._text + data
+        end = len(text) - len(text) % 4
+        self._text = text[end:]
+        try:
+            return b"".join(map(binascii.a2b_base64, _BASE64_RUN.findall(text, 0, end)))
+        except binascii.Error:
+            self._is_done = True
+            return b""

@@ -1,0 +1,80 @@
+"""A caller's connection to a local port for HTTP, whose first bytes decide the version."""
+
+import asyncio
+from typing import Final
+
+from waypost._net.connection import Connection
+from waypost._net.http.h1_server import Http1Server
+from waypost._net.http.stream import HTTP2_PREFACE, ServerStream
+from waypost._protocol.reports.traffic import PATIENCE_S
+from waypost._proxy.errors import bad_request
+from waypost._proxy.forward import Forwarder
+from waypost._proxy.outbound.handler import HttpHandler
+from waypost._proxy.outbound.port import LocalPort
+
+_SILENT_S: Final = 3.0
+"""How long a new connection may be silent before a warning. HTTP clients send a request at once."""
+_SILENT_CALLER: Final = (
+    "A caller has connected, but has sent no HTTP request. If it speaks another protocol, such as "
+    "MySQL, write the upstream with tcp://."
+)
+
+
+class NewCaller(Connection):
+    """A connection that has yet to show its version of HTTP."""
+
+    def __init__(self, port: LocalPort) -> None:
+        super().__init__(port.connections)
+        self._port, self._input = port, b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if not self._port.has_had_request:  # Later, a silent connection is a spare one in a pool.
+            self.loop.call_later(_SILENT_S, self._warn_if_silent)
+
+    def _warn_if_silent(self) -> None:
+        if self in self.open_connections and not self._port.has_had_request:
+            self._port.warn(bad_request(_SILENT_CALLER))
+
+    def data_received(self, data: bytes) -> None:
+        self._input += data
+        if self._input.startswith(HTTP2_PREFACE):
+            serve_http2(self._port, self, self._input)
+        elif not HTTP2_PREFACE.startswith(self._input):
+            (caller := _Http1Caller(self._port)).replace(self)
+            caller.data_received(self._input)
+
+    def on_writable(self) -> None:
+        """Do nothing, because this connection never writes."""
+
+    def close_if_idle(self) -> None:
+        if not self._input:
+            self.close()
+
+
+def serve_http2(port: LocalPort, old: Connection, received: bytes) -> None:
+    """Continue with HTTP/2 on a connection that has received the preface."""
+    from waypost._proxy.outbound.http2_caller import Http2Caller  # It imports ngh2.
+
+    (caller := Http2Caller(port)).replace(old)
+    caller.data_received(received)
+
+
+class _Http1Caller(Http1Server):
+    _handler: HttpHandler
+
+    def __init__(self, port: LocalPort) -> None:
+        super().__init__(port.connections)
+        self._port = port
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        local = transport.get_extra_info("sockname") or ("", 0)
+        self._handler = HttpHandler(self._port, local[:2], self._port.http1_pools)
+
+    def accept(self, stream: ServerStream) -> None:
+        self._port.has_had_request = True
+        stream.receiver = Forwarder(stream, self._handler)
+
+    def close_if_unused(self) -> None:
+        self.close_if_abandoned(PATIENCE_S)  # The proxy stops reading for a hung instance.

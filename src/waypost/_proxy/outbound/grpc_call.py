@@ -1,0 +1,205 @@
+"""A call whose outcome is a status of gRPC or gRPC-Web, although its HTTP status is 200.
+
+The proxy does not know a method's definition. It retries a stream like a unary call until the
+response begins, and treats a unary call like a stream from then on.
+"""
+
+import asyncio
+from math import inf
+from time import monotonic
+from typing import Final
+
+from waypost._balance import Outcome
+from waypost._balance.retries import SHORTEST_S
+from waypost._calls.failover import Step
+from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
+from waypost._calls.instance_pools import InstancePools
+from waypost._calls.open_body import OpenBody
+from waypost._calls.route import Route
+from waypost._client.consumer.service import StartedCall
+from waypost._net.http import grpc
+from waypost._net.http.stream import ClientStream, Part, Response, StreamError, index_of
+from waypost._protocol.calls.call_target import REJECTED_HEADER
+from waypost._protocol.calls.destinations import WantedPort
+from waypost._protocol.reports.traffic import PATIENCE_S
+from waypost._proxy.blame import Ending, Side
+from waypost._proxy.errors import ProxyError, stream_error
+from waypost._proxy.forward import Attempt, Forwarder
+from waypost._proxy.outbound.http_call import HttpCall
+from waypost._proxy.outbound.pools import ClientConnection, Pool
+from waypost._proxy.outbound.port import LocalPort
+from waypost.model import Instance
+
+_EARLY_S: Final = 0.05
+"""How much earlier than the proxy's deadline that of a caller may expire, which began earlier."""
+_NO_STATUS: Final = grpc.Status("INTERNAL")
+"""The status that a gRPC client reports for a response that has none."""
+
+
+class _GrpcAttempt(Attempt):
+    """Reads the status, and ends a broken response with one.
+
+    Attributes:
+        grpc_status: The status of a complete response. It is None if the response has an HTTP
+            error instead, or if gRPC-Web has compressed it.
+        expires_s: The time from which the caller's deadline may have expired.
+    """
+
+    grpc_status: grpc.Status | None = None
+    expires_s = inf
+    _web: grpc.WebTrailers | None = None
+
+    def on_part(self, part: Part[Response]) -> None:
+        if part.head is not None and grpc.is_web(part.head):
+            self._web = grpc.WebTrailers(part.head)
+        if self._web is not None:
+            self._web.read(part.data)
+        if part.is_last:
+            response = part.head or self.response
+            assert response is not None
+            trailers = self._web.fields if self._web else index_of(part.trailers)
+            self.grpc_status = grpc.status_in(trailers) or grpc.status_in(response.by_name)
+            if not (self.grpc_status or self._web) and response.status == 200:
+                self.grpc_status = _NO_STATUS
+        super().on_part(part)
+
+    def end_record(self, body: OpenBody) -> None:
+        status = self.grpc_status
+        if status is None or status is grpc.OK:
+            super().end_record(body)
+        elif monotonic() >= self.expires_s:
+            body.close()  # A deadline is also the usual way to limit a stream that has no end.
+        else:
+            body.end_with(status.code, _outcome_of(status))
+
+    def ending(self, by: Side) -> Ending:
+        """Treat the response as an event stream, which its caller or its deadline may end."""
+        by = "caller" if self.response and monotonic() >= self.expires_s else by
+        return super().ending(by)._replace(is_event_stream=True)
+
+    def break_off(self, error: StreamError) -> None:
+        response = self.response
+        assert response is not None
+        has_trailers = self._web is None and b"content-length" not in response.by_name
+        if has_trailers and grpc.is_grpc(response) and not self.is_complete:
+            why = _deadline_error() if monotonic() >= self.expires_s else stream_error(error)
+            self.forwarder.caller.send(Part(None, b"", True, why.grpc_status))
+        super().break_off(error)
+
+
+class _StatusError(Exception):
+    """A complete response whose status is not OK."""
+
+    def __init__(self, attempt: Attempt, status: grpc.Status, outcome: Outcome) -> None:
+        super().__init__()
+        self.attempt, self.status = attempt, status
+        self.outcome: Outcome = outcome
+
+
+class GrpcCall(HttpCall):
+    """The attempts of one gRPC call, until the head of a response has arrived."""
+
+    _stream_timer: asyncio.TimerHandle | None = None
+
+    def __init__(
+        self,
+        port: LocalPort,
+        pools: InstancePools[Pool],
+        route: Route,
+        forwarder: Forwarder,
+        local: tuple[str, int],
+        host: bytes,
+    ) -> None:
+        self._timeout_s = timeout_s = grpc.timeout_of(forwarder.request)
+        super().__init__(port, pools, route, forwarder, local, host, timeout_s)
+        self._expires_s = self.began_s + timeout_s - min(_EARLY_S, timeout_s / 10)
+        if timeout_s < self.limit_s:
+            self.limit_s = max(timeout_s, SHORTEST_S)
+
+    def may_repeat(self) -> bool:
+        globs = self.settings.idempotent
+        return bool(globs and globs.match(self.target()))
+
+    def wanted_port(self, instance: Instance) -> WantedPort:
+        port = self.port.upstream.port
+        if grpc.is_web(self.request) or port == instance.port or port in instance.ports.values():
+            return super().wanted_port(instance)
+        return "grpc"
+
+    def open_attempt(self, instance: ClientStream) -> Attempt:
+        attempt = _GrpcAttempt(self.forwarder, instance)
+        attempt.expires_s = self._expires_s
+        return attempt
+
+    def send(self, connection: ClientConnection) -> None:
+        if self._timeout_s < inf and (used_s := monotonic() - self.began_s) >= SHORTEST_S:
+            self.request.set(grpc.TIMEOUT, grpc.encode_timeout(self._timeout_s - used_s))
+        if not (self.forwarder.is_complete or self._stream_timer):
+            self._stream_timer = self.port.loop.call_later(PATIENCE_S, self._note_stream)
+        super().send(connection)
+
+    def _note_stream(self) -> None:
+        """Stop timing a call whose request is a stream, because its response cannot be overdue."""
+        attempt, started = self.attempt, self.started
+        if started and attempt and attempt.upload == "waits_for_caller":
+            self.is_timed = False
+            started.service.note_response(started)
+            started.service.open_stream(started, None)
+
+    def end_attempt(self) -> StartedCall:
+        if self._stream_timer is not None:
+            self._stream_timer.cancel()
+            self._stream_timer = None
+        return super().end_attempt()
+
+    def after_response(self, started: StartedCall, response: Attempt) -> Step | None:
+        assert isinstance(response, _GrpcAttempt)
+        if (status := response.grpc_status) is None or status is grpc.OK:
+            return super().after_response(started, response)
+        is_rejection = status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target
+        is_unsent = is_rejection and self.forwarder.has_whole_request
+        outcome = "failed_before_sending" if is_unsent else _outcome_of(status)
+        return self.after_error(started, _StatusError(response, status, outcome))
+
+    def result(self) -> Attempt:
+        return self._result.attempt if isinstance(self._result, _StatusError) else super().result()
+
+    def error_of(self, attempt: Attempt) -> ProxyError:
+        return _deadline_error() if monotonic() >= self._expires_s else super().error_of(attempt)
+
+    def is_overdue(self, waited_s: float) -> bool:
+        return monotonic() >= self._expires_s or super().is_overdue(waited_s)
+
+    def classify(self, error: Exception) -> Outcome:
+        return error.outcome if isinstance(error, _StatusError) else super().classify(error)
+
+    def is_response(self, error: Exception, /) -> bool:
+        return isinstance(error, _StatusError)
+
+    def is_timeout(self, error: Exception) -> bool:
+        if isinstance(error, _StatusError):
+            return error.status.code == "DEADLINE_EXCEEDED"
+        return super().is_timeout(error)
+
+    def retry_at_s(self, error: Exception, /) -> float | None:
+        assert isinstance(error, _StatusError)
+        return retry_time_s(_pushback_of(error.status), monotonic())
+
+    def name_of(self, error: BaseException) -> str:
+        return error.status.code if isinstance(error, _StatusError) else super().name_of(error)
+
+
+def _pushback_of(status: grpc.Status) -> str | None:
+    value = status.trailers.get(PUSHBACK.encode())
+    return None if value is None else value.decode("latin-1")
+
+
+def _outcome_of(status: grpc.Status) -> Outcome:
+    return outcome_of_grpc_status(status.code, status.message, _pushback_of(status))
+
+
+def _deadline_error() -> ProxyError:
+    return ProxyError(
+        "http_response_timeout",
+        "The call's deadline expired. Check the instance's load, or raise the caller's timeout.",
+    )
