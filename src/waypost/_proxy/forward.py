@@ -8,13 +8,14 @@ so forwarding lasts until both messages have ended.
 import asyncio
 from collections.abc import Coroutine, Sequence
 from time import monotonic
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from waypost._calls.open_body import OpenBody
 from waypost._calls.reuse import is_event_stream
 from waypost._net.connection import BUFFER_BYTES
 from waypost._net.http.stream import (
     ClientStream,
+    Head,
     Header,
     Part,
     Request,
@@ -36,6 +37,14 @@ _NOT_IN_TRAILERS: Final = frozenset((
     TARGET, b"baggage", b"content-type", b"expect", b"location", b"origin", b"sec-fetch-site",
 ))  # fmt: skip
 """The headers that the proxy checks or writes. Some servers merge trailers into the headers."""
+_H = TypeVar("_H", bound=Head)
+
+
+def _with_safe_trailers(part: Part[_H]) -> Part[_H]:
+    for name, _ in part.trailers:
+        if name.lower() in _NOT_IN_TRAILERS:
+            return Part(part.head, part.data, True, without(part.trailers, _NOT_IN_TRAILERS))
+    return part
 
 
 class Handler(Protocol):
@@ -87,7 +96,7 @@ class Forwarder:
             if TARGET in request.by_name:
                 request.remove((TARGET,))
         if part.trailers:
-            part = Part(None, part.data, True, without(part.trailers, _NOT_IN_TRAILERS))
+            part = _with_safe_trailers(part)
             self._trailers = part.trailers
         self.is_complete = part.is_last
         if part.data:
@@ -262,7 +271,7 @@ class Attempt:
             if forwarder.is_complete:
                 forwarder.attempt = None
             if part.trailers:
-                part = Part(response, part.data, True, without(part.trailers, _NOT_IN_TRAILERS))
+                part = _with_safe_trailers(part)
         else:
             self._received_s = monotonic()
         if response is None:

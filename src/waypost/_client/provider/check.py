@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from waypost._client.settings.arguments import tuple_of
 from waypost._net.host_port import url_host
 from waypost._protocol import health_checks
-from waypost._protocol.calls.destinations import WantedPort, destination_of, full_host_of, host_of
+from waypost._protocol.calls.destinations import GrpcPort, destination_of, full_host_of, host_of
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -119,7 +119,7 @@ def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> 
     # The registration does not say whether another port uses TLS. TCP has no named port.
     if target.startswith(":") or check.kind == "tcp":
         instance = replace(instance, meta={}, ports={})
-    wanted: WantedPort = "grpc" if check.kind == "grpc" else None
+    wanted = GrpcPort() if check.kind == "grpc" else None
     to = destination_of(instance, called, wanted)
     uses_tls |= to.uses_tls
     if uses_tls and called:

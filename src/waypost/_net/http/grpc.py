@@ -17,6 +17,7 @@ from waypost._net.http.stream import Head, Header, StreamError
 CONTENT_TYPE: Final = b"application/grpc"
 """The start of the content types of gRPC and gRPC-Web."""
 STATUS: Final = b"grpc-status"
+OK_TRAILER: Final = STATUS, b"0"
 TIMEOUT: Final = b"grpc-timeout"
 _CODES: Final = (
     "OK", "CANCELLED", "UNKNOWN", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED", "NOT_FOUND",

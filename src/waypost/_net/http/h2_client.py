@@ -11,30 +11,20 @@ from contextlib import suppress
 from typing import Final
 
 import ngh2
-from ngh2 import NGH2Error, Setting
+from ngh2 import ErrorCode, NGH2Error, Setting
 
 from waypost._net.connection import Connections
 from waypost._net.http.h2_connection import (
     STREAMS_MAX,
     Http2Connection,
     Http2Stream,
-    split_head,
 )
-from waypost._net.http.stream import (
-    CLOSED,
-    REFUSED,
-    ClientStream,
-    Part,
-    Request,
-    Response,
-    StreamError,
-)
+from waypost._net.http.stream import ClientStream, Part, Request, Response, StreamError, index_of
 
 PROBE_AFTER_S: Final = 5
 """The silence after which a connection with streams probes its server. A probe has nine bytes."""
 PROBE_TIMEOUT_S: Final = 20
 """How long a server may take to acknowledge a probe, as for gRPC's keepalive by default."""
-_TRAILERS: Final = ((b"te", b"trailers"),)
 
 
 class Http2Client(Http2Connection):
@@ -49,7 +39,7 @@ class Http2Client(Http2Connection):
     def __init__(self, open_connections: Connections, scheme: bytes, unused_s: float) -> None:
         """Prepare a connection, which closes itself after ``unused_s`` without traffic."""
         super().__init__(open_connections, ngh2.Role.CLIENT)
-        self.scheme, self._unused_s = scheme, unused_s
+        self._scheme, self._unused_s = scheme, unused_s
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.streams_max = STREAMS_MAX
         self._silent_s = self._unanswered_s = 0
@@ -67,7 +57,24 @@ class Http2Client(Http2Connection):
 
     def open_stream(self) -> ClientStream:
         """Return the stream for a request, which must be sent at once."""
-        return _Stream(self, 0)
+        return Http2Stream(self, 0)
+
+    def send_head(self, stream: Http2Stream, head: Request, is_all: bool) -> None:
+        fields = [
+            (b":method", head.method),
+            (b":scheme", self._scheme),
+            (b":authority", head.authority or b""),
+            (b":path", head.target),
+            *head.headers,
+        ]
+        if head.accepts_trailers:
+            fields.append((b"te", b"trailers"))
+        stream.id = self.http2.send_request(fields, end_stream=is_all)
+        self.streams[stream.id] = stream
+
+    def send_abort(self, stream: Http2Stream) -> None:
+        if stream.id:
+            self.http2.reset_stream(stream.id, ErrorCode.CANCEL)
 
     def data_received(self, data: bytes) -> None:
         self._silent_s = self._unanswered_s = 0
@@ -79,9 +86,8 @@ class Http2Client(Http2Connection):
                 stream.head, stream.has_last = _response_of(event), event.end_stream
                 self.changed[stream] = None
         elif type(event) is ngh2.InformationalResponseReceived:
-            if isinstance(stream := self.streams.get(event.stream_id), _Stream):
-                stream.interim += (_response_of(event),)
-                self.changed[stream] = None
+            if (stream := self.streams.get(event.stream_id)) is not None:
+                stream.receiver.on_part(Part(_response_of(event)))
         elif type(event) is ngh2.SettingsReceived:
             # With a limit of 0, a stream waits in nghttp2 instead of causing endless connections.
             limit = event.settings.get(Setting.MAX_CONCURRENT_STREAMS, self.streams_max)
@@ -118,43 +124,10 @@ class Http2Client(Http2Connection):
             self.close()
 
 
-class _Stream(Http2Stream[Request, Response]):
-    """A ``ClientStream``, which gets its id with its first part."""
-
-    connection: Http2Client
-    interim: tuple[Response, ...] = ()
-
-    def deliver(self) -> None:
-        if self.interim:
-            interim, self.interim = self.interim, ()
-            for response in interim:
-                if self.is_open:
-                    self.receiver.on_part(Part(response))
-        if self.is_open:
-            super().deliver()
-
-    def send(self, part: Part[Request]) -> None:
-        if not self.is_open:
-            return
-        connection, is_all = self.connection, False
-        try:
-            if (request := part.head) is not None:
-                fields = (
-                    (b":method", request.method),
-                    (b":scheme", connection.scheme),
-                    (b":authority", request.authority or b""),
-                    (b":path", request.target),
-                    *(_TRAILERS if request.accepts_trailers else ()),
-                    *request.headers,
-                )
-                is_all = part.is_last and not (part.data or part.trailers)
-                self.id = connection.http2.send_request(fields, end_stream=is_all)
-                connection.streams[self.id] = self
-            self.send_body(part, is_all)
-        except NGH2Error:
-            self.fail(CLOSED if self.id else REFUSED)
-
-
 def _response_of(event: ngh2.ResponseReceived | ngh2.InformationalResponseReceived) -> Response:
     """Convert the fields, whose only pseudo-header nghttp2 has checked to be a status."""
-    return Response(*split_head(event.headers, 1), int(event.headers[0][1]))
+    (_, status), *headers = event.headers
+    by_name = dict(headers)
+    return Response(
+        headers, by_name if len(by_name) == len(headers) else index_of(headers), int(status)
+    )

@@ -8,10 +8,12 @@ A connection always reads. A stream pauses its peer by withholding window update
 most one window of data and never delays another stream.
 """
 
+import asyncio
 from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar
+from itertools import chain
+from typing import Any, Final, final
 
 import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
@@ -26,7 +28,6 @@ from waypost._net.http.stream import (
     Part,
     Receiver,
     StreamError,
-    index_of,
 )
 from waypost._net.tunnel import TunnelEnd
 
@@ -46,8 +47,22 @@ _CONFIGURATION: Final = ngh2.Configuration(
     max_send_header_block_length=2 * HEAD_BYTES_MAX,  # A proxy adds headers of its own.
     max_continuations=HEAD_BYTES_MAX >> 14,  # A frame holds 16 KiB.
 )
-_Out = TypeVar("_Out", bound=Head)
-_In = TypeVar("_In", bound=Head)
+_HEADS_BYTES_MAX: Final = 8_192 * STREAMS_MAX
+"""The limit on the headers of all open streams, which compression makes cheap for a peer to send.
+
+It gives each stream the 8 KiB that gRPC allows by default.
+"""
+UNCOUNTED_STREAMS: Final = _HEADS_BYTES_MAX // HEAD_BYTES_MAX
+"""The streams that need no count, because even the largest heads would fit that limit."""
+_FIELD_BYTES: Final = 32
+"""The overhead that a header's size includes (section 6.5.2)."""
+_PING_ACK: Final = b"\x00\x00\x08\x06\x01"
+_PING_BYTES: Final = 17
+_PING_ACK_S: Final = 0.02
+"""How long the acknowledgment of a ping waits for other output.
+
+gRPC pings after each message to estimate the bandwidth, which would double the number of writes.
+"""
 
 
 class Http2Connection(BatchedConnection):
@@ -56,13 +71,23 @@ class Http2Connection(BatchedConnection):
     def __init__(self, open_connections: Connections, role: ngh2.Role) -> None:
         super().__init__(open_connections)
         self.http2 = ngh2.Connection(role, _CONFIGURATION)
-        self.streams: dict[int, Http2Stream[Any, Any]] = {}
-        self.changed: dict[Http2Stream[Any, Any], None] = {}
+        self.streams: dict[int, Http2Stream] = {}
+        self.changed: dict[Http2Stream, None] = {}
         """The streams that have something to deliver."""
-        self.full: dict[Http2Stream[Any, Any], None] = {}
+        self.full: dict[Http2Stream, None] = {}
         self.error: StreamError | None = None
         """The reason why the connection has ended."""
         self.will_write = False
+        self.heads_size = 0
+        self._ack_timer: asyncio.TimerHandle | None = None
+
+    @abstractmethod
+    def send_head(self, stream: "Http2Stream", head: Any, is_all: bool) -> None:
+        """Send the head of a message. ``is_all`` is True if nothing follows it."""
+
+    @abstractmethod
+    def send_abort(self, stream: "Http2Stream") -> None:
+        """Show the peer that a stream has ended early."""
 
     @abstractmethod
     def on_event(self, event: ngh2.Event) -> None:
@@ -108,7 +133,9 @@ class Http2Connection(BatchedConnection):
                     stream.error, changed[stream] = stream.error or _error_of_close(event), None
             elif type(event) is ngh2.TrailersReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
-                    stream.take_trailers(event.headers)
+                    stream.trailers, stream.has_last, changed[stream] = event.headers, True, None
+                    if len(streams) > UNCOUNTED_STREAMS:
+                        self.count_head(stream, event.headers)
             elif type(event) is ngh2.WindowUpdated:
                 if not event.stream_id:
                     changed |= self.full
@@ -118,12 +145,20 @@ class Http2Connection(BatchedConnection):
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.error, changed[stream] = _error_of_reset(event.error_code), None
             elif type(event) is ngh2.ConnectionClosed:
-                detail = event.debug_data.decode(errors="replace") or name_of(event.error_code)
+                detail = event.debug_data.decode(errors="replace") or _name_of(event.error_code)
                 self.error = StreamError("invalid", detail) if event.error_code else CLOSED
             else:
                 if type(event) is ngh2.SettingsReceived:  # It can enlarge all windows.
                     changed |= self.full
                 self.on_event(event)
+
+    def count_head(self, stream: "Http2Stream", fields: Sequence[Header]) -> None:
+        """Count headers or trailers, and end the connection if its streams hold too many."""
+        size = sum(map(len, chain.from_iterable(fields))) + _FIELD_BYTES * len(fields)
+        stream.heads_size += size
+        self.heads_size += size
+        if self.heads_size > _HEADS_BYTES_MAX:
+            self.error = StreamError("invalid", "the headers of its streams use too much memory")
 
     def deliver(self) -> None:
         changed, self.changed = self.changed, {}
@@ -131,7 +166,7 @@ class Http2Connection(BatchedConnection):
             if stream.is_open:
                 stream.deliver()
         if self.error is None:
-            if self.http2.want_write:
+            if not self.will_write and self.http2.want_write:
                 self.write_soon()
             return
         for stream in list(self.streams.values()):
@@ -154,19 +189,29 @@ class Http2Connection(BatchedConnection):
 
     def write(self, data: bytes = b"") -> None:
         """Write the frames that wait. They stay in nghttp2 while the peer does not read."""
-        self.will_write, transport, error = False, self.transport, self.error
-        if transport.is_closing():
+        self.will_write, error = False, self.error
+        if self.transport.is_closing():
             return
         try:
             while not self.is_full and (data := self.http2.data_to_send(WINDOW_BYTES)):
-                transport.write(data)
-                if transport.is_closing():
-                    break
+                if len(data) == _PING_BYTES and data.startswith(_PING_ACK) and not self._postponed:
+                    self._postpone_ack(data)
+                else:
+                    super().write(data)
             self._collect()  # Sending closes streams too.
         except NGH2Error as failure:
             self.error = self.error or StreamError("invalid", str(failure))
         if self.changed or self.error is not error:
             self.deliver_in_batch()
+
+    def _postpone_ack(self, frame: bytes) -> None:
+        self._postponed = frame
+        if self._ack_timer is None:
+            self._ack_timer = self.loop.call_later(_PING_ACK_S, self._write_ack)
+
+    def _write_ack(self) -> None:
+        self._ack_timer = None
+        super().write()
 
     def on_writable(self) -> None:
         self.changed |= self.full
@@ -184,71 +229,86 @@ class Http2Connection(BatchedConnection):
         self.on_end(self.error)
 
 
-class Http2Stream(Generic[_Out, _In]):
-    """A ``Stream``. Its connection stores the input here until ``deliver``.
+@final
+class Http2Stream:
+    """A ``ServerStream`` or a ``ClientStream``. Its connection stores the input until ``deliver``.
+
+    One class serves both roles, because CPython is faster if an attribute's owner has one type.
 
     Attributes:
+        id: The stream's id, or 0 until a client has sent its head.
         has_last: Whether the end of the peer's message has arrived.
         error: The reason why the stream has failed, which follows the input.
     """
 
-    receiver: Receiver[_In]
+    receiver: Receiver[Any]
 
     def __init__(self, connection: Http2Connection, stream_id: int) -> None:
-        self.connection, self.id = connection, stream_id
-        self.head: _In | None = None
+        self._connection, self.id = connection, stream_id
+        self.head: Head | None = None
         self.chunks: list[bytes] = []
         self.trailers: Sequence[Header] = ()
         self.error: StreamError | None = None
-        self.is_open = self._is_reading = True
-        self.has_last = self.is_received = self.is_sent = self.is_full = False
-        self._unacknowledged = 0
-
-    def take_trailers(self, trailers: Sequence[Header]) -> None:
-        self.trailers, self.has_last, self.connection.changed[self] = trailers, True, None
+        self.is_open = self._is_reading = self.may_send_body = True
+        self.has_last = self._is_received = self.has_sent_head = self.is_sent = self.is_full = False
+        self._unacknowledged = self.heads_size = 0
 
     def deliver(self) -> None:
         """Pass on the input, and then the error or the news that the stream is writable."""
         receiver, head = self.receiver, self.head
-        if head is not None or self.chunks or self.has_last != self.is_received:
-            part = Part(head, b"".join(self.chunks), self.has_last, self.trailers)
-            self.head, self.chunks, self.is_received = None, [], part.is_last
-            self._unacknowledged += len(part.data)
-            if part.is_last and self.is_sent:
+        if head is not None or self.chunks or self.has_last != self._is_received:
+            data, is_last = b"".join(self.chunks), self.has_last
+            self.head, self.chunks, self._is_received = None, [], is_last
+            self._unacknowledged += len(data)
+            if is_last and self.is_sent:
                 self.detach()
-            receiver.on_part(part)
-            if self._unacknowledged and (self._is_reading or part.is_last):
+            receiver.on_part(Part(head, data, is_last, self.trailers))
+            if not self.is_open:
+                return
+            if self._is_reading and self._unacknowledged and not is_last:
                 self._acknowledge()
-        if not self.is_open:
-            return
         if (error := self.error) is not None:
             self.abort()
             receiver.on_error(error)
         elif self.is_full and not self._has_backlog():
             self.is_full = False
-            del self.connection.full[self]
+            del self._connection.full[self]
             receiver.on_writable()
 
-    def send_body(self, part: Part[_Out], has_ended: bool) -> None:
-        """Send the rest of a part after its head. ``has_ended`` is True if the head was all."""
-        connection = self.connection
-        if part.trailers:
-            if part.data:
-                connection.http2.send_data(self.id, part.data)
-            connection.http2.send_trailers(self.id, part.trailers)
-        elif part.data or (part.is_last and not has_ended):
-            connection.http2.send_data(self.id, part.data, end_stream=part.is_last)
-        connection.write_soon()
+    def discard_input(self) -> None:
+        self._unacknowledged += sum(map(len, self.chunks))
+        self.head, self.chunks, self.has_last = None, [], self._is_received
+
+    def send(self, part: Part[Any]) -> None:
+        if not self.is_open:
+            return
+        connection, data = self._connection, part.data if self.may_send_body else b""
+        if not connection.will_write:
+            connection.write_soon()
+        try:
+            is_all = part.head is not None and part.is_last and not (data or part.trailers)
+            if part.head is not None:
+                connection.send_head(self, part.head, is_all)
+            if part.trailers:
+                if data:
+                    connection.http2.send_data(self.id, data)
+                connection.http2.send_trailers(self.id, part.trailers)
+            elif data or (part.is_last and not is_all):
+                connection.http2.send_data(self.id, data, end_stream=part.is_last)
+        except NGH2Error:
+            self.error = self.error or (CLOSED if self.id else REFUSED)
+            connection.changed[self] = None
+            return
         if part.is_last:
             self.is_sent = True
-            if self.is_received:
+            if self._is_received:
                 self.detach()
-        elif self._has_backlog():
+        elif data and self._has_backlog():
             self.is_full, connection.full[self] = True, None
 
     def _has_backlog(self) -> bool:
         """Return True if more than a buffer of data will remain after the next write."""
-        connection, http2 = self.connection, self.connection.http2
+        connection, http2 = self._connection, self._connection.http2
         if connection.error or (excess := http2.queued_body_size(self.id) - BUFFER_BYTES) <= 0:
             return False
         try:
@@ -257,71 +317,55 @@ class Http2Stream(Generic[_Out, _In]):
             window = http2.remote_settings[Setting.INITIAL_WINDOW_SIZE]
         return connection.is_full or excess > min(window, http2.remote_window_size)
 
-    def fail(self, error: StreamError) -> None:
-        """End the stream with an error, after the callback that is running."""
-        self.error, self.connection.changed[self] = self.error or error, None
-        self.connection.deliver_in_batch()
-
     def set_reading(self, is_wanted: bool) -> None:
         self._is_reading = is_wanted
         if is_wanted and self._unacknowledged:
             self._acknowledge()
-            self.connection.write_soon()
 
     def _acknowledge(self) -> None:
-        self.connection.acknowledge(self.id, self._unacknowledged)
+        self._connection.acknowledge(self.id, self._unacknowledged)
+        self._connection.write_soon()
         self._unacknowledged = 0
 
     def half_close(self) -> None:
         """Do nothing, because the last part has already closed this direction."""
 
     def abort(self) -> None:
-        self.reset(ErrorCode.CANCEL)
-
-    def reset(self, code: ErrorCode) -> None:
         if self.is_open:
             self.detach()
-            if self.id:
-                with suppress(NGH2Error):  # The peer may have ended the stream.
-                    self.connection.http2.reset_stream(self.id, code)
-            self.connection.write_soon()
+            with suppress(NGH2Error):  # The peer may have ended the stream.
+                self._connection.send_abort(self)
+            self._connection.write_soon()
 
     def detach(self) -> None:
         """End the stream for its receiver. The connection discards any further input."""
-        self.is_open = False
-        self.connection.streams.pop(self.id, None)
-        if self.is_full:
-            del self.connection.full[self]
-        if self.chunks:
-            self._unacknowledged += sum(map(len, self.chunks))
-        if self._unacknowledged:
-            self._acknowledge()
+        connection, self.is_open = self._connection, False
         del self.receiver  # The receiver refers to its stream.
+        connection.streams.pop(self.id, None)
+        connection.heads_size -= self.heads_size
+        if self.is_full:
+            del connection.full[self]
+        if self.chunks:
+            self.discard_input()
+        if self._unacknowledged:
+            connection.acknowledge(self.id, self._unacknowledged)
+            self._unacknowledged = 0
 
     def take_over(self) -> TunnelEnd:
         raise NotImplementedError("HTTP/2 has no status 101.")
 
 
-def split_head(
-    fields: Sequence[Header], pseudo_count: int
-) -> tuple[list[Header], dict[bytes, bytes]]:
-    """Return the headers that follow the pseudo-headers, and their index."""
-    headers = list(fields[pseudo_count:])
-    by_name = dict(headers)
-    return headers, by_name if len(by_name) == len(headers) else index_of(headers)
-
-
-def name_of(code: int) -> str:
+def _name_of(code: int) -> str:
     """Return the name of an error code. An unknown code equals INTERNAL_ERROR (section 7)."""
     return next((each.name for each in ErrorCode if each == code), "INTERNAL_ERROR")
 
 
 def _error_of_reset(code: int) -> StreamError:
-    return REFUSED if code == ErrorCode.REFUSED_STREAM else StreamError("reset", name_of(code))
+    return REFUSED if code == ErrorCode.REFUSED_STREAM else StreamError("reset", _name_of(code))
 
 
 def _error_of_close(event: ngh2.StreamClosed) -> StreamError:
     """Describe a stream that nghttp2 has closed, for a GOAWAY or for an invalid message."""
     if event.error_code == ErrorCode.REFUSED_STREAM:
         return REFUSED
-    return StreamError("invalid", str(event.local_error or name_of(event.error_code)))
+    return StreamError("invalid", str(event.local_error or _name_of(event.error_code)))

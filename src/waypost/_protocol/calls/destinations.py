@@ -10,7 +10,7 @@ setting ``server_name``, which only an operator or the caller chooses, replaces 
 """
 
 import re
-from typing import Final, Literal
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -18,8 +18,17 @@ from waypost._protocol.schemes import SCHEMES, TLS_SCHEMES, declares_tls, scheme
 from waypost.model import Instance, dotted_name, split_lane
 
 _DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
-WantedPort = int | Literal["grpc"] | None
-"""The port in a URL, "grpc" for the port named ``grpcs`` or ``grpc``, or None for the HTTP port."""
+
+
+class GrpcPort(NamedTuple):
+    """The port of a gRPC call, which by default is the one named ``grpcs`` or ``grpc``."""
+
+    number: int | None = None
+    """The port in the caller's address."""
+
+
+WantedPort = int | GrpcPort | None
+"""The port in a URL, the port of a gRPC call, or None for the HTTP port."""
 
 
 class Destination(msgspec.Struct, frozen=True, gc=False):
@@ -79,10 +88,11 @@ def offers_tls(instance: Instance) -> bool:
 def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[int, bool]:
     """Return a port and whether it declares TLS, by its name or else like the main port."""
     ports = instance.ports
-    if isinstance(wanted, str):
+    number = wanted.number if isinstance(wanted, GrpcPort) else wanted
+    if number == instance.port or number in ports.values():
+        port = number
+    elif isinstance(wanted, GrpcPort):
         port = ports.get("grpcs", ports.get("grpc"))
-    elif wanted == instance.port or wanted in ports.values():
-        port = wanted
     else:
         port = _http_port_of(instance, needs_tls)
     if port is None or port == instance.port:

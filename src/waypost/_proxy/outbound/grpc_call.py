@@ -4,7 +4,6 @@ The proxy does not know a method's definition. It retries a stream like a unary 
 response begins, and treats a unary call like a stream from then on.
 """
 
-import asyncio
 from math import inf
 from time import monotonic
 from typing import Final
@@ -20,15 +19,13 @@ from waypost._client.consumer.service import StartedCall
 from waypost._net.http import grpc
 from waypost._net.http.stream import ClientStream, Part, Response, StreamError, index_of
 from waypost._protocol.calls.call_target import REJECTED_HEADER
-from waypost._protocol.calls.destinations import WantedPort
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.blame import Ending, Side
 from waypost._proxy.errors import ProxyError, stream_error
 from waypost._proxy.forward import Attempt, Forwarder
 from waypost._proxy.outbound.http_call import HttpCall
-from waypost._proxy.outbound.pools import ClientConnection, Pool
+from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.port import LocalPort
-from waypost.model import Instance
 
 _EARLY_S: Final = 0.05
 """How much earlier than the proxy's deadline that of a caller may expire, which began earlier."""
@@ -47,21 +44,17 @@ class _GrpcAttempt(Attempt):
 
     grpc_status: grpc.Status | None = None
     expires_s = inf
-    _web: grpc.WebTrailers | None = None
 
     def on_part(self, part: Part[Response]) -> None:
-        if part.head is not None and grpc.is_web(part.head):
-            self._web = grpc.WebTrailers(part.head)
-        if self._web is not None:
-            self._web.read(part.data)
-        if part.is_last:
-            response = part.head or self.response
-            assert response is not None
-            trailers = self._web.fields if self._web else index_of(part.trailers)
-            self.grpc_status = grpc.status_in(trailers) or grpc.status_in(response.by_name)
-            if not (self.grpc_status or self._web) and response.status == 200:
-                self.grpc_status = _NO_STATUS
+        if grpc.OK_TRAILER in part.trailers:
+            self.grpc_status = grpc.OK
+        elif part.is_last and (response := part.head or self.response):
+            self.grpc_status = self.status_of(response, part)
         super().on_part(part)
+
+    def status_of(self, response: Response, last: Part[Response]) -> grpc.Status | None:
+        status = grpc.status_in(index_of(last.trailers)) or grpc.status_in(response.by_name)
+        return status or (_NO_STATUS if response.status == 200 else None)
 
     def end_record(self, body: OpenBody) -> None:
         status = self.grpc_status
@@ -80,11 +73,29 @@ class _GrpcAttempt(Attempt):
     def break_off(self, error: StreamError) -> None:
         response = self.response
         assert response is not None
-        has_trailers = self._web is None and b"content-length" not in response.by_name
+        has_trailers = not (grpc.is_web(response) or b"content-length" in response.by_name)
         if has_trailers and grpc.is_grpc(response) and not self.is_complete:
             why = _deadline_error() if monotonic() >= self.expires_s else stream_error(error)
             self.forwarder.caller.send(Part(None, b"", True, why.grpc_status))
         super().break_off(error)
+
+
+class _WebAttempt(_GrpcAttempt):
+    """Also finds a status at the end of the body, where gRPC-Web puts its trailers."""
+
+    _trailers: grpc.WebTrailers | None = None
+
+    def on_part(self, part: Part[Response]) -> None:
+        if part.head is not None and grpc.is_web(part.head):
+            self._trailers = grpc.WebTrailers(part.head)
+        if self._trailers is not None:
+            self._trailers.read(part.data)
+        super().on_part(part)
+
+    def status_of(self, response: Response, last: Part[Response]) -> grpc.Status | None:
+        if self._trailers is None:
+            return super().status_of(response, last)
+        return grpc.status_in(self._trailers.fields) or grpc.status_in(response.by_name)
 
 
 class _StatusError(Exception):
@@ -99,8 +110,6 @@ class _StatusError(Exception):
 class GrpcCall(HttpCall):
     """The attempts of one gRPC call, until the head of a response has arrived."""
 
-    _stream_timer: asyncio.TimerHandle | None = None
-
     def __init__(
         self,
         port: LocalPort,
@@ -110,33 +119,29 @@ class GrpcCall(HttpCall):
         local: tuple[str, int],
         host: bytes,
     ) -> None:
-        self._timeout_s = timeout_s = grpc.timeout_of(forwarder.request)
+        request = forwarder.request
+        timeout_s = grpc.timeout_of(request) if grpc.TIMEOUT in request.by_name else inf
         super().__init__(port, pools, route, forwarder, local, host, timeout_s)
-        self._expires_s = self.began_s + timeout_s - min(_EARLY_S, timeout_s / 10)
-        if timeout_s < self.limit_s:
-            self.limit_s = max(timeout_s, SHORTEST_S)
+        self._timeout_s = self._expires_s = timeout_s
+        if timeout_s < inf:
+            self._expires_s += self.began_s - min(_EARLY_S, timeout_s / 10)
+            self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
+        self._is_web = grpc.is_web(request)
+        if not self._is_web:  # gRPC-Web uses the port for HTTP.
+            self.wanted_port = port.grpc_port
 
     def may_repeat(self) -> bool:
         globs = self.settings.idempotent
         return bool(globs and globs.match(self.target()))
 
-    def wanted_port(self, instance: Instance) -> WantedPort:
-        port = self.port.upstream.port
-        if grpc.is_web(self.request) or port == instance.port or port in instance.ports.values():
-            return super().wanted_port(instance)
-        return "grpc"
-
     def open_attempt(self, instance: ClientStream) -> Attempt:
-        attempt = _GrpcAttempt(self.forwarder, instance)
-        attempt.expires_s = self._expires_s
-        return attempt
-
-    def send(self, connection: ClientConnection) -> None:
         if self._timeout_s < inf and (used_s := monotonic() - self.began_s) >= SHORTEST_S:
             self.request.set(grpc.TIMEOUT, grpc.encode_timeout(self._timeout_s - used_s))
-        if not (self.forwarder.is_complete or self._stream_timer):
-            self._stream_timer = self.port.loop.call_later(PATIENCE_S, self._note_stream)
-        super().send(connection)
+        if not self.forwarder.is_complete:
+            self.timers["stream"] = self.port.loop.call_later(PATIENCE_S, self._note_stream)
+        attempt = (_WebAttempt if self._is_web else _GrpcAttempt)(self.forwarder, instance)
+        attempt.expires_s = self._expires_s
+        return attempt
 
     def _note_stream(self) -> None:
         """Stop timing a call whose request is a stream, because its response cannot be overdue."""
@@ -145,12 +150,6 @@ class GrpcCall(HttpCall):
             self.is_timed = False
             started.service.note_response(started)
             started.service.open_stream(started, None)
-
-    def end_attempt(self) -> StartedCall:
-        if self._stream_timer is not None:
-            self._stream_timer.cancel()
-            self._stream_timer = None
-        return super().end_attempt()
 
     def after_response(self, started: StartedCall, response: Attempt) -> Step | None:
         assert isinstance(response, _GrpcAttempt)

@@ -25,7 +25,6 @@ from waypost._proxy.forward import RETRY_BYTES_MAX, TARGET, Attempt, Forwarder
 from waypost._proxy.outbound.hosts import through_proxy
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort, ProxyCall
-from waypost.model import Instance
 
 
 class HttpCall(ProxyCall[Attempt]):
@@ -35,6 +34,7 @@ class HttpCall(ProxyCall[Attempt]):
         pool: The connections to the instance of the latest attempt.
         started: The record of the current attempt.
         attempt: The current attempt, once its request has been sent.
+        timers: The timers of the current attempt, by their purpose.
     """
 
     status_field = "status"
@@ -57,13 +57,14 @@ class HttpCall(ProxyCall[Attempt]):
         If ``host`` is empty, the destination decides the ``Host`` header.
         """
         self.port, self._pools = port, pools
+        self.wanted_port: WantedPort = port.upstream.port
         self._local, self.forwarder, self._host = local, forwarder, host
         self.request = request = forwarder.request
         self._own_host = None if host else request.authority
         """The name by which the caller has addressed the proxy."""
         self.started: StartedCall | None = None
         self.attempt: Attempt | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self.timers: dict[str, asyncio.TimerHandle] = {}
         self.needs_tls = port.needs_tls
         # Servers compare Origin with Host, and WebSocket clients derive both from the URL.
         origin = None if host else request.by_name.get(b"origin")
@@ -95,17 +96,13 @@ class HttpCall(ProxyCall[Attempt]):
         await self.route.pause(wait)
         self._take(self.next_step())
 
-    def wanted_port(self, _instance: Instance, /) -> WantedPort:
-        """Return the choice among the instance's ports."""
-        return self.port.upstream.port
-
     def _begin_attempt(self, endpoint: TrackedEndpoint) -> None:
-        self.started = started = self.begin(endpoint)
+        self.started = self.begin(endpoint)
         self.pool = self._pools.of(
             self.route.service,
             endpoint,
             self.port.upstream.host,
-            self.wanted_port(started.instance),
+            self.wanted_port,
             self.needs_tls,
             self.settings.server_name,
         )
@@ -115,20 +112,21 @@ class HttpCall(ProxyCall[Attempt]):
         if (connection := self.pool.take(endpoint, checks_age)) is None:
             self.forwarder.run_task(self._wait_for_connection(endpoint, checks_age))
         else:
-            self.send(connection)
+            self._send(connection)
 
     async def _wait_for_connection(self, endpoint: TrackedEndpoint, checks_age: bool) -> None:
         try:
             connection = await self.connect(self.pool.to, self.pool.acquire(endpoint, checks_age))
         except Exception as error:  # noqa: BLE001
-            self._take(self.after_error(self.end_attempt(), error))
+            self._take(self.after_error(self._end_attempt(), error))
         else:
-            self.send(connection)
+            self._send(connection)
 
     def open_attempt(self, instance: ClientStream) -> Attempt:
+        """Return the receiver for a stream, whose request is sent next."""
         return Attempt(self.forwarder, instance)
 
-    def send(self, connection: ClientConnection) -> None:
+    def _send(self, connection: ClientConnection) -> None:
         request, pool = self.request, self.pool
         request.authority = host = self._host or pool.authority
         if self._replaces_origin:
@@ -145,24 +143,24 @@ class HttpCall(ProxyCall[Attempt]):
         now_s = monotonic()
         since_s = now_s if attempt.upload == "waits_for_caller" else attempt.sent_s
         if (left_s := min(since_s + self.limit_s, self.ends_s) - now_s) > 0:
-            self._timer = self.port.loop.call_later(left_s, self._enforce_limit, attempt)
+            self.timers["limit"] = self.port.loop.call_later(left_s, self._enforce_limit, attempt)
         else:
             attempt.time_out()
 
-    def end_attempt(self) -> StartedCall:
+    def _end_attempt(self) -> StartedCall:
         """Stop waiting for the current attempt, and return its record."""
         started, self.started = self.started, None
         assert started is not None
-        if self._timer is not None:
-            self._timer.cancel()
+        while self.timers:
+            self.timers.popitem()[1].cancel()
         if self.attempt is not None and not self.forwarder.has_whole_request:
             self.forbid_resend()
-        self.attempt = self._timer = None
+        self.attempt = None
         return started
 
     def on_result(self, attempt: Attempt) -> None:
         self.attempt = attempt
-        started = self.end_attempt()
+        started = self._end_attempt()
         if attempt.response is None:
             step = self._after_no_response(started, attempt)
         elif (following := self.after_response(started, attempt)) is None:
@@ -203,7 +201,7 @@ class HttpCall(ProxyCall[Attempt]):
                 elif self.is_overdue(ending.upload_idle_s):
                     self.ends_s = 0  # The caller's own timeout has expired.
                     error = timeout_error(ending.upload_idle_s, "the caller's timeout")
-            self.after_error(self.end_attempt(), error)
+            self.after_error(self._end_attempt(), error)
         self.finish()
 
     def _give_up(self) -> None:

@@ -18,7 +18,7 @@ from waypost._client.settings.lanes import Mark, mark_of
 from waypost._net.connection import Connections
 from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.calls.destinations import Destination
+from waypost._protocol.calls.destinations import Destination, GrpcPort
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.errors import ProxyError, connect_error
 from waypost._proxy.outbound.dialer import Dialer
@@ -48,6 +48,7 @@ class LocalPort:
         self.upstream, self.router, self.lane = upstream, router, router.own_lane
         self.allowed_hosts = allowed_hosts
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
+        self.grpc_port = GrpcPort(upstream.port)
         self.loop = asyncio.get_running_loop()
         self.connections = Connections()
         self.dialer = Dialer(self.connections, tls_context)

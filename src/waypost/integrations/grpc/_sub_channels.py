@@ -28,7 +28,7 @@ from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.settings.lanes import Mark, lane_or, mark_of
 from waypost._net.host_port import join_host_port
 from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
-from waypost._protocol.calls.destinations import Destination
+from waypost._protocol.calls.destinations import Destination, GrpcPort
 from waypost._protocol.reports.tally import is_early
 from waypost.integrations.grpc._internals import is_connecting, is_disconnected, layers_of
 from waypost.model import Instance, dotted_name, validate_service
@@ -41,6 +41,7 @@ Each poll only reads local memory, so frequent polling is cheap.
 _REFUSAL_S: Final = 0.25
 """The time in which a refusal arrives. The start of a stream should not block for longer."""
 Options = Sequence[tuple[str, Any]]
+_PORT: Final = GrpcPort()
 _USER_AGENT: Final = "grpc.secondary_user_agent"
 _BROKEN: Final = re.compile("Socket closed|Connection reset|Broken pipe|Stream removed")
 """Details with which gRPC reports a broken connection, which has no status code of its own."""
@@ -114,7 +115,7 @@ class NamedChannel:
 
     def sub_channel(self, call: BalancedCall[Any], endpoint: TrackedEndpoint) -> SubChannel:
         service, name = call.route.service, call.settings.server_name
-        return self.subs.of(service, endpoint, self._authority, "grpc", self.needs_tls, name)
+        return self.subs.of(service, endpoint, self._authority, _PORT, self.needs_tls, name)
 
     def _service(self) -> LiveService:
         router, host = self.router, self.host

@@ -3,7 +3,7 @@
 import pytest
 
 from waypost._client.provider.check import Check, complete_checks
-from waypost._protocol.calls.destinations import WantedPort, destination_of
+from waypost._protocol.calls.destinations import GrpcPort, WantedPort, destination_of
 from waypost._server.api.prometheus.targets import address_of
 from waypost.model import Instance
 from waypost.simple import url_of
@@ -37,7 +37,7 @@ def test_urls_and_checks_agree(meta: dict[str, str], ports: dict[str, int], url:
 
 @pytest.mark.parametrize(
     ("wanted", "needs_tls", "port"),
-    [(None, True, 82), (80, False, 81), (7, False, 81), (90, False, 90), ("grpc", False, 90)],
+    [(None, True, 82), (80, False, 81), (7, False, 81), (90, False, 90), (GrpcPort(), False, 90)],
 )
 def test_call_selects_the_port(wanted: WantedPort, needs_tls: bool, port: int) -> None:
     instance = Instance("orders", "a", "h", 90, ports=BOTH)
