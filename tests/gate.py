@@ -68,6 +68,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The local proxy
     "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call",),
     "system/proxy/test_calls.py": (),
+    "system/proxy/test_detection.py": (),
+    "system/proxy/test_grpc.py": (),
     "system/proxy/test_messages.py": (),
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),

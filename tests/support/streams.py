@@ -66,10 +66,10 @@ class Recorder(Parts):
         self.stream, stream.receiver = stream, self
         self.errors: list[StreamError] = []
         self.on_part, self.on_error = self.parts.append, self.errors.append
-        self.is_half_closed = False
+        self.is_half_closed, self.writable_count = False, 0
 
     def on_writable(self) -> None:
-        pass
+        self.writable_count += 1
 
     def on_half_close(self) -> None:
         self.is_half_closed = True

@@ -35,7 +35,7 @@ from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost.integrations._urllib.client_patch import install
 
-ADAPTERS = (*CALLERS, "urllib", "simple", "proxy", "grpc", "grpc.aio")
+ADAPTERS = (*CALLERS, "urllib", "simple", "proxy", "grpc", "grpc.aio", "grpc proxy")
 LIMIT_MS = 2_000
 """A time limit within which an instance responds, even on a busy machine."""
 SLOW_S = 1.25 * LIMIT_MS / 1000
@@ -56,6 +56,8 @@ CODES = {
 SUCCESS = "done"
 PROXY_ERRORS = {502: "ConnectError", 504: "timeout"}
 """The statuses with which the proxy reports the errors of a call by address."""
+PROXIED_METHODS: dict[str, Any] = {"idempotent": ("/*/GET", "/*/PUT")}
+"""The proxy cannot read the definitions of gRPC methods."""
 
 
 class Scenario(NamedTuple):
@@ -230,7 +232,8 @@ async def client(
             yield await make(stack, adapter, "", f"127.0.0.1:{ports[0]}", scenario)
             return
         name, address = f"orders-{ADAPTERS.index(adapter)}", str(server.native_address)
-        files = Apply(name, {name: DeclaredService(calls=CallSettings(**scenario.calls or {}))})
+        calls = (PROXIED_METHODS if adapter == "grpc proxy" else {}) | (scenario.calls or {})
+        files = Apply(name, {name: DeclaredService(calls=CallSettings(**calls))})
         await server.features.configuration.handle(ConfigurationRequest("apply", files))
         provider = await stack.enter_async_context(waypost.connect(address))
         registrations = [await provider.register(name, port=port) for port in ports]
@@ -319,6 +322,9 @@ async def _grpc_call(
     stack: AsyncExitStack, adapter: str, registry: str, target: str, scenario: Scenario
 ) -> Call:
     is_stream, balancer = scenario.first in STREAMS, registry and waypost.Balancer(registry)
+    if adapter == "grpc proxy" and balancer:
+        url = await stack.enter_async_context(proxy_url(balancer, target))
+        target, balancer = url.removeprefix("http://"), ""
     if adapter == "grpc":
         channel = stack.enter_context(
             waypost.grpc.channel(target, balancer) if balancer else grpc.insecure_channel(target)

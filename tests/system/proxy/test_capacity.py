@@ -1,16 +1,20 @@
 """The proxy's memory does not depend on the size of a transfer, and it carries many streams."""
 
+import asyncio
 import random
 import re
 import ssl
 import sys
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, asynccontextmanager
+from itertools import repeat
 from pathlib import Path
+from typing import Any
 
+import grpc
 import psutil
 import pytest
 
@@ -113,3 +117,57 @@ def test_2000_streams_work_from_a_soft_limit_of_1024_files(
             for number, (_, events) in enumerate(streams):
                 assert next(events) == event % number
         print(f"{loop}, {scheme}: {STREAMS} streams added {peak_mib(proxy) - before_mib:.1f} MiB")
+
+
+@asynccontextmanager
+async def grpc_echo(tmp_path: Path, loop: str) -> AsyncIterator[tuple[Any, psutil.Process]]:
+    """Yield a method that echoes a stream, on a server that allows 100 streams per connection."""
+
+    async def echo(requests: Any, _: Any) -> AsyncIterator[bytes]:
+        async for each in requests:
+            yield each
+
+    methods = {"Echo": grpc.stream_stream_rpc_method_handler(echo)}
+    server = grpc.aio.server(
+        handlers=[grpc.method_handlers_generic_handler("t.T", methods)],
+        # By default, grpcio cancels some calls while over 1,000 wait for their handlers.
+        options=[
+            ("grpc.max_concurrent_streams", 100),
+            ("grpc.server.max_pending_requests", STREAMS),
+        ],
+    )
+    registry = f"static:orders=127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    try:
+        with proxy_process(tmp_path, loop, registry, "orders:0") as (address, proxy):
+            async with grpc.aio.insecure_channel(address) as channel:
+                method = channel.stream_stream("/t.T/Echo")
+                assert [each async for each in method(iter([b"first"]))] == [b"first"]
+                yield method, proxy
+    finally:
+        await server.stop(0)
+
+
+async def test_grpc_stream_to_a_slow_reader_adds_at_most_10_mib(tmp_path: Path, loop: str) -> None:
+    async with grpc_echo(tmp_path, loop) as (echo, proxy):
+        before_mib, block, count = proxy.memory_info().rss / MIB, random.randbytes(MIB), 0
+        async for message in echo(repeat(block, 1024)):
+            assert message == block
+            if count % 64 == 0:  # All buffers fill up, and another call must still pass.
+                await asyncio.sleep(0.3)
+                assert [each async for each in echo(iter([b"other"]))] == [b"other"]
+            count += 1
+        added_mib = peak_mib(proxy) - before_mib
+    print(f"{loop}, grpc: {count} MiB each way added {added_mib:.1f} to {before_mib:.1f} MiB")
+    assert (count, added_mib <= 10) == (1024, True)
+
+
+async def test_2000_grpc_streams_work_on_one_connection(tmp_path: Path, loop: str) -> None:
+    async with grpc_echo(tmp_path, loop) as (echo, proxy):
+        before_mib, streams = peak_mib(proxy), [echo() for _ in range(STREAMS)]
+        for event in b"first %d", b"second %d":
+            for number, stream in enumerate(streams):
+                await stream.write(event % number)
+            for number, stream in enumerate(streams):
+                assert await stream.read() == event % number
+        print(f"{loop}, grpc: {STREAMS} streams added {peak_mib(proxy) - before_mib:.1f} MiB")

@@ -26,6 +26,7 @@ from waypost._proxy.outbound.upstreams import open_fixed
 from waypost._proxy.server import Proxy
 
 Headers = list[tuple[bytes, bytes]]
+_SCHEMES = "http", "tcp", "other"
 
 on_both_loops = pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 
@@ -163,12 +164,12 @@ def proxy_process(
 
 
 class Service:
-    """Instances behind a proxy that has an HTTP port and a TCP port."""
+    """Instances behind a proxy that has a port for each of ``_SCHEMES``."""
 
     def __init__(self, stack: ExitStack, instances: int = 1, **settings: float) -> None:
         self._stack = stack
         self._listeners = [stack.enter_context(listen()) for _ in range(instances)]
-        self._upstreams = {each: open_fixed(f"{each}://orders:0") for each in ("http", "tcp")}
+        self._upstreams = {each: open_fixed(f"{each}://orders:0") for each in _SCHEMES}
         balancer = Balancer(static_registry(self._listeners), **settings)
         proxy = stack.enter_context(Proxy(list(self._upstreams.values()), balancer))
         for _ in range(2):  # The second call skips the wait for open requests.

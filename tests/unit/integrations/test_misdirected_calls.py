@@ -16,6 +16,7 @@ from aiohttp.test_utils import TestServer
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import call_grpc
+from tests.support.local_proxy import proxy_url
 from tests.support.ports import free_port
 from tests.support.replicas import replicas
 from waypost._serving import target_check
@@ -276,3 +277,15 @@ async def test_grpc_call_for_another_service_is_retried(kind: str, has_methods: 
     assert responses == [b"orders"] * 2
     assert (stray, received) == ([], [b"x"] * 2)
     assert sum(len(report.attempts) for report in reports) > 2
+
+
+async def test_grpc_call_through_the_proxy_for_another_service_is_retried() -> None:
+    async with (
+        grpc_server("aio", "billing") as (reused, stray),
+        grpc_server("aio", "orders") as (port, _),
+        proxy_url(orders_at(reused, port)) as url,
+        grpc.aio.insecure_channel(url.removeprefix("http://")) as channel,
+    ):
+        responses = [await channel.unary_unary("/t.T/Post")(b"x") for _ in range(2)]
+
+    assert (responses, stray) == ([b"orders"] * 2, [])

@@ -43,3 +43,10 @@ def test_call_selects_the_port(wanted: WantedPort, needs_tls: bool, port: int) -
     instance = Instance("orders", "a", "h", 90, ports=BOTH)
 
     assert destination_of(instance, "orders", wanted, needs_tls).port == port
+
+
+@pytest.mark.parametrize(("number", "port"), [(None, 91), (7, 91), (90, 90), (92, 92)])
+def test_grpc_call_uses_the_named_port_unless_it_names_one(number: int | None, port: int) -> None:
+    instance = Instance("orders", "a", "h", 90, ports={"grpc": 91, "admin": 92})
+
+    assert destination_of(instance, "orders", GrpcPort(number)).port == port

@@ -1,0 +1,116 @@
+"""Real gRPC clients and servers call each other through the proxy."""
+
+import asyncio
+import ssl
+from pathlib import Path
+
+import grpc
+import pytest
+from grpc import StatusCode
+
+import waypost
+from tests.support.grpc_replicas import grpc_replicas
+from tests.support.local_proxy import proxy_url
+from tests.support.nodes import LocalServer
+from tests.support.replicas import certified, replicas
+from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._protocol.reports.traffic import Counts
+
+
+def channel_to(url: str) -> grpc.aio.Channel:
+    return grpc.aio.insecure_channel(url.removeprefix("http://"))
+
+
+async def call(url: str) -> tuple[StatusCode, str]:
+    async with channel_to(url) as channel:
+        started = channel.unary_unary("/t.T/Post")(b"x", timeout=TIMEOUT_S)
+        return await started.code(), await started.details()
+
+
+@pytest.mark.parametrize("upstream", ["orders", "grpc://orders", "other://orders"])
+async def test_streams_metadata_and_compression_pass(upstream: str) -> None:
+    async with (
+        grpc_replicas() as group,
+        proxy_url(group.balancer(), upstream) as url,
+        channel_to(url) as channel,
+    ):
+        large = bytes(range(256)) * 8_000
+        unary = channel.unary_unary("/t.T/Post")(large, compression=grpc.Compression.Gzip)
+        assert (await unary, (await unary.trailing_metadata())["own"]) == (large, "kept")
+        stream = channel.stream_stream("/t.T/Many")()
+        for message in b"a", large:
+            await stream.write(message)
+            assert await stream.read() == message
+        await stream.done_writing()
+        assert await stream.code() is StatusCode.OK
+
+
+@pytest.mark.parametrize("upstream", ["https://orders", "grpcs://orders"])
+async def test_tls_offers_http2(tmp_path: Path, upstream: str) -> None:
+    ca, certificate = certified("orders.waypost", tmp_path)
+    own, trust = certificate.read_bytes(), ssl.create_default_context(cafile=ca)
+    async with (
+        grpc_replicas(tls=grpc.ssl_server_credentials([(own, own)])) as group,
+        proxy_url(group.balancer(), upstream, tls_context=trust) as url,
+    ):
+        assert await call(url) == (StatusCode.OK, "")
+
+
+@pytest.mark.parametrize("upstream", ["orders", "other://orders"])
+@pytest.mark.parametrize(
+    ("service", "cause"),
+    [("missing", "No instance"), ("dead", "refused"), ("http", "serves gRPC or HTTP/2")],
+)
+async def test_own_error_is_a_status_with_the_cause(
+    server: LocalServer, upstream: str, service: str, cause: str
+) -> None:
+    async with replicas(count=int(service == "http"), dead=int(service == "dead")) as group:
+        for port in group.ports:
+            await server.register("orders", "a", host="127.0.0.1", port=port)
+        balancer = waypost.Balancer(str(server.native_address), wait=0)
+        async with proxy_url(balancer, upstream) as url:
+            code, message = await call(url)
+    assert (code, cause in message) == (StatusCode.UNAVAILABLE, True), message
+
+
+async def test_detected_calls_use_the_grpc_port_and_count_once(server: LocalServer) -> None:
+    counts, address = Counts(), str(server.native_address)
+    server.features.traffic.on_counts.append(lambda _, __, rows, ___: counts.add(rows[0].counts))
+    async with grpc_replicas(count=1) as group, replicas(count=1) as web:
+        ports = {"grpc": group.ports[0]}
+        await server.register("orders", "a", host="127.0.0.1", port=web.ports[0], ports=ports)
+        async with proxy_url(waypost.Balancer(address), "other://orders") as url:
+            reader, writer = await asyncio.open_connection(*url.removeprefix("http://").split(":"))
+            await wait_until(lambda: web.connections, "the proxy has connected for a tunnel")
+            writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+            assert (await reader.readexactly(9))[3] == 4  # The proxy's own SETTINGS frame
+            await wait_until(lambda: not web.connections, "the proxy has discarded the tunnel")
+            writer.close()
+            for _ in range(3):
+                assert await call(url) == (StatusCode.OK, "")
+            await wait_until(lambda: counts.requests >= 3, "the calls are reported")
+
+    assert (counts.requests, counts.errors, web.requests) == (3, 0, [])
+
+    async def shows_calls() -> bool:
+        text = (await server.client.get("/api/v1/traffic/orders")).text
+        return '"proxy"' in text and '"tcp"' not in text
+
+    await wait_until(shows_calls, "the source of the figures is the proxy")
+
+
+async def test_tcp_upstream_warns_once_of_http2(caplog: pytest.LogCaptureFixture) -> None:
+    async with grpc_replicas() as group, proxy_url(group.balancer(), "tcp://orders") as url:
+        for _ in range(2):
+            assert await call(url) == (StatusCode.OK, "")
+    assert caplog.text.count("write the upstream without tcp://") == 1
+
+
+async def test_stop_lets_a_call_finish() -> None:
+    async with grpc_replicas("waits") as group:
+        async with proxy_url(group.balancer()) as url:
+            result = asyncio.ensure_future(call(url))
+            await wait_until(lambda: group.requests, "the call has arrived")
+            asyncio.get_running_loop().call_later(0.3, group.resume.set)
+
+        assert await result == (StatusCode.OK, "")

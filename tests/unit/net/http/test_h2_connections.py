@@ -1,0 +1,300 @@
+"""HTTP/2 connections provide streams, with an in-memory peer."""
+
+import asyncio
+import errno
+
+import ngh2
+import pytest
+from ngh2 import ErrorCode, Setting
+
+from tests.support.http2 import Http2Peer, exchange, request_fields
+from tests.support.streams import Recorder, request_head, response_head
+from waypost._net.connection import BUFFER_BYTES, Connections
+from waypost._net.http import h2_connection
+from waypost._net.http.h2_client import PROBE_AFTER_S, PROBE_TIMEOUT_S, Http2Client
+from waypost._net.http.h2_connection import UNCOUNTED_STREAMS, WINDOW_BYTES
+from waypost._net.http.h2_server import Http2Server
+from waypost._net.http.stream import CLOSED, REFUSED, Part, ServerStream, StreamError
+
+OK = [(b":status", b"200")]
+UNUSED_S = 60
+
+
+class Server(Http2Server):
+    def __init__(self) -> None:
+        super().__init__(Connections())
+        self.requests: list[Recorder] = []
+
+    def accept(self, stream: ServerStream) -> None:
+        self.requests.append(Recorder(stream))
+
+    def on_end(self, error: StreamError) -> None:
+        pass
+
+
+async def served() -> tuple[Server, Http2Peer]:
+    client = Http2Peer(server := Server())
+    await exchange(client)
+    return server, client
+
+
+async def connected(settings: dict[Setting, int] | None = None) -> tuple[Http2Client, Http2Peer]:
+    server = Http2Peer(client := Http2Client(Connections(), b"http", UNUSED_S), settings)
+    await exchange(server)
+    return client, server
+
+
+def send(client: Http2Client, data: bytes = b"", *, is_last: bool = True) -> Recorder:
+    response = Recorder(client.open_stream())
+    response.stream.send(Part(request_head(b"POST", (b"X-Name", b"a")), data, is_last))
+    return response
+
+
+async def test_request_arrives_without_the_fields_of_its_connection() -> None:
+    server, client = await served()
+    kept = [(b"cookie", b"a=1"), ngh2.NeverIndexedHeader(b"key", b"k"), (b"cookie", b"b=2")]
+    dropped = (b"te", b"trailers"), (b"host", b"other"), (b"proxy-authorization", b"x")
+    client.http2.send_data(
+        number := client.http2.send_request(request_fields(*dropped, *kept)), b"a"
+    )
+    client.http2.send_trailers(number, [(b"sum", b"1")])
+    await exchange(client)
+
+    (part,) = server.requests[0].parts
+    assert part.head is not None
+    assert (part.head.method, part.head.authority) == (b"POST", b"localhost")
+    assert (part.head.headers, part.head.accepts_trailers) == (kept, True)
+    assert part.head.by_name == {b"cookie": b"a=1,b=2", b"key": b"k"}
+    assert isinstance(part.head.headers[1], ngh2.NeverIndexedHeader)
+    assert (part.data, part.is_last, list(part.trailers)) == (b"a", True, [(b"sum", b"1")])
+
+
+@pytest.mark.parametrize(("method", "body"), [(b"GET", b"ok"), (b"HEAD", b"")])
+async def test_only_a_response_to_head_has_no_body(method: bytes, body: bytes) -> None:
+    server, client = await served()
+    client.http2.send_request(request_fields(method=method), end_stream=True)
+    await exchange(client)
+    server.requests[0].stream.send(Part(response_head(103)))
+    server.requests[0].stream.send(Part(response_head(200), b"ok", True))
+    await exchange(client)
+    assert len(client.received(ngh2.InformationalResponseReceived)) == 1
+    assert (client.body(1), client.received(ngh2.StreamClosed)[0].error_code) == (body, 0)
+    assert not server.streams
+
+
+async def test_request_that_is_canceled_at_once_is_not_delivered() -> None:
+    server, client = await served()
+    client.http2.send_request(request_fields(), end_stream=True)
+    frames = client.http2.data_to_send()
+    client.http2.reset_stream(1)
+    server.data_received(frames + client.http2.data_to_send())
+    await exchange(client)
+    assert (server.requests[0].parts, server.requests[0].errors) == ([], [CLOSED])
+    assert not client.received(ngh2.StreamReset)
+
+
+async def test_paused_stream_holds_one_window_and_blocks_no_other() -> None:
+    server, client = await served()
+    first, second = (client.http2.send_request(request_fields()) for _ in range(2))
+    await exchange(client)
+    paused, flowing = server.requests
+    paused.stream.set_reading(False)
+    for number in first, second:
+        client.http2.send_data(number, bytes(4 * WINDOW_BYTES), end_stream=True)
+    await exchange(client)
+    assert (len(paused.body), flowing.is_complete) == (WINDOW_BYTES, True)
+
+    paused.stream.set_reading(True)
+    await exchange(client)
+    assert (len(paused.body), paused.is_complete) == (4 * WINDOW_BYTES, True)
+
+
+@pytest.mark.parametrize("cause", ["window", "socket"])
+async def test_stream_is_full_until_its_peer_reads(cause: str) -> None:
+    size = 3 * BUFFER_BYTES
+    client, server = await connected(
+        {Setting.INITIAL_WINDOW_SIZE: size if cause == "socket" else 1}
+    )
+    if cause == "socket":
+        client.pause_writing()
+    response = send(client, bytes(size), is_last=False)
+    await exchange(server)
+    assert (response.stream.is_full, response.writable_count) == (True, 0)
+
+    if cause == "socket":
+        client.resume_writing()
+    else:
+        server.http2.set_local_window_size(size, stream_id=1)
+    await exchange(server)
+    assert (response.stream.is_full, response.writable_count) == (False, 1)
+    assert len(server.body(1)) == size
+
+
+async def test_part_that_fits_the_window_does_not_fill_a_new_stream() -> None:
+    client, _ = await connected({Setting.INITIAL_WINDOW_SIZE: 1 << 20})
+    assert not send(client, bytes(3 * BUFFER_BYTES), is_last=False).stream.is_full
+
+
+@pytest.mark.parametrize("is_last", [True, False])
+async def test_abort_resets_only_an_incomplete_response(is_last: bool) -> None:
+    server, client = await served()
+    client.http2.send_data(client.http2.send_request(request_fields()), bytes(4 * WINDOW_BYTES))
+    await exchange(client)
+    server.requests[0].stream.send(Part(response_head(200), b"ok", is_last))
+    server.requests[0].stream.abort()
+    await exchange(client)
+    resets = [each.error_code for each in client.received(ngh2.StreamReset)]
+    assert (client.body(1), resets) == (
+        (b"ok", []) if is_last else (b"", [ErrorCode.INTERNAL_ERROR])
+    )
+
+
+async def test_stop_waits_for_open_streams() -> None:
+    server, client = await served()
+    client.http2.send_request(request_fields(), end_stream=True)
+    await exchange(client)
+    server.close_if_idle()
+    await exchange(client)
+    assert client.received(ngh2.GoAwayReceived)
+    assert (server.awaits_response, client.wire.is_closed) == (True, False)
+
+    server.requests[0].stream.send(Part(response_head(200), b"ok", True))
+    await exchange(client)
+    assert (client.body(1), client.wire.is_closed) == (b"ok", True)
+
+
+async def test_too_many_headers_end_the_connection() -> None:
+    server, client = await served()
+    client.http2.send_request(request_fields(*[(b"a", b"")] * 2_000))
+    await exchange(client)
+    assert server.error is not None
+    assert (server.error.kind, client.wire.is_closed, server.requests) == ("invalid", True, [])
+
+
+@pytest.mark.parametrize("are_open", [True, False])
+async def test_headers_of_open_streams_share_a_limit(
+    monkeypatch: pytest.MonkeyPatch, are_open: bool
+) -> None:
+    monkeypatch.setattr(h2_connection, "_HEADS_BYTES_MAX", 2_500)
+    server, client = await served()
+    for _ in range(UNCOUNTED_STREAMS):
+        client.http2.send_request(request_fields())
+    for _ in range(3):
+        client.http2.send_request(request_fields((b"a", b"x" * 1_000)))
+        await exchange(client)
+        if client.wire.is_closed:
+            break
+        if not are_open:
+            server.requests[-1].stream.abort()
+    assert client.wire.is_closed == are_open
+
+
+async def test_lone_ping_is_acknowledged() -> None:
+    _, client = await served()
+    client.http2.ping()
+    await exchange(client)
+    await asyncio.sleep(2 * h2_connection._PING_ACK_S)
+    await exchange(client)
+    assert len(client.received(ngh2.PingAcknowledged)) == 1
+
+
+async def test_response_arrives_with_interim_heads_and_trailers() -> None:
+    client, server = await connected()
+    response = send(client, b"a")
+    await exchange(server)
+    server.http2.send_informational_response(1, [(b":status", b"100")])
+    server.http2.send_response(1, OK)
+    server.http2.send_data(1, b"ok")
+    server.http2.send_trailers(1, [(b"sum", b"1")])
+    await exchange(server)
+
+    assert (server.fields(1)[b"x-name"], server.body(1)) == (b"a", b"a")
+    assert ([each.status for each in response.heads], response.body) == ([100, 200], b"ok")
+    assert list(response.parts[-1].trailers) == [(b"sum", b"1")]
+    assert (response.errors, client.streams) == ([], {})
+
+
+@pytest.mark.parametrize(
+    ("code", "error"),
+    [
+        (ErrorCode.REFUSED_STREAM, REFUSED),
+        (ErrorCode.CANCEL, StreamError("reset", "CANCEL")),
+        (ErrorCode.NO_ERROR, StreamError("reset", "NO_ERROR")),
+        (99, StreamError("reset", "INTERNAL_ERROR")),
+    ],
+)
+async def test_reset_ends_only_its_stream(code: int, error: StreamError) -> None:
+    client, server = await connected()
+    first, second = send(client), send(client)
+    await exchange(server)
+    server.http2.reset_stream(1, code)
+    await exchange(server)
+    assert (first.errors, second.errors, client.is_usable) == ([error], [], True)
+
+
+async def test_goaway_refuses_the_streams_beyond_its_last_id() -> None:
+    client, server = await connected()
+    accepted, beyond = send(client), send(client)
+    await exchange(server)
+    server.http2.send_goaway(last_stream_id=1)
+    client.data_received(server.http2.data_to_send())
+    unwritten = send(client)
+    await exchange(server)
+    assert (accepted.errors, beyond.errors, unwritten.errors) == ([], [REFUSED], [REFUSED])
+    assert not client.is_usable
+
+    server.http2.send_response(1, OK, end_stream=True)
+    await exchange(server)
+    assert (accepted.is_complete, server.wire.is_closed) == (True, True)
+
+
+async def test_response_that_precedes_the_end_of_its_connection_arrives() -> None:
+    client, server = await connected()
+    complete, broken = send(client), send(client)
+    await exchange(server)
+    server.http2.send_response(1, OK, end_stream=True)
+    client.data_received(server.http2.data_to_send())
+    client.connection_lost(None)
+    assert (complete.is_complete, complete.errors, broken.errors) == (True, [], [CLOSED])
+
+
+async def test_body_that_is_shorter_than_its_length_is_invalid() -> None:
+    client, server = await connected()
+    response = send(client)
+    await exchange(server)
+    server.http2.send_response(1, [*OK, (b"content-length", b"3")])
+    server.http2.send_data(1, b"ok", end_stream=True)
+    await exchange(server)
+    assert (response.is_complete, [each.kind for each in response.errors]) == (False, ["invalid"])
+
+
+async def test_server_without_http2_never_becomes_ready() -> None:
+    server = Http2Peer(client := Http2Client(Connections(), b"http", UNUSED_S))
+    client.data_received(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+    await exchange(server)
+    with pytest.raises(OSError, match="sent something else") as caught:
+        client.ready.result()
+    assert caught.value.errno == errno.EPROTO
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+async def test_silent_server_is_probed_without_pings(is_alive: bool) -> None:
+    client, server = await connected()
+    response = send(client)
+    await exchange(server)
+    for _ in range(PROBE_AFTER_S + PROBE_TIMEOUT_S):
+        assert not server.wire.is_closed
+        client.close_if_unused()
+        await (exchange(server) if is_alive else asyncio.sleep(0))
+    await exchange(server)
+    assert [each.kind for each in response.errors] == ([] if is_alive else ["silent"])
+    assert not server.received(ngh2.PingReceived)
+
+
+async def test_unused_connection_closes() -> None:
+    client, server = await connected()
+    for _ in range(UNUSED_S + 1):
+        assert client.is_usable
+        client.close_if_unused()
+    await exchange(server)
+    assert (server.wire.is_closed, len(server.received(ngh2.GoAwayReceived))) == (True, 1)
