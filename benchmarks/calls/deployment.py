@@ -37,6 +37,8 @@ class Listener(NamedTuple):
 
 HTTP, HTTPS = Listener("http", 75), Listener("https", 75)  # The default timeout of nginx.
 SHORT_HTTPS = Listener("https", 5)  # The default timeout of Uvicorn.
+GRPC = Listener("grpc", 75)
+"""A port whose server is not nginx, and is started by the benchmark that needs it."""
 
 
 class Batch(NamedTuple):
@@ -77,7 +79,7 @@ class Deployment:
     def __init__(self, processes: Processes) -> None:
         # pip compiles an installed package. A consumer that compiles modules needs more memory.
         compileall.compile_dir(Path(waypost.__file__).parent, quiet=1)
-        self.ports = dict(zip((HTTP, HTTPS, SHORT_HTTPS), free_ports(3), strict=True))
+        self.ports = dict(zip((HTTP, HTTPS, SHORT_HTTPS, GRPC), free_ports(4), strict=True))
         names = [
             f"DNS:{listener.service(size)}"
             for listener in (HTTPS, SHORT_HTTPS)
@@ -132,8 +134,8 @@ class Deployment:
         ]
         kinds = "client_body", "proxy", "fastcgi", "uwsgi", "scgi"
         lines += [f"{kind}_temp_path temp;" for kind in kinds]  # The default paths need root.
-        for listener, port in self.ports.items():
-            option = "ssl" if listener.scheme == "https" else ""
+        for listener in HTTP, HTTPS, SHORT_HTTPS:
+            port, option = self.ports[listener], "ssl" if listener.scheme == "https" else ""
             lines += ["server {", *(f"listen {host}:{port} {option};" for host in HOSTS)]
             # The body is 1 if the request is the first on its connection.
             lines += [f"keepalive_timeout {listener.idle_s};", "return 200 $connection_requests; }"]

@@ -7,6 +7,7 @@ proxy in front of the instances. All instances also accept each other's TLS sess
 import contextlib
 import http.client
 import json
+import socket
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -20,6 +21,10 @@ from waypost._cli.demo.ports import free_ports
 class Sidecar(NamedTuple):
     pid: int
     port: int
+
+    def listens(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
     def call(self, count: int) -> bool:
         """Make calls that are not measured, and return whether Envoy accepted the connection."""
@@ -42,7 +47,7 @@ def sidecar(deployment: Deployment, listener: Listener, size: int) -> Iterator[S
         (processes.directory / "envoy.json").write_text(json.dumps({"static_resources": resources}))
         options = "-c envoy.json --concurrency 1 --log-level warning --disable-hot-restart"
         envoy = Sidecar(processes.start(str(envoy_program()), *options.split()).pid, port)
-        wait_for(lambda: envoy.call(1), "Envoy")
+        wait_for(envoy.listens, "Envoy")
         yield envoy
 
 
@@ -62,11 +67,12 @@ def _listener(port: int) -> dict[str, Any]:
 def _cluster(deployment: Deployment, listener: Listener, size: int) -> dict[str, Any]:
     endpoints = [{"endpoint": _address(host, deployment.ports[listener])} for host in HOSTS[:size]]
     kind = "upstreams.http.v3.HttpProtocolOptions"
+    version = "http2" if listener.scheme == "grpc" else "http"
     options = _typed(
         kind,
         # Close before the instance does, or a request could be lost.
         common_http_protocol_options={"idle_timeout": f"{listener.idle_s - 1}s"},
-        explicit_http_config={"http_protocol_options": {}},
+        explicit_http_config={f"{version}_protocol_options": {}},
     )
     cluster = {
         "name": "service",

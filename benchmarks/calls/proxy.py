@@ -7,8 +7,10 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 
-from benchmarks.calls.deployment import HOSTS, HTTP, SMALL, Deployment
+from benchmarks.calls.deployment import GRPC, HOSTS, HTTP, SMALL, Deployment, Listener
 from benchmarks.calls.envoy import Sidecar, sidecar
 from benchmarks.calls.report import Table
 from benchmarks.checks import rss_mb
@@ -16,7 +18,8 @@ from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
 from benchmarks.idle import processor_ns
 from benchmarks.rounds import Figures
-from tests.support.downloads import installed
+from tests.support.clients.xds.programs import GRPC_GO
+from tests.support.downloads import go_program, installed
 from waypost._cli.demo.ports import free_ports
 
 CONNECTIONS = 32
@@ -24,17 +27,27 @@ CONNECTIONS = 32
 CPU, LATENCY, MEMORY = "CPU time per request", "Added latency", "Resident memory"
 UNITS = {CPU: "µs", LATENCY: "µs", MEMORY: "MiB"}
 TARGETS = {CPU: 0.9, LATENCY: 1.0, MEMORY: 0.7}
+BUSY, ALONE = f"{CONNECTIONS} calls at a time", "One call at a time"
+GRPC_TARGETS = {BUSY: 0.85, ALONE: 1.0}
+
+
+@contextmanager
+def _proxies(deployment: Deployment, listener: Listener) -> Iterator[dict[str, Sidecar]]:
+    with Processes() as processes, sidecar(deployment, listener, SMALL) as envoy:
+        proxies = {
+            "Waypost": _waypost(deployment, processes, listener),
+            "Envoy": envoy,
+            "HAProxy": _haproxy(deployment, processes, listener),
+        }
+        for name, proxy in proxies.items():
+            wait_for(proxy.listens, name)
+        yield proxies
 
 
 def compare(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> Iterator[Table]:
-    with Processes() as processes, sidecar(deployment, HTTP, SMALL) as envoy:
-        proxies = {
-            "Waypost": _waypost(deployment, processes),
-            "Envoy": envoy,
-            "HAProxy": _haproxy(deployment, processes),
-        }
-        for name, proxy in proxies.items():
-            wait_for(lambda proxy=proxy: proxy.call(1_000), name)
+    with _proxies(deployment, HTTP) as proxies:
+        for proxy in proxies.values():
+            proxy.call(1_000)
         results: dict[str, list[Figures]] = {name: [] for name in proxies}
         for _ in range(rounds):
             _, direct_us = _load(HOSTS[0], deployment.ports[HTTP], 1)
@@ -45,24 +58,53 @@ def compare(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> I
         for name, figures in results.items()
     }
     yield Table("A local proxy", with_units, {})
+    yield _relative_to_envoy(results, TARGETS)
+
+
+def compare_grpc(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> Iterator[Table]:
+    """Measure unary calls of grpc-go, whose client uses one connection."""
+    program = go_program(Path(__file__).with_name("grpc_peer.go"), GRPC_GO)
+
+    def cpu_us(proxy: Sidecar, calls: int, concurrency: int) -> float:
+        before_ns, address = processor_ns(proxy.pid), f"127.0.0.1:{proxy.port}"
+        subprocess.run([program, "call", address, str(calls), str(concurrency)], check=True)
+        return (processor_ns(proxy.pid) - before_ns) / 1000 / calls
+
+    def measure(proxy: Sidecar) -> Figures:
+        return {BUSY: cpu_us(proxy, 10_000, CONNECTIONS), ALONE: cpu_us(proxy, 2_000, 1)}
+
+    with Processes() as processes:
+        addresses = (f"{host}:{deployment.ports[GRPC]}" for host in HOSTS[:SMALL])
+        processes.start(program, "serve", *addresses)
+        with _proxies(deployment, GRPC) as proxies:
+            # The first round is a warm-up.
+            _, *rows = ([measure(each) for each in proxies.values()] for _ in range(rounds + 1))
+    results = dict(zip(proxies, map(list, zip(*rows, strict=True)), strict=True))
+    yield Table("CPU time per gRPC call, µs", results, {})
+    yield _relative_to_envoy(results, GRPC_TARGETS)
+
+
+def _relative_to_envoy(results: dict[str, list[Figures]], targets: Figures) -> Table:
     pairs = zip(results["Waypost"], results["Envoy"], strict=True)
-    ratios = [{row: ours[row] / theirs[row] for row in UNITS} for ours, theirs in pairs]
-    yield Table("Relative to Envoy", {"Waypost": ratios}, TARGETS)
+    ratios = [{row: ours[row] / theirs[row] for row in targets} for ours, theirs in pairs]
+    return Table("Relative to Envoy", {"Waypost": ratios}, targets)
 
 
-def _waypost(deployment: Deployment, processes: Processes) -> Sidecar:
-    deployment.service(HTTP, SMALL)
+def _waypost(deployment: Deployment, processes: Processes, listener: Listener) -> Sidecar:
+    deployment.service(listener, SMALL)
     (port,) = free_ports(1)
     variables = (f"{name}={value}" for name, value in deployment.environment.items())
-    command = sys.executable, "-m", "waypost", "proxy", f"{HTTP.service(SMALL)}:{port}"
+    command = sys.executable, "-m", "waypost", "proxy", f"{listener.service(SMALL)}:{port}"
     return Sidecar(processes.start("env", *variables, *command).pid, port)
 
 
-def _haproxy(deployment: Deployment, processes: Processes) -> Sidecar:
-    (port,) = free_ports(1)
+def _haproxy(deployment: Deployment, processes: Processes, listener: Listener) -> Sidecar:
+    (port,), option = free_ports(1), "proto h2" if listener is GRPC else ""
     lines = ["global", "nbthread 1", "maxconn 1000", "listen proxy", "mode http"]
-    lines += [f"bind 127.0.0.1:{port}"]
-    lines += [f"server {host} {host}:{deployment.ports[HTTP]}" for host in HOSTS[:SMALL]]
+    lines += [f"bind 127.0.0.1:{port} {option}"]
+    lines += [
+        f"server {host} {host}:{deployment.ports[listener]} {option}" for host in HOSTS[:SMALL]
+    ]
     (processes.directory / "haproxy.cfg").write_text("\n".join([*lines, ""]))
     return Sidecar(processes.start(installed("haproxy", "haproxy"), "-f", "haproxy.cfg").pid, port)
 

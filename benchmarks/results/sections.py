@@ -109,6 +109,11 @@ def _proxy(rounds: int) -> Pages:
         return _tables(*proxy.compare(Deployment(processes), (), rounds))
 
 
+def _grpc(rounds: int) -> Pages:
+    with Processes() as processes:
+        return _tables(*proxy.compare_grpc(Deployment(processes), (), rounds))
+
+
 def _hosting(rounds: int) -> Pages:
     return _tables(*hosting.compare({"Added by `waypost run`": sys.executable}, rounds))
 
@@ -166,6 +171,7 @@ SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "capacity": (_capacity, 3),
     "calls": (_calls, 3),
     "proxy": (_proxy, 5),
+    "grpc": (_grpc, 5),
     "hosting": (_hosting, 3),
     "balancing": (_balancing, 3),
     "failover": (_failover, 5),
