@@ -1,4 +1,4 @@
-"""The commands and programs of docs/how-to/languages.md work as written, on a secured cluster."""
+"""The commands and programs of the xDS reference work as written, on a secured cluster."""
 
 import contextlib
 import os
@@ -20,7 +20,7 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.support.waiting import poll_until
 
-PAGE = (ROOT / "docs/how-to/languages.md").read_text()
+PAGE = (ROOT / "docs/reference/apis/xds.md").read_text()
 BLOCKS = dict(re.findall(r'^```\w+ title="(.*?)"\n(.*?)^```', PAGE, re.MULTILINE | re.DOTALL))
 SERVING = b"\x08\x01"
 

@@ -218,7 +218,8 @@ def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
 def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
     installed("node", "nodejs")
     installed("redis-server", "redis-server")
-    recipes, _ = (ROOT / "docs/how-to/languages.md").read_text().split("## Call a gRPC service")
+    page = (ROOT / "docs/how-to/languages.md").read_text()
+    recipes = re.sub(r"(?s)## Call a gRPC service.*?\n## ", "## ", page)  # See the interop tests.
 
     output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *_steps(recipes)], tmp_path)
 
