@@ -440,10 +440,9 @@ class BalancedCall(ABC, Generic[_R]):
         return self.next_step()
 
     def forget(self, started: StartedCall) -> None:
-        """End an attempt that only repeats an earlier failure, without counting or reporting it."""
+        """End an attempt that says nothing new about its instance, without counting it."""
         self.tried = self.tried[:-1]
-        started.service.note_response(started)
-        started.stop()
+        started.service.forget(started)
         if self._report is not None:
             self._report.attempts.pop()
 

@@ -132,9 +132,12 @@ class OpenBody:
     def forget(self) -> None:
         """End the attempt without counting it, because the caller has never used it."""
         if self._open:
-            (started := self._open.pop()).stop()
-            if started.service.traffic is not None:
-                started.service.traffic.tally.forget_stream(started)
+            started = self._open.pop()
+            started.service.forget(started)
+
+    def expire(self) -> None:
+        """End the attempt without an outcome. Only its duration can count against the instance."""
+        self._end(None, "", None)
 
     def end_with(self, status: str, outcome: Outcome | None = None) -> None:
         """End the attempt with one of ``STATUSES``, or with "" if nothing went wrong.

@@ -331,7 +331,7 @@ class Attempt:
         if self.response is None:
             self._report()
         else:
-            self._record("instance")
+            self.record_ending("instance")
             self.break_off(error)
 
     def break_off(self, _error: StreamError, /) -> None:
@@ -347,11 +347,11 @@ class Attempt:
         """Close the stream to the instance, because its response is no longer wanted."""
         if self.forwarder.attempt is self:
             self.forwarder.attempt = None
-            self._record("caller")
+            self.record_ending("caller")
             self.instance.abort()
 
-    def _record(self, by: Side) -> None:
-        """End the record of a response that the caller has begun to receive."""
+    def record_ending(self, by: Side) -> None:
+        """End the record of a response that the caller has begun to receive, but not all of it."""
         if (body := self.open_body) is None:
             return
         cause = cause_of(self.ending(by))

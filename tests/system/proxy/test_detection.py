@@ -18,6 +18,12 @@ def read(peer: Peer, size: int) -> bytes:
     return data
 
 
+def send_settings(service: Service, instance: Peer) -> None:
+    """Send the first frame, and wait until the proxy has had its turn to read it."""
+    instance.send(SETTINGS)
+    service.tunnel("tcp")
+
+
 def test_server_that_speaks_first_reaches_a_silent_caller(service: Service) -> None:
     caller, instance = service.call(b"", "other"), service.accept()
     instance.send(b"220 ready\r\n")
@@ -31,14 +37,14 @@ def test_settings_wait_until_the_caller_speaks_another_protocol(
     service: Service, first: bytes
 ) -> None:
     caller, instance = service.call(first, "other"), service.accept()
-    instance.send(SETTINGS)
+    send_settings(service, instance)
     caller.send(b"ING\r\n")
     assert (read(instance, len(first) + 5), caller.receive()) == (first + b"ING\r\n", SETTINGS)
 
 
 def test_preface_discards_the_settings_of_the_instance(service: Service) -> None:
     caller, instance = service.call(HTTP2_PREFACE[:5], "other"), service.accept()
-    instance.send(SETTINGS)
+    send_settings(service, instance)
     caller.send(HTTP2_PREFACE[5:])
     own = caller.receive()
     assert (own[3], own.startswith(SETTINGS)) == (SETTINGS[3], False)

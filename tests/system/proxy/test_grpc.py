@@ -109,8 +109,10 @@ async def test_tcp_upstream_warns_once_of_http2(caplog: pytest.LogCaptureFixture
 async def test_stop_lets_a_call_finish() -> None:
     async with grpc_replicas("waits") as group:
         async with proxy_url(group.balancer()) as url:
-            result = asyncio.ensure_future(call(url))
+            started = (channel := channel_to(url)).unary_unary("/t.T/Post")(b"x", timeout=TIMEOUT_S)
             await wait_until(lambda: group.requests, "the call has arrived")
-            asyncio.get_running_loop().call_later(0.3, group.resume.set)
+            goaway = asyncio.ensure_future(channel.wait_for_state_change(channel.get_state()))
+            goaway.add_done_callback(lambda _: group.resume.set())
 
-        assert await result == (StatusCode.OK, "")
+        assert await started == b"x"
+        await channel.close()

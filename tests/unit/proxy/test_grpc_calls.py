@@ -4,6 +4,7 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import ngh2
 import pytest
@@ -15,6 +16,7 @@ from waypost import Balancer
 from waypost._calls.balancer import router_of
 from waypost._client.consumer.service import LiveService
 from waypost._net.http.stream import Header
+from waypost._protocol.reports.tally import Tally
 from waypost._proxy.forward import RETRY_BYTES_MAX
 from waypost._proxy.outbound import grpc_call
 from waypost._proxy.outbound.dialer import Dialer
@@ -29,6 +31,11 @@ MESSAGE = bytes(5)
 
 def status(code: int, *more: Header) -> list[Header]:
     return [(b"grpc-status", b"%d" % code), *more]
+
+
+def pass_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = grpc_call.monotonic()
+    monkeypatch.setattr(grpc_call, "monotonic", lambda: now_s + 60)
 
 
 class Received:
@@ -182,14 +189,39 @@ async def test_retry_gets_the_rest_of_the_timeout(proxy: Proxy) -> None:
     assert 90_000 < int(proxy.latest.fields[b"grpc-timeout"].removesuffix(b"m")) <= 99_991
 
 
-async def test_expired_timeout_ends_the_call(proxy: Proxy) -> None:
-    for _ in range(2):  # Both instances get a connection.
-        await proxy.call()
-    await proxy.call(b"Find", (b"grpc-timeout", b"1m"))
-    await asyncio.sleep(0.005)
+@pytest.mark.parametrize(
+    ("is_last", "ended"), [(True, ("failed_after_sending", "timeout")), (False, (None, ""))]
+)
+async def test_expired_deadline_counts_unless_the_instance_waits_for_the_caller(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch, is_last: bool, ended: tuple[Any, str]
+) -> None:
+    await proxy.call(b"Get", (b"grpc-timeout", b"1M"), is_last=is_last)
+    pass_a_minute(monkeypatch)
+    proxy.latest.http2.reset_stream(1)  # grpc-go and grpc-java do this at the deadline.
+    assert ((await proxy.result())[0], proxy.ended) == (4, [ended])
+
+
+async def test_proxy_enforces_the_deadline_itself(proxy: Proxy) -> None:
+    await proxy.call(b"Get", (b"grpc-timeout", b"5m"))
+    await asyncio.sleep(0.01)
+    assert (await proxy.result())[0] == 4
+
+
+async def test_spent_deadline_causes_no_attempt(proxy: Proxy) -> None:
+    await proxy.call(b"Get", (b"grpc-timeout", b"1n"))
+    assert ((await proxy.result())[0], proxy.ended, proxy.instances) == (4, [], {})
+
+
+async def test_headers_without_a_message_are_no_success(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await proxy.call(b"Get", (b"grpc-timeout", b"1M"))
+    proxy.latest.http2.send_response(1, HEAD)
     await proxy.settle()
-    assert proxy.caller.fields(5)[b"grpc-status"] == b"4"
-    assert proxy.ended == [("failed_after_sending", "timeout")]
+    pass_a_minute(monkeypatch)
+    proxy.caller.http2.reset_stream(1)
+    await proxy.settle()
+    assert proxy.ended == [(None, "")]
 
 
 @pytest.mark.parametrize("way", ["reset", "goaway"])
@@ -218,7 +250,8 @@ async def test_refused_request_that_was_not_kept_is_not_repeated(proxy: Proxy) -
     await proxy.call(data=bytes(RETRY_BYTES_MAX + 1))
     proxy.latest.http2.reset_stream(1, ErrorCode.REFUSED_STREAM)
     code, message = await proxy.result()
-    assert (code, "refused the request" in message, len(proxy.ports)) == (14, True, 1)
+    assert (code, "exceeds 64 KiB" in message, len(proxy.ports)) == (14, True, 1)
+    assert proxy.ended == [("failed_before_sending", "connect")]
 
 
 async def test_call_that_another_service_rejects_moves_on(proxy: Proxy) -> None:
@@ -255,8 +288,7 @@ async def test_stream_that_its_caller_limits_is_no_failure(
     if way == "cancel":
         proxy.caller.http2.reset_stream(1)
     else:
-        now_s = grpc_call.monotonic()
-        monkeypatch.setattr(grpc_call, "monotonic", lambda: now_s + 60)
+        pass_a_minute(monkeypatch)
         server = proxy.latest.http2
         server.reset_stream(1) if way == "deadline reset" else server.send_trailers(1, status(4))
         assert (await proxy.result())[0] == 4
@@ -269,11 +301,13 @@ async def test_stream_that_its_caller_limits_is_no_failure(
 async def test_only_a_complete_request_can_become_overdue(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch, is_last: bool
 ) -> None:
-    untimed: list[object] = []
+    traffic = Mock(unanswered=set(), tally=Tally(), proxied={})
+    monkeypatch.setattr(proxy.port.router.routes["orders.waypost"].service, "traffic", traffic)
     monkeypatch.setattr(grpc_call, "PATIENCE_S", 0)
-    monkeypatch.setattr(LiveService, "note_response", lambda _, started: untimed.append(started))
     await proxy.call(is_last=is_last)
-    assert bool(untimed) != is_last
+    proxy.latest.http2.reset_stream(1, ErrorCode.REFUSED_STREAM)  # This attempt leaves no trace.
+    await proxy.settle()
+    assert (len(traffic.unanswered), len(traffic.tally.streams)) == (is_last, not is_last)
 
 
 async def test_streams_beyond_the_limit_of_an_instance_open_more_connections(proxy: Proxy) -> None:

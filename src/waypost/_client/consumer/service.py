@@ -532,6 +532,13 @@ class LiveService:
         self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None, "")
         started.stop()
 
+    def forget(self, started: "StartedCall") -> None:
+        """Stop tracking a call without counting it."""
+        if self.traffic is not None:
+            self.traffic.unanswered.discard(started)
+            self.traffic.tally.forget_stream(started)
+        started.stop()
+
     def unsubscribe_if_idle(self, elapsed_s: float) -> bool:
         """Add to the idle time, and unsubscribe from the view if the limit is exceeded.
 

@@ -222,7 +222,7 @@ class RequestReader(BaseRequestParser):
         if has_coding and (is_http_10 or not messages.is_chunked):
             self._fail("The body has no clear end. Send Content-Length, or chunks in HTTP/1.1.")
         elif is_http_10 and version != "1.0":
-            self._fail(f"This request line cannot have HTTP/{version}. Use HTTP/1.1.")
+            self._fail(f"The request line names HTTP/{version}. Use HTTP/1.1.")
         if self.error:
             self.rejected_method = self.rejected_method or method
             return

@@ -97,9 +97,7 @@ class Http2Client(Http2Connection):
 
     def on_end(self, error: StreamError) -> None:
         if not self.ready.done():
-            why = (
-                "it sent something else" if error.kind == "invalid" else "it closed the connection"
-            )
+            why = "it sent something else" if error.kind == "broken" else "it closed the connection"
             self.ready.set_exception(OSError(errno.EPROTO, why))
 
     def close_if_unused(self) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final, final
 import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
 
-from waypost._net.connection import BUFFER_BYTES, BatchedConnection, Connections
+from waypost._net.connection import BatchedConnection, Connections
 from waypost._net.http.stream import (
     CLOSED,
     HEAD_BYTES_MAX,
@@ -75,6 +75,8 @@ class Http2Connection(BatchedConnection):
         self.changed: dict[Http2Stream, None] = {}
         """The streams that have something to deliver."""
         self.full: dict[Http2Stream, None] = {}
+        self.unblocked: dict[Http2Stream, None] = {}
+        """The full streams that may no longer be full after the next write."""
         self.error: StreamError | None = None
         """The reason why the connection has ended."""
         self.will_write = False
@@ -114,7 +116,7 @@ class Http2Connection(BatchedConnection):
                     self.http2.receive_data(data[start : start + _PARSED_BYTES])
                     self._collect()
         except NGH2Error as error:
-            self.error = StreamError("invalid", str(error))
+            self.error = StreamError("broken", str(error))
         # A request must not be forwarded on a connection whose end is among the same events.
         self.deliver_in_batch()
 
@@ -138,18 +140,18 @@ class Http2Connection(BatchedConnection):
                         self.count_head(stream, event.headers)
             elif type(event) is ngh2.WindowUpdated:
                 if not event.stream_id:
-                    changed |= self.full
+                    self.unblocked |= self.full
                 elif (stream := streams.get(event.stream_id)) is not None and stream.is_full:
-                    changed[stream] = None
+                    self.unblocked[stream] = None
             elif type(event) is ngh2.StreamReset:
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.error, changed[stream] = _error_of_reset(event.error_code), None
             elif type(event) is ngh2.ConnectionClosed:
                 detail = event.debug_data.decode(errors="replace") or _name_of(event.error_code)
-                self.error = StreamError("invalid", detail) if event.error_code else CLOSED
+                self.error = StreamError("broken", detail) if event.error_code else CLOSED
             else:
                 if type(event) is ngh2.SettingsReceived:  # It can enlarge all windows.
-                    changed |= self.full
+                    self.unblocked |= self.full
                 self.on_event(event)
 
     def count_head(self, stream: "Http2Stream", fields: Sequence[Header]) -> None:
@@ -158,7 +160,7 @@ class Http2Connection(BatchedConnection):
         stream.heads_size += size
         self.heads_size += size
         if self.heads_size > _HEADS_BYTES_MAX:
-            self.error = StreamError("invalid", "the headers of its streams use too much memory")
+            self.error = StreamError("broken", "the headers of its streams use too much memory")
 
     def deliver(self) -> None:
         changed, self.changed = self.changed, {}
@@ -200,7 +202,10 @@ class Http2Connection(BatchedConnection):
                     super().write(data)
             self._collect()  # Sending closes streams too.
         except NGH2Error as failure:
-            self.error = self.error or StreamError("invalid", str(failure))
+            self.error = self.error or StreamError("broken", str(failure))
+        if self.unblocked:
+            self.changed |= self.unblocked
+            self.unblocked = {}
         if self.changed or self.error is not error:
             self.deliver_in_batch()
 
@@ -214,8 +219,8 @@ class Http2Connection(BatchedConnection):
         super().write()
 
     def on_writable(self) -> None:
-        self.changed |= self.full
-        self.deliver_in_batch()
+        self.unblocked |= self.full
+        self.write_soon()
 
     def fail(self, error: StreamError) -> None:
         """Close the connection at once, and pass the reason to its streams."""
@@ -254,7 +259,7 @@ class Http2Stream:
         self._unacknowledged = self.heads_size = 0
 
     def deliver(self) -> None:
-        """Pass on the input, and then the error or the news that the stream is writable."""
+        """Pass on the input, and then the error. Resume a sender that has had to wait."""
         receiver, head = self.receiver, self.head
         if head is not None or self.chunks or self.has_last != self._is_received:
             data, is_last = b"".join(self.chunks), self.has_last
@@ -304,18 +309,13 @@ class Http2Stream:
             if self._is_received:
                 self.detach()
         elif data and self._has_backlog():
-            self.is_full, connection.full[self] = True, None
+            self.is_full = True
+            connection.full[self] = connection.unblocked[self] = None
 
     def _has_backlog(self) -> bool:
-        """Return True if more than a buffer of data will remain after the next write."""
-        connection, http2 = self._connection, self._connection.http2
-        if connection.error or (excess := http2.queued_body_size(self.id) - BUFFER_BYTES) <= 0:
-            return False
-        try:
-            window = http2.stream_remote_window_size(self.id)
-        except NGH2Error:  # The head has not been written yet.
-            window = http2.remote_settings[Setting.INITIAL_WINDOW_SIZE]
-        return connection.is_full or excess > min(window, http2.remote_window_size)
+        """Return True if more data waits than one part from another stream can have."""
+        connection = self._connection
+        return not connection.error and connection.http2.queued_body_size(self.id) > WINDOW_BYTES
 
     def set_reading(self, is_wanted: bool) -> None:
         self._is_reading = is_wanted

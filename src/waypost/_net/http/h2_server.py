@@ -35,6 +35,8 @@ class Http2Server(Http2Connection):
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections, ngh2.Role.SERVER)
         self._is_going_away = False
+        self._answered: list[int] = []
+        """The ids of the streams whose response is complete, and whose request is unwanted."""
 
     @abstractmethod
     def accept(self, stream: ServerStream) -> None:
@@ -72,9 +74,26 @@ class Http2Server(Http2Connection):
             self.http2.send_informational_response(stream.id, fields)
 
     def send_abort(self, stream: Http2Stream) -> None:
-        # After a complete response, a reset would drop the part that has not been written.
-        if not stream.is_sent:
+        if stream.is_sent:
+            self._answered.append(stream.id)
+        else:
             self.http2.reset_stream(stream.id, ErrorCode.INTERNAL_ERROR)
+
+    def write(self, data: bytes = b"") -> None:
+        super().write(data)
+        if self._answered and not (self.is_full or self.error):
+            self._stop_uploads()
+
+    def _stop_uploads(self) -> None:
+        """Reset the streams in ``_answered`` (section 8.1), unless that would drop a response."""
+        answered, self._answered = self._answered, []
+        for stream_id in answered:
+            if self.http2.queued_body_size(stream_id):
+                self._answered.append(stream_id)
+            else:
+                with suppress(NGH2Error):  # The client may have ended the stream.
+                    self.http2.reset_stream(stream_id, ErrorCode.NO_ERROR)
+                self.write_soon()
 
     @property
     def awaits_response(self) -> bool:

@@ -89,12 +89,13 @@ class StreamError(NamedTuple):
 
     - ``closed``: The peer has left.
     - ``invalid``: The peer has sent an invalid message, whose fault is the detail.
+    - ``broken``: The whole connection has failed, for the violation or the limit in the detail.
     - ``refused``: The server guarantees that it has not processed the request.
     - ``reset``: The peer has ended only this stream. The detail is the name of its error code.
     - ``silent``: The peer has stopped responding, for the time in the detail.
     """
 
-    kind: Literal["closed", "invalid", "refused", "reset", "silent"]
+    kind: Literal["closed", "invalid", "broken", "refused", "reset", "silent"]
     detail: str = ""
 
 

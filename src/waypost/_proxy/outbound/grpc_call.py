@@ -20,7 +20,7 @@ from waypost._net.http import grpc
 from waypost._net.http.stream import ClientStream, Part, Response, StreamError, index_of
 from waypost._protocol.calls.call_target import REJECTED_HEADER
 from waypost._protocol.reports.traffic import PATIENCE_S
-from waypost._proxy.blame import Ending, Side
+from waypost._proxy.blame import Side
 from waypost._proxy.errors import ProxyError, stream_error
 from waypost._proxy.forward import Attempt, Forwarder
 from waypost._proxy.outbound.http_call import HttpCall
@@ -28,7 +28,7 @@ from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.port import LocalPort
 
 _EARLY_S: Final = 0.05
-"""How much earlier than the proxy's deadline that of a caller may expire, which began earlier."""
+"""The margin before a deadline. The caller's timer fires first, because it has started first."""
 _NO_STATUS: Final = grpc.Status("INTERNAL")
 """The status that a gRPC client reports for a response that has none."""
 
@@ -44,8 +44,11 @@ class _GrpcAttempt(Attempt):
 
     grpc_status: grpc.Status | None = None
     expires_s = inf
+    _has_message = False
 
     def on_part(self, part: Part[Response]) -> None:
+        if part.data:
+            self._has_message = True
         if grpc.OK_TRAILER in part.trailers:
             self.grpc_status = grpc.OK
         elif part.is_last and (response := part.head or self.response):
@@ -61,14 +64,23 @@ class _GrpcAttempt(Attempt):
         if status is None or status is grpc.OK:
             super().end_record(body)
         elif monotonic() >= self.expires_s:
-            body.close()  # A deadline is also the usual way to limit a stream that has no end.
+            self._record_deadline(body)
         else:
             body.end_with(status.code, _outcome_of(status))
 
-    def ending(self, by: Side) -> Ending:
-        """Treat the response as an event stream, which its caller or its deadline may end."""
-        by = "caller" if self.response and monotonic() >= self.expires_s else by
-        return super().ending(by)._replace(is_event_stream=True)
+    def record_ending(self, by: Side) -> None:
+        if (body := self.open_body) is None:
+            return
+        if monotonic() >= self.expires_s:
+            self._record_deadline(body)
+        elif by == "caller":
+            body.close()  # Silence is normal in a stream, which only its caller may end.
+        else:
+            super().record_ending(by)
+
+    def _record_deadline(self, body: OpenBody) -> None:
+        # A deadline is the usual way to limit a stream, but a call without a message may be hung.
+        (body.close if self._has_message or not self.forwarder.is_complete else body.expire)()
 
     def break_off(self, error: StreamError) -> None:
         response = self.response
@@ -119,20 +131,23 @@ class GrpcCall(HttpCall):
         local: tuple[str, int],
         host: bytes,
     ) -> None:
+        """Prepare a call, or raise ``ProxyError`` if it has no time for an attempt."""
         request = forwarder.request
         timeout_s = grpc.timeout_of(request) if grpc.TIMEOUT in request.by_name else inf
+        if timeout_s < SHORTEST_S:
+            raise _deadline_error()
+        self._is_web = grpc.is_web(request)
         super().__init__(port, pools, route, forwarder, local, host, timeout_s)
         self._timeout_s = self._expires_s = timeout_s
         if timeout_s < inf:
             self._expires_s += self.began_s - min(_EARLY_S, timeout_s / 10)
-            self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
-        self._is_web = grpc.is_web(request)
+            self.limit_s = min(self.limit_s, timeout_s)
         if not self._is_web:  # gRPC-Web uses the port for HTTP.
             self.wanted_port = port.grpc_port
 
     def may_repeat(self) -> bool:
         globs = self.settings.idempotent
-        return bool(globs and globs.match(self.target()))
+        return bool(globs and globs.match(self.target())) or (self._is_web and super().may_repeat())
 
     def open_attempt(self, instance: ClientStream) -> Attempt:
         if self._timeout_s < inf and (used_s := monotonic() - self.began_s) >= SHORTEST_S:
@@ -155,16 +170,29 @@ class GrpcCall(HttpCall):
         assert isinstance(response, _GrpcAttempt)
         if (status := response.grpc_status) is None or status is grpc.OK:
             return super().after_response(started, response)
-        is_rejection = status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target
-        is_unsent = is_rejection and self.forwarder.has_whole_request
-        outcome = "failed_before_sending" if is_unsent else _outcome_of(status)
+        outcome = _outcome_of(status)
+        if self._has_limited_a_stream(response):
+            outcome = "client_error"
+        elif status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target:
+            outcome = "failed_before_sending" if self.forwarder.has_whole_request else outcome
         return self.after_error(started, _StatusError(response, status, outcome))
 
+    def _has_limited_a_stream(self, attempt: Attempt) -> bool:
+        """Return True if the deadline has expired while the instance waited for the caller."""
+        return attempt.upload == "waits_for_caller" and monotonic() >= self._expires_s
+
     def result(self) -> Attempt:
-        return self._result.attempt if isinstance(self._result, _StatusError) else super().result()
+        if isinstance(self._result, _StatusError):
+            return self._result.attempt
+        if isinstance(self._result, ProxyError) and monotonic() >= self._expires_s:
+            self._result.grpc_code = "DEADLINE_EXCEEDED"
+        return super().result()
 
     def error_of(self, attempt: Attempt) -> ProxyError:
-        return _deadline_error() if monotonic() >= self._expires_s else super().error_of(attempt)
+        error = _deadline_error() if monotonic() >= self._expires_s else super().error_of(attempt)
+        if self._has_limited_a_stream(attempt):
+            error.outcome = "client_error"
+        return error
 
     def is_overdue(self, waited_s: float) -> bool:
         return monotonic() >= self._expires_s or super().is_overdue(waited_s)

@@ -45,8 +45,13 @@ class HttpHandler:
 
     def _call(self, route: Route, forwarder: Forwarder, host: bytes) -> None:
         request = forwarder.request
-        call = GrpcCall if request.has_body and is_grpc(request) else HttpCall
-        call(self._port, self._pools, route, forwarder, self._local, host).start()
+        kind = GrpcCall if request.has_body and is_grpc(request) else HttpCall
+        try:
+            call = kind(self._port, self._pools, route, forwarder, self._local, host)
+        except ProxyError as error:
+            forwarder.refuse(error)
+        else:
+            call.start()
 
     def _mark(self, request: Request) -> Mark | None:
         """Return the request's lane, and make its ``baggage`` header carry that lane."""

@@ -27,7 +27,7 @@ class Http2Caller(Http2Server):
         stream.receiver = Forwarder(stream, self._handler)
 
     def on_end(self, error: StreamError) -> None:
-        if error.kind == "invalid":
+        if error.kind == "broken":
             self._port.warn(
                 bad_request(
                     f"The proxy has closed a caller's HTTP/2 connection ({error.detail}). Fix the "

@@ -7,9 +7,10 @@ to look up the service, to connect, to wait or to retry, so that an ordinary cal
 import asyncio
 from math import inf
 from time import monotonic
+from typing import Final
 
 from waypost._balance import TrackedEndpoint
-from waypost._balance.retries import Wait
+from waypost._balance.retries import Return, Wait
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.open_body import OpenBody
@@ -19,12 +20,15 @@ from waypost._client.consumer.service import StartedCall
 from waypost._net.host_port import join_host_port
 from waypost._net.http.stream import REFUSED, ClientStream
 from waypost._protocol.calls.destinations import WantedPort
+from waypost._protocol.reports.statuses import CONNECT
 from waypost._proxy.blame import cause_of
 from waypost._proxy.errors import ProxyError, bad_request, stream_error, timeout_error
 from waypost._proxy.forward import RETRY_BYTES_MAX, TARGET, Attempt, Forwarder
 from waypost._proxy.outbound.hosts import through_proxy
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort, ProxyCall
+
+_TOO_LARGE: Final = Return(f"the request exceeds {RETRY_BYTES_MAX >> 10} KiB")
 
 
 class HttpCall(ProxyCall[Attempt]):
@@ -176,16 +180,26 @@ class HttpCall(ProxyCall[Attempt]):
 
     def _after_no_response(self, started: StartedCall, attempt: Attempt) -> Step:
         error = self.error_of(attempt)
-        if attempt.error == REFUSED and self.forwarder.has_whole_request:
-            if not self._was_refused:
-                # A healthy server refuses streams too, as when it retires an old connection.
-                self._was_refused = True
-                self.forget(started)
-                return started.endpoint
-            error.outcome = "failed_before_sending"
-        elif cause_of(attempt.ending("instance"), self.limit_s) == "caller":
+        if attempt.error == REFUSED:
+            return self._after_refusal(started, error)
+        if cause_of(attempt.ending("instance"), self.limit_s) == "caller":
             error.outcome = "client_error"
         return self.after_error(started, error)
+
+    def _after_refusal(self, started: StartedCall, error: ProxyError) -> Step:
+        error.outcome = "failed_before_sending"
+        if not self.forwarder.has_whole_request:
+            self.end(started, error.outcome, CONNECT, self.name_of(error))
+            error.add_note(f"Waypost made no further attempt, because {_TOO_LARGE.why}.")
+            self._result = error
+            return _TOO_LARGE
+        if self._was_refused:
+            return self.after_error(started, error)
+        # A healthy server refuses streams too, as when it retires an old connection.
+        self._was_refused = True
+        self.forget(started)
+        self.limit_to_time_left()
+        return started.endpoint
 
     async def _retry(self, endpoint: TrackedEndpoint) -> None:
         """Begin after the other events, which may close the instance's idle connections too."""

@@ -55,6 +55,7 @@ class LocalPort:
         self.http1_pools = InstancePools[Pool](partial(Http1Pool, self.dialer))
         self.http2_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
         self.has_had_request = self.has_tunneled_http2 = False
+        self._sees_calls = upstream.is_http
         self.has_tcp_responses = False
         """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
         self._log_limit = LogLimit(1, _LOG_EVERY_S)
@@ -76,14 +77,14 @@ class LocalPort:
 
     def note_http2(self) -> None:
         """Record that a caller speaks HTTP/2, whose calls the reports count instead of tunnels."""
-        self.has_had_request = True
+        self.has_had_request = self._sees_calls = True
         if (route := self.router.routes.get(self.upstream.host)) is not None:
             self._name_source(route)
 
     def _name_source(self, route: Route) -> None:
         if (traffic := route.service.traffic) is not None:
             name = split_lane(route.service.live_view.service)[0]
-            if self.upstream.is_http or self.has_had_request:
+            if self._sees_calls:
                 traffic.proxied[name] = "proxy"
             else:
                 traffic.proxied.setdefault(name, "tcp")

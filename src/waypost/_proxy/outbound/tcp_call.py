@@ -41,7 +41,8 @@ class TcpCaller(TunnelEnd):
     """A caller's TCP connection, which is one call unless it turns out to be HTTP/2.
 
     Attributes:
-        may_be_http2: Whether the caller can still switch to HTTP/2, or has done so.
+        may_be_http2: Whether the caller can still switch to HTTP/2.
+        is_http2: Whether it has done so.
     """
 
     _task: asyncio.Task[None]
@@ -66,7 +67,7 @@ class TcpCaller(TunnelEnd):
                 self.input = received
                 return
             self._has_spoken, self.may_be_http2 = True, False
-            if received.startswith(HTTP2_PREFACE):
+            if received.startswith(HTTP2_PREFACE) and not self._port.upstream.detects_http2:
                 self._warn_of_http2()
         super().data_received(data)
 

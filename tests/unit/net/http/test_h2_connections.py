@@ -9,7 +9,7 @@ from ngh2 import ErrorCode, Setting
 
 from tests.support.http2 import Http2Peer, exchange, request_fields
 from tests.support.streams import Recorder, request_head, response_head
-from waypost._net.connection import BUFFER_BYTES, Connections
+from waypost._net.connection import Connections
 from waypost._net.http import h2_connection
 from waypost._net.http.h2_client import PROBE_AFTER_S, PROBE_TIMEOUT_S, Http2Client
 from waypost._net.http.h2_connection import UNCOUNTED_STREAMS, WINDOW_BYTES
@@ -111,7 +111,7 @@ async def test_paused_stream_holds_one_window_and_blocks_no_other() -> None:
 
 @pytest.mark.parametrize("cause", ["window", "socket"])
 async def test_stream_is_full_until_its_peer_reads(cause: str) -> None:
-    size = 3 * BUFFER_BYTES
+    size = 2 * WINDOW_BYTES
     client, server = await connected(
         {Setting.INITIAL_WINDOW_SIZE: size if cause == "socket" else 1}
     )
@@ -130,13 +130,31 @@ async def test_stream_is_full_until_its_peer_reads(cause: str) -> None:
     assert len(server.body(1)) == size
 
 
-async def test_part_that_fits_the_window_does_not_fill_a_new_stream() -> None:
-    client, _ = await connected({Setting.INITIAL_WINDOW_SIZE: 1 << 20})
-    assert not send(client, bytes(3 * BUFFER_BYTES), is_last=False).stream.is_full
+async def test_stream_stays_full_while_its_socket_accepts_only_a_little() -> None:
+    client, server = await connected({Setting.INITIAL_WINDOW_SIZE: 1 << 30})
+    server.wire.write = lambda _: client.pause_writing()
+    response = send(client, bytes(10 * WINDOW_BYTES), is_last=False)
+    for _ in range(3):
+        await exchange(server)
+        client.resume_writing()
+    assert (response.stream.is_full, response.writable_count) == (True, 0)
+
+
+async def test_abort_waits_for_the_window_of_a_complete_response() -> None:
+    server, client = await served()
+    client.http2.send_request(request_fields())
+    await exchange(client)
+    server.requests[0].stream.send(Part(response_head(200), bytes(WINDOW_BYTES), True))
+    server.requests[0].stream.abort()
+    await exchange(client)
+    assert not client.received(ngh2.StreamReset)
+    client.http2.set_local_window_size(WINDOW_BYTES, stream_id=1)
+    await exchange(client)
+    assert (len(client.body(1)), len(client.received(ngh2.StreamReset))) == (WINDOW_BYTES, 1)
 
 
 @pytest.mark.parametrize("is_last", [True, False])
-async def test_abort_resets_only_an_incomplete_response(is_last: bool) -> None:
+async def test_abort_keeps_a_complete_response(is_last: bool) -> None:
     server, client = await served()
     client.http2.send_data(client.http2.send_request(request_fields()), bytes(4 * WINDOW_BYTES))
     await exchange(client)
@@ -145,7 +163,7 @@ async def test_abort_resets_only_an_incomplete_response(is_last: bool) -> None:
     await exchange(client)
     resets = [each.error_code for each in client.received(ngh2.StreamReset)]
     assert (client.body(1), resets) == (
-        (b"ok", []) if is_last else (b"", [ErrorCode.INTERNAL_ERROR])
+        (b"ok", [ErrorCode.NO_ERROR]) if is_last else (b"", [ErrorCode.INTERNAL_ERROR])
     )
 
 
@@ -168,7 +186,7 @@ async def test_too_many_headers_end_the_connection() -> None:
     client.http2.send_request(request_fields(*[(b"a", b"")] * 2_000))
     await exchange(client)
     assert server.error is not None
-    assert (server.error.kind, client.wire.is_closed, server.requests) == ("invalid", True, [])
+    assert (server.error.kind, client.wire.is_closed, server.requests) == ("broken", True, [])
 
 
 @pytest.mark.parametrize("are_open", [True, False])
