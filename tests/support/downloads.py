@@ -113,10 +113,27 @@ def go_program(source: Path, *modules: str) -> str:
 
     def build(directory: Path) -> None:
         shutil.copy(source, directory)
-        for step in (["mod", "init", "program"], ["get", *modules], ["build", "-mod=mod"]):
-            subprocess.run([installed("go", "golang-go"), *step], cwd=directory, check=True)
+        _build_go(directory, ".", modules)
 
     return str(cached([source.read_text(), *modules], build) / "program")
+
+
+def from_go(package: str, module: str) -> str:
+    """Compile a command that is part of a Go module, and return the program's path."""
+
+    def build(directory: Path) -> None:
+        _build_go(directory, package, [module])
+
+    return str(cached([package, module], build) / "program")
+
+
+def _build_go(directory: Path, package: str, modules: Sequence[str]) -> None:
+    for step in (
+        ["mod", "init", "program"],
+        ["get", *modules],
+        ["build", "-mod=mod", "-o", "program", package],
+    ):
+        subprocess.run([installed("go", "golang-go"), *step], cwd=directory, check=True)
 
 
 def java_class_path(pom: Path, *sources: Path) -> str:
