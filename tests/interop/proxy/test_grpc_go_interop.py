@@ -57,7 +57,8 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Programs]:
         yield programs
 
 
-def run_case(programs: Programs, case: str) -> None:
+def run_case(programs: Programs, case: str) -> str:
+    """Check that a case passes, and return the log of the client and its proxy."""
     client = from_go("google.golang.org/grpc/interop/client", GRPC_GO)
     command = "sh", "-c", 'exec "$@" --server_host="$URL"', "sh", client, f"--test_case={case}"
     options = (*OPTIONS, ORCA) if case.startswith("orca") else OPTIONS
@@ -65,6 +66,7 @@ def run_case(programs: Programs, case: str) -> None:
 
     assert process.wait().code == 0, process
     assert "Traceback" not in process.err, process
+    return process.err
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -80,3 +82,8 @@ def test_proxy_sees_the_status_of_each_call(programs: Programs) -> None:
         return programs.cluster.run("describe", "interop")
 
     poll_until(lambda: "UNIMPLEMENTED" in description(), description)
+
+
+def test_closing_a_channel_logs_no_warning(programs: Programs) -> None:
+    """The GOAWAY of grpc-go 1.85 names the client's own last stream, which nghttp2 rejects."""
+    assert "Cannot forward" not in run_case(programs, "channel_soak")
