@@ -20,7 +20,9 @@ def request_fields(*headers: Header, method: bytes = b"POST") -> list[Header]:
 class Http2Peer:
     """The other side of a connection. It grants no window unless the test acknowledges data."""
 
-    def __init__(self, ours: Http2Connection, settings: dict[Any, int] | None = None) -> None:
+    def __init__(
+        self, ours: Http2Connection, settings: dict[Any, int] | None = None, window: int = 1 << 30
+    ) -> None:
         role = ngh2.Role.CLIENT if ours.http2.role is ngh2.Role.SERVER else ngh2.Role.SERVER
         limits = ngh2.Configuration(auto_window_update=False, max_send_header_block_length=8 << 20)
         self.ours, self.http2 = ours, ngh2.Connection(role, limits)
@@ -28,7 +30,7 @@ class Http2Peer:
         self.events: list[ngh2.Event] = []
         self._is_lost = False
         self.http2.initiate_connection(settings)
-        self.http2.set_local_window_size(1 << 30)
+        self.http2.set_local_window_size(window)
 
     def step(self) -> None:
         """Pass the waiting frames in both directions."""

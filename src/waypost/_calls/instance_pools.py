@@ -1,6 +1,6 @@
 """Connection pools for the individual instances of a service, and the limits on their number.
 
-A pool is closed when its instance or service is gone, when it has not been used for a while, or
+A pool is closed when its instance is draining or gone, when it has not been used for a while, or
 when its service or the process has too many. It is never closed while it has a call in flight. A
 client closes only its own pools, during its calls, because they may belong to an event loop.
 
@@ -146,6 +146,8 @@ class InstancePools(Generic[_P]):
                 if (
                     service.is_released
                     or service.pool.find(entry.endpoint.id) is not entry.endpoint
+                    # To a server that is stopping, an open connection can look like a request.
+                    or entry.endpoint.record.health == "draining"
                     or (entry.used_s < before_s and len(group.entries) > POOLS_MIN)
                 ):
                     self._take(group, entry, taken)

@@ -47,7 +47,8 @@ _STREAM_ERRORS: Final = {
     "refused": "The instance refused the request without acting on it. Check its load, and whether "
     "it is stopping.",
     "reset": "The instance reset the stream with {}, " + _MAY_HAVE_ACTED,
-    "silent": "The instance has not responded on its connection for {}, " + _MAY_HAVE_ACTED,
+    "silent": "The instance has not responded on its connection for {}, and may have acted on "
+    "the request. Check whether it is frozen, or whether a handler blocks its event loop.",
 }
 
 

@@ -5,6 +5,7 @@ import ssl
 from pathlib import Path
 
 import grpc
+import psutil
 import pytest
 from grpc import StatusCode
 
@@ -97,6 +98,25 @@ async def test_detected_calls_use_the_grpc_port_and_count_once(server: LocalServ
         return '"proxy"' in text and '"tcp"' not in text
 
     await wait_until(shows_calls, "the source of the figures is the proxy")
+
+
+async def test_connection_to_a_draining_instance_closes(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """To ``waypost run``, the reply to a ping of grpc-go 1.85 looks like a call in flight."""
+    monkeypatch.setattr("waypost._proxy.outbound.pools.UNUSED_S", 3_600)
+    address = str(server.native_address)
+    async with grpc_replicas(count=1) as group, waypost.connect(address) as registry:
+        registration = await registry.register("orders", port=group.ports[0])
+
+        def is_connected() -> bool:
+            remotes = (each.raddr for each in psutil.Process().net_connections())
+            return any(each and each.port == group.ports[0] for each in remotes)
+
+        async with proxy_url(waypost.Balancer(address)) as url:
+            assert (await call(url), is_connected()) == ((StatusCode.OK, ""), True)
+            await registration.drain()
+            await wait_until(lambda: not is_connected(), "the proxy closes")
 
 
 async def test_tcp_upstream_warns_once_of_http2(caplog: pytest.LogCaptureFixture) -> None:

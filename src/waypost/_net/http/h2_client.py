@@ -3,6 +3,10 @@
 To notice a dead server, the client sends an empty SETTINGS frame, which the server must
 acknowledge. A PING would serve as well, but a gRPC server disconnects a client that pings it more
 often than every five minutes (gRFC A8).
+
+``waypost run`` sees a request in flight by the fact that a connection's client has sent the last
+data. A response to another stream or to a probe would hide the request, so the client follows it
+with a window update of one byte.
 """
 
 import asyncio
@@ -19,10 +23,20 @@ from waypost._net.http.h2_connection import (
     Http2Connection,
     Http2Stream,
 )
-from waypost._net.http.stream import ClientStream, Part, Request, Response, StreamError, index_of
+from waypost._net.http.stream import (
+    CLOSED,
+    ClientStream,
+    Part,
+    Request,
+    Response,
+    StreamError,
+    index_of,
+)
 
 PROBE_AFTER_S: Final = 5
 """The silence after which a connection with streams probes its server. A probe has nine bytes."""
+PROBE_REQUEST_AFTER_S: Final = 25
+"""The silence before a probe while a request waits, whose handler may block the whole server."""
 PROBE_TIMEOUT_S: Final = 20
 """How long a server may take to acknowledge a probe, as for gRPC's keepalive by default."""
 
@@ -42,7 +56,9 @@ class Http2Client(Http2Connection):
         self._scheme, self._unused_s = scheme, unused_s
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.streams_max = STREAMS_MAX
-        self._silent_s = self._unanswered_s = 0
+        self._silent_s = self._unanswered_s = self._updates = 0
+        self._waiting: Http2Stream | None = None
+        """The oldest stream that had no response at the latest call of ``close_if_unused``."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -54,6 +70,15 @@ class Http2Client(Http2Connection):
         return (
             self.error is None and self.http2.can_send_request and not self.transport.is_closing()
         )
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another stream would be sent at once.
+
+        A stream that the server does not read can use up the window of the whole connection.
+        """
+        has_stream = len(self.streams) < self.streams_max
+        return has_stream and self.is_usable and self.http2.remote_window_size > 0
 
     def open_stream(self) -> ClientStream:
         """Return the stream for a request, which must be sent at once."""
@@ -79,12 +104,26 @@ class Http2Client(Http2Connection):
     def data_received(self, data: bytes) -> None:
         self._silent_s = self._unanswered_s = 0
         super().data_received(data)
+        if self._waiting is not None:
+            self._show_request()
+
+    def _show_request(self) -> None:
+        """Send the last data of the connection, if a request still waits for its response."""
+        if (stream := self._waiting) is None or stream.has_response or not stream.is_open:
+            return
+        with suppress(NGH2Error):
+            # Envoy disconnects a client that sends more than two needless updates per stream.
+            if self._updates < self.http2.next_stream_id - 1:
+                self._updates += 1
+                stream.window_size += 1
+                self.http2.set_local_window_size(stream.window_size, stream_id=stream.id)
+                self.write_soon()
 
     def on_event(self, event: ngh2.Event) -> None:
         if type(event) is ngh2.ResponseReceived:
             if (stream := self.streams.get(event.stream_id)) is not None:
                 stream.head, stream.has_last = _response_of(event), event.end_stream
-                self.changed[stream] = None
+                stream.has_response, self.changed[stream] = True, None
         elif type(event) is ngh2.InformationalResponseReceived:
             if (stream := self.streams.get(event.stream_id)) is not None:
                 stream.receiver.on_part(Part(_response_of(event)))
@@ -95,19 +134,26 @@ class Http2Client(Http2Connection):
             if not self.ready.done():
                 self.ready.set_result(None)
 
-    def on_end(self, error: StreamError) -> None:
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
         if not self.ready.done():
-            why = "it sent something else" if error.kind == "broken" else "it closed the connection"
+            why = "it closed the connection" if self.error == CLOSED else "it sent something else"
             self.ready.set_exception(OSError(errno.EPROTO, why))
 
     def close_if_unused(self) -> None:
         # Counting the calls, unlike a clock, ignores the time for which this process was suspended.
         self._silent_s += 1
+        self._waiting = next(
+            (each for each in self.streams.values() if not each.has_response), None
+        )
+        if self._silent_s == 1:
+            self._show_request()
+        probe_after_s = PROBE_AFTER_S if self._waiting is None else PROBE_REQUEST_AFTER_S
         if self._unanswered_s >= PROBE_TIMEOUT_S:
             self.fail(StreamError("silent", f"{self._silent_s} s"))
         elif self._unanswered_s:
             self._unanswered_s += 1
-        elif self.streams and self._silent_s >= PROBE_AFTER_S:
+        elif self.streams and self._silent_s >= probe_after_s:
             self._unanswered_s = 1
             with suppress(NGH2Error):
                 self.http2.update_settings({})

@@ -95,9 +95,9 @@ class Http2Connection(BatchedConnection):
     def on_event(self, event: ngh2.Event) -> None:
         """Handle an event that depends on the role."""
 
-    @abstractmethod
-    def on_end(self, error: StreamError) -> None:
-        """Note that the connection has ended."""
+    def end_for_limit(self, why: str) -> None:
+        """End the connection, because its peer has exceeded a limit. No GOAWAY says why."""
+        self.error = StreamError("broken", why)
 
     def start(self, settings: dict[Setting, int]) -> None:
         """Send the first frames, with these settings in addition to the shared ones."""
@@ -116,7 +116,7 @@ class Http2Connection(BatchedConnection):
                     self.http2.receive_data(data[start : start + _PARSED_BYTES])
                     self._collect()
         except NGH2Error as error:
-            self.error = StreamError("broken", str(error))
+            self.end_for_limit(str(error))
         # A request must not be forwarded on a connection whose end is among the same events.
         self.deliver_in_batch()
 
@@ -160,7 +160,7 @@ class Http2Connection(BatchedConnection):
         stream.heads_size += size
         self.heads_size += size
         if self.heads_size > _HEADS_BYTES_MAX:
-            self.error = StreamError("broken", "the headers of its streams use too much memory")
+            self.end_for_limit("the headers of its streams use too much memory")
 
     def deliver(self) -> None:
         changed, self.changed = self.changed, {}
@@ -231,7 +231,6 @@ class Http2Connection(BatchedConnection):
         super().connection_lost(exc)
         self.error = self.error or CLOSED
         self.deliver()
-        self.on_end(self.error)
 
 
 @final
@@ -242,11 +241,13 @@ class Http2Stream:
 
     Attributes:
         id: The stream's id, or 0 until a client has sent its head.
+        has_response: Whether the head of the final response has been sent or received.
         has_last: Whether the end of the peer's message has arrived.
         error: The reason why the stream has failed, which follows the input.
     """
 
     receiver: Receiver[Any]
+    window_size = WINDOW_BYTES
 
     def __init__(self, connection: Http2Connection, stream_id: int) -> None:
         self._connection, self.id = connection, stream_id
@@ -255,7 +256,7 @@ class Http2Stream:
         self.trailers: Sequence[Header] = ()
         self.error: StreamError | None = None
         self.is_open = self._is_reading = self.may_send_body = True
-        self.has_last = self._is_received = self.has_sent_head = self.is_sent = self.is_full = False
+        self.has_last = self._is_received = self.has_response = self.is_sent = self.is_full = False
         self._unacknowledged = self.heads_size = 0
 
     def deliver(self) -> None:

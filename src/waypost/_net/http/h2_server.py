@@ -68,7 +68,7 @@ class Http2Server(Http2Connection):
     def send_head(self, stream: Http2Stream, head: Response, is_all: bool) -> None:
         fields = (b":status", b"%d" % head.status), *head.headers
         if head.status >= 200:
-            stream.has_sent_head = True
+            stream.has_response = True
             self.http2.send_response(stream.id, fields, end_stream=is_all)
         elif not self.is_full:  # No window limits interim responses.
             self.http2.send_informational_response(stream.id, fields)
@@ -97,7 +97,7 @@ class Http2Server(Http2Connection):
 
     @property
     def awaits_response(self) -> bool:
-        return not all(each.has_sent_head for each in self.streams.values())
+        return not all(each.has_response for each in self.streams.values())
 
     def close_if_idle(self) -> None:
         """Send a GOAWAY. nghttp2 ends the connection after the streams that it has accepted."""

@@ -3,7 +3,7 @@
 import asyncio
 
 from waypost._net.http.h2_server import Http2Server
-from waypost._net.http.stream import ServerStream, StreamError
+from waypost._net.http.stream import ServerStream
 from waypost._proxy.errors import bad_request
 from waypost._proxy.forward import Forwarder
 from waypost._proxy.outbound.handler import HttpHandler
@@ -26,11 +26,9 @@ class Http2Caller(Http2Server):
     def accept(self, stream: ServerStream) -> None:
         stream.receiver = Forwarder(stream, self._handler)
 
-    def on_end(self, error: StreamError) -> None:
-        if error.kind == "broken":
-            self._port.warn(
-                bad_request(
-                    f"The proxy has closed a caller's HTTP/2 connection ({error.detail}). Fix the "
-                    "caller, or write the upstream with tcp://."
-                )
-            )
+    def end_for_limit(self, why: str) -> None:
+        super().end_for_limit(why)
+        problem = f"The proxy has closed a caller's HTTP/2 connection ({why})."
+        self._port.warn(
+            bad_request(f"{problem} Fix the caller, or write the upstream with tcp://.")
+        )

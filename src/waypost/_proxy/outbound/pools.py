@@ -1,7 +1,6 @@
 """The HTTP connections to an instance."""
 
 import asyncio
-import errno
 from abc import ABC, abstractmethod
 from functools import partial
 from math import inf
@@ -56,7 +55,7 @@ class Pool(ABC):
 
 
 class Http2Pool(Pool):
-    """One shared connection, and further ones while the instance's limit on streams is reached.
+    """One shared connection, and further ones while it has no room for another stream.
 
     The age of a connection does not matter, because a server announces its end with a GOAWAY.
     """
@@ -70,7 +69,7 @@ class Http2Pool(Pool):
 
     def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
         for each in self._connections:
-            if len(each.streams) < each.streams_max and each.is_usable:
+            if each.has_room:
                 return each
         return None
 
@@ -82,8 +81,8 @@ class Http2Pool(Pool):
                 self._opening.add_done_callback(lambda task: task.cancelled() or task.exception())
             opening, self._room = self._opening, self._room - 1
             await asyncio.wait((opening,))
-            if not opening.result().is_usable:
-                raise OSError(errno.EPROTO, "it accepts no requests")
+            if not (opened := opening.result()).is_usable:
+                return opened  # It refuses the stream, and the call decides whether to try again.
         return connection
 
     async def _open(self) -> "Http2Client":

@@ -11,7 +11,12 @@ from tests.support.http2 import Http2Peer, exchange, request_fields
 from tests.support.streams import Recorder, request_head, response_head
 from waypost._net.connection import Connections
 from waypost._net.http import h2_connection
-from waypost._net.http.h2_client import PROBE_AFTER_S, PROBE_TIMEOUT_S, Http2Client
+from waypost._net.http.h2_client import (
+    PROBE_AFTER_S,
+    PROBE_REQUEST_AFTER_S,
+    PROBE_TIMEOUT_S,
+    Http2Client,
+)
 from waypost._net.http.h2_connection import UNCOUNTED_STREAMS, WINDOW_BYTES
 from waypost._net.http.h2_server import Http2Server
 from waypost._net.http.stream import CLOSED, REFUSED, Part, ServerStream, StreamError
@@ -28,9 +33,6 @@ class Server(Http2Server):
     def accept(self, stream: ServerStream) -> None:
         self.requests.append(Recorder(stream))
 
-    def on_end(self, error: StreamError) -> None:
-        pass
-
 
 async def served() -> tuple[Server, Http2Peer]:
     client = Http2Peer(server := Server())
@@ -38,8 +40,10 @@ async def served() -> tuple[Server, Http2Peer]:
     return server, client
 
 
-async def connected(settings: dict[Setting, int] | None = None) -> tuple[Http2Client, Http2Peer]:
-    server = Http2Peer(client := Http2Client(Connections(), b"http", UNUSED_S), settings)
+async def connected(
+    settings: dict[Setting, int] | None = None, window: int = 1 << 30
+) -> tuple[Http2Client, Http2Peer]:
+    server = Http2Peer(client := Http2Client(Connections(), b"http", UNUSED_S), settings, window)
     await exchange(server)
     return client, server
 
@@ -295,18 +299,45 @@ async def test_server_without_http2_never_becomes_ready() -> None:
     assert caught.value.errno == errno.EPROTO
 
 
+@pytest.mark.parametrize("has_response", [True, False])
 @pytest.mark.parametrize("is_alive", [True, False])
-async def test_silent_server_is_probed_without_pings(is_alive: bool) -> None:
+async def test_silent_server_is_probed_without_pings(is_alive: bool, has_response: bool) -> None:
     client, server = await connected()
     response = send(client)
     await exchange(server)
-    for _ in range(PROBE_AFTER_S + PROBE_TIMEOUT_S):
+    if has_response:
+        server.http2.send_response(1, OK)
+        await exchange(server)
+    for _ in range((PROBE_AFTER_S if has_response else PROBE_REQUEST_AFTER_S) + PROBE_TIMEOUT_S):
         assert not server.wire.is_closed
         client.close_if_unused()
         await (exchange(server) if is_alive else asyncio.sleep(0))
     await exchange(server)
     assert [each.kind for each in response.errors] == ([] if is_alive else ["silent"])
     assert not server.received(ngh2.PingReceived)
+
+
+@pytest.mark.parametrize("has_response", [False, True])
+async def test_client_sends_the_last_frame_while_a_request_waits(has_response: bool) -> None:
+    client, server = await connected()
+    send(client), send(client)
+    await exchange(server)
+    for number in (1, 3) if has_response else (1,):
+        server.http2.send_response(number, OK)
+    await exchange(server)
+    client.close_if_unused()
+    for _ in range(10):
+        server.http2.send_data(1, b"x")
+        await exchange(server)
+    updates = [each for each in server.received(ngh2.WindowUpdated) if each.stream_id]
+    assert len(updates) == (0 if has_response else 4)  # Each stream allows two.
+
+
+async def test_connection_whose_window_is_used_up_has_no_room() -> None:
+    client, server = await connected({Setting.INITIAL_WINDOW_SIZE: 1 << 20}, window=1 << 16)
+    send(client, bytes(1 << 16))
+    await exchange(server)
+    assert (client.is_usable, client.has_room) == (True, False)
 
 
 async def test_unused_connection_closes() -> None:

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from waypost._net.name_caches import name_cache
-from waypost._protocol.calls.destinations import destination_of
+from waypost._protocol.calls.destinations import GrpcPort, destination_of
 from waypost._protocol.routing.offers import Candidate, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.schemes import declares_tls
@@ -105,7 +105,7 @@ def _endpoint_of(
         return main
     http, grpc = (
         main if (host, to.port) in taken else XdsEndpoint(host, to.port, weight, to.uses_tls)
-        for to in (destination_of(instance, ""), destination_of(instance, "", "grpc"))
+        for to in (destination_of(instance, ""), destination_of(instance, "", GrpcPort()))
     )
     taken.update(((host, http.port), (host, grpc.port)))
     return http if http == grpc else msgspec.structs.replace(http, for_grpc=grpc)
