@@ -58,7 +58,7 @@ _FIELD_BYTES: Final = 32
 """The overhead that a header's size includes (section 6.5.2)."""
 _PING_ACK: Final = b"\x00\x00\x08\x06\x01"
 _PING_BYTES: Final = 17
-_PING_ACK_S: Final = 0.02
+_PING_ACK_S: Final = 0.05
 """How long the acknowledgment of a ping waits for other output.
 
 gRPC pings after each message to estimate the bandwidth, which would double the number of writes.
@@ -110,19 +110,19 @@ class Http2Connection(BatchedConnection):
         self.write()
 
     def data_received(self, data: bytes) -> None:
+        http2, start = self.http2, 0
         try:
-            for start in range(0, len(data), _PARSED_BYTES):
-                if self.error is None:
-                    self.http2.receive_data(data[start : start + _PARSED_BYTES])
-                    self._collect()
+            while start < len(data) and self.error is None:
+                http2.receive_data(data[start : (start := start + _PARSED_BYTES)])
+                self._collect(http2.events())
         except NGH2Error as error:
             self.end_for_limit(str(error))
         # A request must not be forwarded on a connection whose end is among the same events.
         self.deliver_in_batch()
 
-    def _collect(self) -> None:
+    def _collect(self, events: list[ngh2.Event]) -> None:
         streams, changed = self.streams, self.changed
-        for event in self.http2.events():
+        for event in events:
             if type(event) is ngh2.DataReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.chunks.append(event.data)
@@ -149,7 +149,7 @@ class Http2Connection(BatchedConnection):
             elif type(event) is ngh2.ConnectionClosed:
                 detail = event.debug_data.decode(errors="replace") or _name_of(event.error_code)
                 self.error = StreamError("broken", detail) if event.error_code else CLOSED
-            else:
+            elif type(event) is not ngh2.PingReceived:
                 if type(event) is ngh2.SettingsReceived:  # It can enlarge all windows.
                     self.unblocked |= self.full
                 self.on_event(event)
@@ -198,9 +198,11 @@ class Http2Connection(BatchedConnection):
             while not self.is_full and (data := self.http2.data_to_send(WINDOW_BYTES)):
                 if len(data) == _PING_BYTES and data.startswith(_PING_ACK) and not self._postponed:
                     self._postpone_ack(data)
-                else:
-                    super().write(data)
-            self._collect()  # Sending closes streams too.
+                elif not self.transport.is_closing():
+                    data, self._postponed = self._postponed + data, b""
+                    self.transport.write(data)
+            if events := self.http2.events():  # Sending closes streams too.
+                self._collect(events)
         except NGH2Error as failure:
             self.error = self.error or StreamError("broken", str(failure))
         if self.unblocked:
