@@ -30,11 +30,6 @@ class Connections(set["Connection"]):
         self.with_input: list[BatchedConnection] = []
         self.with_output: list[BatchedConnection] = []
 
-    def schedule_batch(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Call this method before adding to a batch."""
-        if not (self.with_input or self.with_output):
-            loop.call_soon(self.run_batch)
-
     def run_batch(self) -> None:
         """Deliver all input that waits, and then write all output. See ``BatchedConnection``."""
         for each in self.with_input:
@@ -192,13 +187,17 @@ class BatchedConnection(Connection):
 
     def deliver_in_batch(self) -> None:
         """Deliver after the other events of this iteration of the event loop."""
-        self.open_connections.schedule_batch(self.loop)
-        self.open_connections.with_input.append(self)
+        others = self.open_connections
+        if not (others.with_input or others.with_output):
+            self.loop.call_soon(others.run_batch)
+        others.with_input.append(self)
 
     def write_in_batch(self) -> None:
         """Call ``write`` after the deliveries of this iteration of the event loop."""
-        self.open_connections.schedule_batch(self.loop)
-        self.open_connections.with_output.append(self)
+        others = self.open_connections
+        if not (others.with_input or others.with_output):
+            self.loop.call_soon(others.run_batch)
+        others.with_output.append(self)
 
     def write_last(self, data: bytes) -> None:
         """Write the end of a message, now or in the next batch."""
