@@ -25,5 +25,5 @@ def product(_request: HttpRequest, product_id: int) -> JsonResponse:
 urlpatterns = [path("products/<int:product_id>", product)]
 
 # Calls and health checks send one of these names in the Host header.
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["catalog", "catalog.waypost"])
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["catalog", "catalog.waypost", "127.0.0.1"])
 app = get_wsgi_application()

@@ -5,6 +5,7 @@ import socket
 import sys
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -117,3 +118,25 @@ def test_mistake_is_reported_before_the_program_starts(
 
     assert (bool(result.code), result.out) == (True, "")
     assert problem in result.err
+
+
+FAULTY = """
+import os
+from waypost._cli.main import main
+from waypost._proxy.outbound.port import LocalPort
+LocalPort.close_unused = lambda _: os.path.exists(os.environ["FAULT"]) and 1 / 0
+main()
+"""
+
+
+def test_failure_of_the_proxy_drains_the_program(cli: Cli, server: str, tmp_path: Path) -> None:
+    program = sys.executable, "-m", "http.server", "-b", "127.0.0.1", "0"
+    arguments, command = ("run", "front", "--upstream", "URL", "--"), (sys.executable, "-c", FAULTY)
+    env = ENV | {"FAULT": str(tmp_path / "fail")}
+    with cli.start(*arguments, *program, server=server, env=env, command=command) as process:
+        process.wait_for_stderr("registered")
+        (tmp_path / "fail").touch()
+        result = process.wait()
+
+    assert result.code not in (0, -15), result
+    assert all(each in result.err for each in ("ZeroDivisionError", "rained", "proxy has failed"))

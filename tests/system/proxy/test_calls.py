@@ -31,6 +31,7 @@ async def client() -> AsyncIterator[httpx2.AsyncClient]:
         {"Host": "example.com"},
         {"Host": "billing.waypost"},
         {"Host": "localhost.example.com"},
+        {"Host": "[::ffff:7f00:1]"},
         {"Origin": "https://example.com"},
         {"Origin": "null"},
         {"Origin": "null", "Connection": "Origin"},
@@ -47,30 +48,60 @@ async def test_web_page_cannot_use_the_proxy(client: httpx2.AsyncClient, headers
     assert "--allow-host" in response.text
 
 
+@pytest.mark.parametrize("server_name", ["", "shop.test"])
 @pytest.mark.parametrize(
-    ("header", "sent", "received"),
+    ("header", "sent", "replaced"),
     [
-        ("host", "localhost:{port}", "orders.waypost"),
-        ("host", "[::1]:{port}", "orders.waypost"),
-        ("host", "orders", "orders.waypost"),
-        ("host", "localhost:1", "localhost:1"),
-        ("host", "shop.example.com", "shop.example.com"),
-        ("origin", "https://shop.example.com", "https://shop.example.com"),
-        ("origin", "http://localhost:1", "http://localhost:1"),
+        ("host", "localhost:{port}", "shop.test"),
+        ("host", "[::1]:{port}", "shop.test"),
+        ("host", "orders", "shop.test"),
+        ("host", "localhost:1", ""),
+        ("host", "shop.example.com", ""),
+        ("origin", "https://shop.example.com", ""),
+        ("origin", "http://localhost:1", ""),
         # websocket-client 1.9 sends this origin, and python-socketio 5.20 compares it with Host.
-        ("origin", "http://127.0.0.1:{port}", "http://orders.waypost"),
+        ("origin", "http://127.0.0.1:{port}", "http://shop.test"),
     ],
 )
-async def test_only_names_of_the_proxy_are_replaced(
-    client: httpx2.AsyncClient, header: str, sent: str, received: str
+async def test_name_of_the_proxy_is_replaced_only_where_needed(
+    client: httpx2.AsyncClient, header: str, sent: str, replaced: str, server_name: str
 ) -> None:
     async with (
         replicas() as group,
-        proxy_url(group.balancer(), allowed_hosts=["*.example.com"]) as url,
+        proxy_url(group.balancer(server_name=server_name), allowed_hosts=["*.example.com"]) as url,
     ):
-        response = await client.get(url, headers={header: sent.format(port=httpx2.URL(url).port)})
+        sent = sent.format(port=httpx2.URL(url).port)
+        response = await client.get(url, headers={header: sent})
 
-    assert f"\r\n{header}: {received}\r\n" in response.text
+    assert f"\r\n{header}: {(server_name and replaced) or sent}\r\n" in response.text
+
+
+async def test_each_attempt_gets_the_host_that_its_instance_needs(
+    client: httpx2.AsyncClient,
+) -> None:
+    async with replicas(count=2) as group:
+        named, plain = f"localhost:{group.ports[0]}", f"127.0.0.1:{group.ports[1]}"
+        balancer = waypost.Balancer(f"static:orders={named},{plain}", policy="round_robin")
+        async with proxy_url(balancer) as url:
+            for faults in [], ["503"], [], ["503"]:
+                group.faults += faults
+                text = (await client.get(url, headers={"origin": url})).text
+                host = (
+                    named if group.requests[-1] == group.ports[0] else url.removeprefix("http://")
+                )
+                assert f"\r\nhost: {host}\r\n" in text
+                assert f"\r\norigin: http://{host}\r\n" in text
+
+
+@pytest.mark.parametrize(
+    ("query", "headers"),
+    [("?a=b&X-Amz-Signature=1", {}), ("", {"Authorization": "AWS4-HMAC-SHA256 Signature=1"})],
+)
+async def test_signed_host_stays(client: httpx2.AsyncClient, query: str, headers: dict) -> None:
+    async with replicas() as group, proxy_url(group.balancer(server_name="shop.test")) as url:
+        response = await client.get(url + query, headers=headers)
+
+    assert f"\r\nhost: {url.removeprefix('http://')}\r\n" in response.text
 
 
 async def test_request_cannot_choose_its_destination() -> None:
@@ -104,7 +135,10 @@ async def test_request_cannot_choose_its_destination() -> None:
 async def test_redirect_to_the_service_leads_to_the_proxy(
     client: httpx2.AsyncClient, location: str, expected: str
 ) -> None:
-    async with replicas(location) as group, proxy_url(group.balancer()) as url:
+    async with (
+        replicas(location) as group,
+        proxy_url(group.balancer(server_name="orders.waypost")) as url,
+    ):
         response = await client.get(url)
 
     assert response.headers["location"] == (expected.format(url=url) or location)

@@ -20,6 +20,7 @@ import pytest
 
 from tests.support.certificates import Certificates
 from tests.support.http_messages import CHUNKED, UPGRADE, chunk, length, request, response
+from tests.support.processes import Cli
 from tests.system.proxy.wire import Peer, listen, on_both_loops, proxy_process, static_registry
 from waypost._os.open_files import files_max, raise_files_max
 
@@ -171,3 +172,22 @@ async def test_2000_grpc_streams_work_on_one_connection(tmp_path: Path, loop: st
             for number, stream in enumerate(streams):
                 assert await stream.read() == event % number
         print(f"{loop}, grpc: {STREAMS} streams added {peak_mib(proxy) - before_mib:.1f} MiB")
+
+
+def test_running_out_of_files_logs_no_traceback(tmp_path: Path, loop: str) -> None:
+    """The standard event loop logs a traceback for each connection that its backlog could hold."""
+    choice = "import uvloop" if loop == "uvloop" else "import sys; sys.modules['uvloop'] = None"
+    program = f"{choice}; from waypost._cli.main import main; main()"
+    command = "sh", "-c", 'ulimit -n 40 && exec "$@"', "sh", sys.executable, "-c", program
+    with ExitStack() as stack:
+        registry = static_registry([stack.enter_context(listen())])
+        running = Cli(tmp_path).start("proxy", "orders:0", server=registry, command=command)
+        address = (process := stack.enter_context(running)).wait_for_event("listening")["address"]
+        first, *_, last = [stack.enter_context(Peer.to(address)) for _ in range(50)]
+        if loop == "uvloop":  # libuv closes the connections that it cannot accept.
+            assert not last.receive()
+        else:
+            process.wait_for_stderr("cannot accept connections")
+        first.send(request())
+        assert first.read_response().get(b"proxy-status").endswith(b"connection_limit_reached")
+        assert "Traceback" not in process.err

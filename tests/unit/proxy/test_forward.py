@@ -192,8 +192,8 @@ async def test_fault_of_the_proxy_leaves_no_caller_waiting(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caller, instance = proxy.call(), await proxy.opened.get()
-    monkeypatch.delattr("waypost._proxy.outbound.http_call.through_proxy")
+    monkeypatch.delattr("waypost._calls.call.OpenBody")
     with pytest.raises(NameError):
-        instance.receiver.on_part(Part(response_head(302, (b"Location", b"/"))))
+        instance.receiver.on_part(Part(response_head(200)))
     assert caller.is_aborted
     assert instance.is_aborted

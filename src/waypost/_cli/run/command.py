@@ -48,6 +48,7 @@ from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, librar
 from waypost.model import validate_lane
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
     from waypost._cli.run.child import Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]
@@ -176,13 +177,25 @@ def run(
     from waypost._cli.run.child import report_failed_start
 
     log_warnings()
-    with serving(upstreams, caller, for_proxy) if upstreams else nullcontext():
+    with serving(upstreams, caller, for_proxy) if upstreams else nullcontext() as proxy:
+        if proxy is not None:
+            proxy.ended.add_done_callback(_stop_after_failure)
         program = asyncio.run(follow)
     if isinstance(program, OSError):
         return report_failed_start(command[0], program)
     if sys.platform != "win32" and (status := program.ended.result()) < 0:
         die_of(-status)  # Shells and systemd treat an exit code differently.
     return program.exit_code
+
+
+def _stop_after_failure(proxy_ended: "Future[None]") -> None:
+    """Drain and stop the program if its proxy has failed, because it can make no more calls."""
+    if proxy_ended.exception() is None:
+        return
+    if sys.platform == "win32":
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        os.kill(os.getpid(), signal.SIGTERM)  # The proxy's thread may block signals.
 
 
 def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]:

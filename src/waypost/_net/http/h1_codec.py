@@ -13,7 +13,16 @@ from typing import Final, Generic, Literal, TypeVar
 import httptools
 
 from waypost._net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
-from waypost._net.http.stream import HEAD_BYTES_MAX, Head, Header, Part, Request, Response, without
+from waypost._net.http.stream import (
+    FIELDS_MAX,
+    HEAD_BYTES_MAX,
+    Head,
+    Header,
+    Part,
+    Request,
+    Response,
+    without,
+)
 
 _PER_HOP: Final = frozenset((
     b"connection", b"keep-alive", b"proxy-authorization", b"proxy-connection", b"te",
@@ -97,7 +106,9 @@ class _Messages(Generic[_H]):
         self._head: _H | None = None
         self._chunks: list[bytes] = []
         self._parts: list[Part[_H]] = []
-        self._unfinished_bytes = 0
+        self._unfinished_bytes = self.field_count = 0
+        self.repeats: dict[bytes, list[bytes]] = {}
+        """The further values of repeated names, until ``join_repeats``."""
 
     def on_header(self, name: bytes, value: bytes) -> None:
         key, value = name.lower(), value.rstrip()
@@ -106,10 +117,24 @@ class _Messages(Generic[_H]):
         else:
             index = self.by_name
             self.headers.append((name, value))
-        index[key] = index[key] + b"," + value if key in index else value
+        if key in index:
+            self.repeats.setdefault(key, []).append(value)
+        else:
+            index[key] = value
+        self.field_count += 1
+        if self.field_count > FIELDS_MAX:
+            raise ValueError(f"it has more than {FIELDS_MAX:,} headers")
+
+    def join_repeats(self) -> None:
+        """Complete the indexes. Joining after each header would take quadratic time."""
+        for key, values in self.repeats.items():
+            index = self.per_hop if key in _PER_HOP else self.by_name
+            index[key] = b",".join((index[key], *values))
+        self.repeats = {}
 
     def forget_headers(self) -> None:
-        self.headers, self.by_name, self.per_hop = [], {}, {}
+        self.headers, self.by_name, self.per_hop, self.repeats = [], {}, {}, {}
+        self.field_count = 0
 
     def begin(self, head: _H) -> None:
         """Start a message, whose head has taken the headers so far."""
@@ -118,7 +143,7 @@ class _Messages(Generic[_H]):
             names = {each.strip() for each in options.lower().split(b",")} - {b"content-length"}
             head.headers = without(head.headers, names)
         self._head, self.is_in_body = head, True
-        self.headers, self.by_name, self.per_hop = [], {}, {}
+        self.headers, self.by_name, self.per_hop, self.field_count = [], {}, {}, 0
 
     def on_body(self, data: bytes) -> None:
         if self.is_in_body:
@@ -196,10 +221,16 @@ class RequestReader(BaseRequestParser):
         except ProxyRequest:
             self._fail("This port leads to one service. Use it as the URL, not as $HTTP_PROXY.")
         except MalformedRequest as error:
+            if self._messages.field_count > FIELDS_MAX:
+                self._fail(f"The request has more than {FIELDS_MAX:,} headers. Send fewer.")
             self._fail(f"{error} Fix the request, or use tcp:// for another protocol.")
         if not (parts := self._messages.take_parts(size)) and self._messages.has_long_head:
             self._fail("The request's headers exceed 1 MiB. Send the data in the body.")
         return parts
+
+    def time_out(self, limit_s: int) -> None:
+        """Fail the request whose head is incomplete."""
+        self._fail(f"The request's headers took over {limit_s} s. Send them without a pause.")
 
     def decline_upgrade(self) -> list[Part[Http1Request]]:
         """Read the input after an upgrade offer as HTTP."""
@@ -212,6 +243,8 @@ class RequestReader(BaseRequestParser):
 
     def on_headers_complete(self) -> None:
         parser, messages, per_hop = self._parser, self._messages, self._messages.per_hop
+        if messages.repeats:
+            messages.join_repeats()
         version, method = parser.get_http_version(), self.unknown_method or parser.get_method()
         is_http_10, host, upgrade = version != "1.1", per_hop.get(b"host", b""), b""
         has_coding = b"transfer-encoding" in per_hop
@@ -333,6 +366,7 @@ class ResponseReader:
 
     def _keep_broken_head(self) -> None:
         messages, status = self._messages, self._parser.get_status_code()
+        messages.join_repeats()
         has_status_line = self._reason or messages.headers or messages.per_hop
         if has_status_line and status >= 200 and self._requests:
             messages.begin(Http1Response(messages.headers, messages.by_name, status, self._reason))
@@ -349,6 +383,8 @@ class ResponseReader:
 
     def on_headers_complete(self) -> None:
         parser, messages = self._parser, self._messages
+        if messages.repeats:
+            messages.join_repeats()
         status, keeps_alive = parser.get_status_code(), parser.should_keep_alive()
         has_coding = b"transfer-encoding" in messages.per_hop
         if has_coding and not (self._is_lenient or messages.is_chunked):

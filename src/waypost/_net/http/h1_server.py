@@ -37,6 +37,8 @@ _HALF_CLOSED_S_MAX: Final = 60.0
 
 Linux keeps a connection that its program has closed for the same time.
 """
+HEAD_S_MAX: Final = 60
+"""How long a client may take to send the head of a request, as by default in nginx and Node."""
 _LINGER_S: Final = 5.0
 """How long unwanted input is discarded before the connection closes, as by default in nginx.
 
@@ -57,6 +59,7 @@ class Http1Server(BatchedConnection):
         """The input that waits for the end of the current stream."""
         self._timer: asyncio.TimerHandle | None = None
         self._received_s = 0.0
+        self._head_s = 0
 
     @abstractmethod
     def accept(self, stream: ServerStream) -> None:
@@ -83,6 +86,7 @@ class Http1Server(BatchedConnection):
             request = head or Http1Request([], {}, self._reader.rejected_method, b"", None)
             stream = self.stream = _Stream(self, request)
             self.open_connections.requests += 1
+            self._head_s = 0
             self.accept(stream)
         while stream and self.stream is stream and not stream.is_received and (parts or error):
             # The part that directly precedes a fault is not worth forwarding.
@@ -181,6 +185,13 @@ class Http1Server(BatchedConnection):
     @property
     def awaits_response(self) -> bool:
         return self.stream is not None and self.stream.framing is None
+
+    def close_if_unused(self) -> None:
+        if self.stream is None and self.is_reading and self._reader.is_in_request:
+            self._head_s += 1
+            if self._head_s > HEAD_S_MAX:
+                self._reader.time_out(HEAD_S_MAX)
+                self.deliver()
 
     def close_if_abandoned(self, paused_s: float) -> None:
         """Notice a client that has left, if reading has been paused for this long."""

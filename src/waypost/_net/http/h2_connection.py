@@ -21,6 +21,7 @@ from ngh2 import ErrorCode, NGH2Error, Setting
 from waypost._net.connection import BatchedConnection, Connections
 from waypost._net.http.stream import (
     CLOSED,
+    FIELDS_MAX,
     HEAD_BYTES_MAX,
     REFUSED,
     Head,
@@ -44,6 +45,7 @@ _CONFIGURATION: Final = ngh2.Configuration(
     # The default of 33 resets a second would disconnect a busy caller whose calls time out.
     stream_reset_rate_limit=(10_000, 1_000),
     max_inbound_header_list_size=HEAD_BYTES_MAX,
+    max_inbound_header_count=FIELDS_MAX,
     max_send_header_block_length=2 * HEAD_BYTES_MAX,  # A proxy adds headers of its own.
     max_continuations=HEAD_BYTES_MAX >> 14,  # A frame holds 16 KiB.
 )

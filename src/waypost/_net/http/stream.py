@@ -14,6 +14,8 @@ from waypost._net.tunnel import TunnelEnd
 
 HEAD_BYTES_MAX: Final = 1 << 20
 """The limit on a head or on trailers. Go's server has this limit, and most have less."""
+FIELDS_MAX: Final = 1_024
+"""The limit on the number of headers or trailers. Most servers allow about 100."""
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes from a client that speaks HTTP/2 (RFC 9113, section 3.4)."""
 Header = tuple[bytes, bytes]

@@ -4,7 +4,7 @@ import asyncio
 from typing import Final
 
 from waypost._net.connection import Connection
-from waypost._net.http.h1_server import Http1Server
+from waypost._net.http.h1_server import HEAD_S_MAX, Http1Server
 from waypost._net.http.stream import HTTP2_PREFACE, ServerStream
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.errors import bad_request
@@ -25,7 +25,7 @@ class NewCaller(Connection):
 
     def __init__(self, port: LocalPort) -> None:
         super().__init__(port.connections)
-        self._port, self._input = port, b""
+        self._port, self._input, self._head_s = port, b"", 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -46,6 +46,11 @@ class NewCaller(Connection):
 
     def on_writable(self) -> None:
         """Do nothing, because this connection never writes."""
+
+    def close_if_unused(self) -> None:
+        self._head_s += bool(self._input)
+        if self._head_s > HEAD_S_MAX:
+            self.close()
 
     def close_if_idle(self) -> None:
         if not self._input:
@@ -77,4 +82,5 @@ class _Http1Caller(Http1Server):
         stream.receiver = Forwarder(stream, self._handler)
 
     def close_if_unused(self) -> None:
+        super().close_if_unused()
         self.close_if_abandoned(PATIENCE_S)  # The proxy stops reading for a hung instance.

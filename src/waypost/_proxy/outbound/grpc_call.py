@@ -129,7 +129,7 @@ class GrpcCall(HttpCall):
         route: Route,
         forwarder: Forwarder,
         local: tuple[str, int],
-        host: bytes,
+        names_proxy: bool,
     ) -> None:
         """Prepare a call, or raise ``ProxyError`` if it has no time for an attempt."""
         request = forwarder.request
@@ -137,7 +137,7 @@ class GrpcCall(HttpCall):
         if timeout_s < SHORTEST_S:
             raise _deadline_error()
         self._is_web = grpc.is_web(request)
-        super().__init__(port, pools, route, forwarder, local, host, timeout_s)
+        super().__init__(port, pools, route, forwarder, local, names_proxy, timeout_s)
         self._timeout_s = self._expires_s = timeout_s
         if timeout_s < inf:
             self._expires_s += self.began_s - min(_EARLY_S, timeout_s / 10)

@@ -25,29 +25,29 @@ class HttpHandler:
     def start(self, forwarder: Forwarder) -> None:
         port, request = self._port, forwarder.request
         try:
-            host = self._hosts.admit(request)
+            names_proxy = self._hosts.admit(request)
         except ProxyError as error:
             forwarder.refuse(error)
             return
         mark = self._mark(request) if port.lane or b"baggage" in request.by_name else None
         if (route := port.known_route(mark)) is None:
-            forwarder.run_task(self._look_up(forwarder, host, mark))
+            forwarder.run_task(self._look_up(forwarder, names_proxy, mark))
         else:
-            self._call(route, forwarder, host)
+            self._call(route, forwarder, names_proxy)
 
-    async def _look_up(self, forwarder: Forwarder, host: bytes, mark: Mark | None) -> None:
+    async def _look_up(self, forwarder: Forwarder, names_proxy: bool, mark: Mark | None) -> None:
         try:
             route = await self._port.route(mark)
         except ProxyError as error:
             forwarder.refuse(error)
         else:
-            self._call(route, forwarder, host)
+            self._call(route, forwarder, names_proxy)
 
-    def _call(self, route: Route, forwarder: Forwarder, host: bytes) -> None:
+    def _call(self, route: Route, forwarder: Forwarder, names_proxy: bool) -> None:
         request = forwarder.request
         kind = GrpcCall if request.has_body and is_grpc(request) else HttpCall
         try:
-            call = kind(self._port, self._pools, route, forwarder, self._local, host)
+            call = kind(self._port, self._pools, route, forwarder, self._local, names_proxy)
         except ProxyError as error:
             forwarder.refuse(error)
         else:

@@ -2,7 +2,8 @@
 
 Any web page can make a browser send requests to a local port, also under the page's own domain
 (DNS rebinding). The browser names the page in ``Host`` or ``Origin``. For an image or a link, it
-only sends ``Sec-Fetch-Site: cross-site``.
+only sends ``Sec-Fetch-Site: cross-site``, and only to the spellings of loopback that it trusts (W3C
+Secure Contexts, section 3.1).
 """
 
 import re
@@ -12,11 +13,14 @@ from typing import Final
 
 from waypost._net.host_port import parse_host_port
 from waypost._net.http.stream import Request
-from waypost._net.ip import is_loopback
+from waypost._net.ip import read_address
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError, bad_request
 
 _URL: Final = re.compile(rb"(?i)(?:(?P<scheme>https?|wss?):)?//(?P<host>[^/?#]*)(?P<rest>.*)")
+_SIGNED_URL: Final = re.compile(rb"(?i)[?&]x-(?:amz|goog)-signature=")
+_NAME_CHARS_MAX: Final = 253
+"""The length of the longest DNS name, at which an error cuts a name."""
 
 
 class Hosts:
@@ -30,8 +34,8 @@ class Hosts:
         self._own_host: bytes | None = None
         """The latest ``Host`` that has named the proxy. Most callers never send another."""
 
-    def admit(self, request: Request) -> bytes:
-        """Return the ``Host`` to forward, or b"" to send the service's name instead.
+    def admit(self, request: Request) -> bool:
+        """Return True if the request's ``Host`` names the proxy or the service, or is missing.
 
         Raises:
             ProxyError: The request is not allowed, or has no valid host.
@@ -46,23 +50,33 @@ class Hosts:
         elif headers.get(b"sec-fetch-site") == b"cross-site" and not self._allowed:
             raise _denial("a request that another web site has caused", "NAME")
         if (host := request.authority) is None or host == self._own_host:
-            return b""
+            return True
         name, port = _split(host)
         if not name:
             raise bad_request("The request has no valid Host. Send exactly one Host header.")
         if name in self._service_names or (self._is_local(name) and port in (0, self._local[1])):
             self._own_host = host
-            return b""
+            return True
         if not self._is_local(name):
             self._require_allowed("Host", name)
-        return host
+        return False
 
     def _is_local(self, name: str) -> bool:
-        return name == self._local[0] or is_loopback(name)
+        if (address := read_address(name)) is None:
+            return name == "localhost"
+        # Browsers do not trust other spellings, such as an IPv4 address that is mapped to IPv6.
+        return name == str(address) if address.is_loopback else name == self._local[0]
 
     def _require_allowed(self, header: str, name: str) -> None:
         if not any(fnmatchcase(name, each) for each in self._allowed):
+            name = name[:_NAME_CHARS_MAX]
             raise _denial(f"the {header} {name!r}", name or "'*'")
+
+
+def has_signed_host(request: Request) -> bool:
+    """Return True if the request has an AWS Signature Version 4, which always covers ``Host``."""
+    is_signed = request.by_name.get(b"authorization", b"").startswith((b"AWS4-", b"GOOG4-"))
+    return is_signed or _SIGNED_URL.search(request.target) is not None
 
 
 def through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) -> bytes:

@@ -24,7 +24,7 @@ from waypost._protocol.reports.statuses import CONNECT
 from waypost._proxy.blame import cause_of
 from waypost._proxy.errors import ProxyError, bad_request, stream_error, timeout_error
 from waypost._proxy.forward import RETRY_BYTES_MAX, TARGET, Attempt, Forwarder
-from waypost._proxy.outbound.hosts import through_proxy
+from waypost._proxy.outbound.hosts import has_signed_host, through_proxy
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort, ProxyCall
 
@@ -43,6 +43,10 @@ class HttpCall(ProxyCall[Attempt]):
 
     status_field = "status"
     pool: Pool
+    _has_new_host = False
+    """Whether the latest attempt has replaced ``Host``."""
+    _has_own_origin = False
+    """Whether the caller's ``Origin`` has the same address as its ``Host``."""
     _was_refused = False
     """Whether an instance has refused a stream of this call."""
 
@@ -53,26 +57,23 @@ class HttpCall(ProxyCall[Attempt]):
         route: Route,
         forwarder: Forwarder,
         local: tuple[str, int],
-        host: bytes,
+        names_proxy: bool,
         timeout_s: float = inf,
     ) -> None:
         """Prepare a call that has arrived at the address ``local``.
 
-        If ``host`` is empty, the destination decides the ``Host`` header.
+        Only a ``Host`` that ``names_proxy`` is ever replaced.
         """
         self.port, self._pools = port, pools
         self.wanted_port: WantedPort = port.upstream.port
-        self._local, self.forwarder, self._host = local, forwarder, host
+        self._local, self.forwarder, self._names_proxy = local, forwarder, names_proxy
         self.request = request = forwarder.request
-        self._own_host = None if host else request.authority
-        """The name by which the caller has addressed the proxy."""
+        self._own_host = request.authority
+        """The ``Host`` that the caller has sent."""
         self.started: StartedCall | None = None
         self.attempt: Attempt | None = None
         self.timers: dict[str, asyncio.TimerHandle] = {}
         self.needs_tls = port.needs_tls
-        # Servers compare Origin with Host, and WebSocket clients derive both from the URL.
-        origin = None if host else request.by_name.get(b"origin")
-        self._replaces_origin = bool(origin and origin == b"http://" + (self._own_host or b""))
         length = request.by_name.get(b"content-length")
         # Unlike ``int``, ``float`` accepts any number of leading zeros.
         can_resend = length is None or float(length) <= RETRY_BYTES_MAX
@@ -132,15 +133,27 @@ class HttpCall(ProxyCall[Attempt]):
 
     def _send(self, connection: ClientConnection) -> None:
         request, pool = self.request, self.pool
-        request.authority = host = self._host or pool.authority
-        if self._replaces_origin:
-            request.set(b"Origin", (b"https://" if pool.to.uses_tls else b"http://") + host)
+        if pool.needs_name or self._has_new_host or self.settings.server_name or not self._own_host:
+            self._choose_host()
         request.set(TARGET, pool.target)
         self.forwarder.send(attempt := self.open_attempt(connection.open_stream()))
         if attempt.error is None:  # Otherwise, the call has already moved on.
             self.attempt = attempt
             if self.limit_s < inf:
                 self._enforce_limit(attempt)
+
+    def _choose_host(self) -> None:
+        """Replace ``Host`` if this attempt's instance needs that, or else restore the caller's."""
+        request, pool = self.request, self.pool
+        is_needed = pool.needs_name or self.settings.server_name or not self._own_host
+        self._has_new_host = bool(is_needed and self._names_proxy and not has_signed_host(request))
+        request.authority = host = pool.authority if self._has_new_host else self._own_host
+        # Servers compare Origin with Host, and WebSocket clients derive both from the URL.
+        if self._own_host and request.by_name.get(b"origin") == b"http://" + self._own_host:
+            self._has_own_origin = True
+        if self._has_own_origin and host:
+            scheme = b"https://" if self._has_new_host and pool.to.uses_tls else b"http://"
+            request.set(b"Origin", scheme + host)
 
     def _enforce_limit(self, attempt: Attempt) -> None:
         """End an attempt after its timeout, which an upload does not use up."""
@@ -231,7 +244,7 @@ class HttpCall(ProxyCall[Attempt]):
         if self.needs_finish:
             self.finish()
         response = attempt.response
-        if response is not None and (old := response.by_name.get(b"location")):
+        if self._has_new_host and response and (old := response.by_name.get(b"location")):
             proxy = self._own_host or join_host_port(*self._local).encode()
             if (new := through_proxy(old, self.port.upstream.host, self.pool.to, proxy)) != old:
                 response.set(b"Location", new)

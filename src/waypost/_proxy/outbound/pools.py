@@ -11,6 +11,7 @@ from waypost._balance import TrackedEndpoint
 from waypost._calls.instance_pools import UNUSED_S
 from waypost._calls.reuse import is_event_stream, is_too_old, reuse_of
 from waypost._net.connection import Connections
+from waypost._net.host_names import is_ip_address
 from waypost._net.http.h1_client import Http1Client
 from waypost._net.http.h1_codec import Http1Response
 from waypost._net.http.stream import ClientStream
@@ -39,6 +40,8 @@ class Pool(ABC):
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         self._dialer, self.to = dialer, to
         self.authority = to.authority.encode()
+        self.needs_name = to.uses_tls or not is_ip_address(to.host)
+        """Whether the instance may route by ``Host``, as an ingress or a server with TLS does."""
         self.target = target_of(instance.service, instance.host, instance.port).encode()
 
     @abstractmethod

@@ -29,7 +29,7 @@ from waypost.model._names import split_lane
 
 log = SafeLogger("waypost.client")
 
-_LOG_EVERY_S: Final = 10.0
+LOG_EVERY_S: Final = 10.0
 """The minimum time between warnings of one type, so that failing calls cannot flood the log."""
 _C = TypeVar("_C")
 _R = TypeVar("_R")
@@ -58,7 +58,7 @@ class LocalPort:
         self._sees_calls = upstream.is_http
         self.has_tcp_responses = False
         """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
-        self._log_limit = LogLimit(1, _LOG_EVERY_S)
+        self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     def known_route(self, mark: Mark | None) -> Route | None:
         """Return the result of ``route`` in the usual case, without the cost of coroutines."""

@@ -25,7 +25,7 @@ from waypost._net.http.h1_codec import (
     encode_request,
     encode_response,
 )
-from waypost._net.http.stream import Part
+from waypost._net.http.stream import FIELDS_MAX, Part
 
 in_any_split = pytest.mark.parametrize("size", [1, 7, 1 << 16])
 
@@ -148,3 +148,18 @@ def test_writers_add_the_headers_of_the_connection() -> None:
     assert head == response(b"200 Reason", b"A: 1", b"Connection: close")
     assert encode_chunk(Part(None, b"")) == b""
     assert encode_chunk(Part(None, b"hi", True, [(b"A", b"1")])) == b"2\r\nhi\r\n0\r\nA: 1\r\n\r\n"
+
+
+@pytest.mark.parametrize("name", [b"TE", b"X-Other"])
+def test_number_of_headers_is_limited(name: bytes) -> None:
+    lines = [name + b": a"] * (FIELDS_MAX - 1)
+    assert read(reader := RequestReader(), request(b"GET /", *lines) * 2).is_complete
+    assert not reader.error
+    assert not read(reader := RequestReader(), request(b"GET /", *lines, b"A: b")).parts
+    assert "more than 1,024 headers" in reader.error
+
+
+def test_repeated_headers_are_joined_in_their_order() -> None:
+    lines = b"A: 1", b"TE: gzip", b"a: 2", b"TE: trailers", b"A: 3"
+    (head,) = read(RequestReader(), request(b"GET /", *lines)).heads
+    assert (head.by_name, head.accepts_trailers) == ({b"a": b"1,2,3"}, True)

@@ -18,7 +18,7 @@ from tests.support.http_messages import (
 from tests.support.streams import MemoryTransport, Recorder, request_head, response_head
 from waypost._net.connection import BUFFER_BYTES, Connections
 from waypost._net.http.h1_client import Http1Client
-from waypost._net.http.h1_server import Http1Server
+from waypost._net.http.h1_server import HEAD_S_MAX, Http1Server
 from waypost._net.http.stream import CLOSED, Part
 
 LENGTH_2 = b"Content-Length", b"2"
@@ -211,3 +211,13 @@ async def test_tunnel_learns_of_a_connection_that_was_lost_before_its_switch() -
     client.connection_lost(None)
     await asyncio.sleep(0)
     assert ([each.is_lost for each in ends], client.open_connections) == ([True], set())
+
+
+@pytest.mark.parametrize(("sent", "is_late"), [(b"GET / HTTP/1.1\r\nA: ", True), (b"", False)])
+async def test_head_must_arrive_in_time(sent: bytes, is_late: bool) -> None:
+    server = Server(sent)
+    for _ in range(HEAD_S_MAX + 1):
+        assert not server.requests
+        server.data_received(sent[:1])
+        server.close_if_unused()
+    assert (len(server.requests), server.wire.is_closed) == (is_late, is_late)
