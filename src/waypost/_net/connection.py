@@ -192,17 +192,13 @@ class BatchedConnection(Connection):
             self.loop.call_soon(others.run_batch)
         others.with_input.append(self)
 
-    def write_in_batch(self) -> None:
-        """Call ``write`` after the deliveries of this iteration of the event loop."""
+    def write_last(self, data: bytes, *, must_batch: bool = False) -> None:
+        """Write the end of a message, now or in the next batch."""
         others = self.open_connections
+        if others.requests < 2 and not must_batch:
+            self.write(data)
+            return
+        self._postponed += data
         if not (others.with_input or others.with_output):
             self.loop.call_soon(others.run_batch)
         others.with_output.append(self)
-
-    def write_last(self, data: bytes) -> None:
-        """Write the end of a message, now or in the next batch."""
-        if self.open_connections.requests < 2:
-            self.write(data)
-        else:
-            self._postponed += data
-            self.write_in_batch()

@@ -189,7 +189,7 @@ class Http2Connection(BatchedConnection):
     def write_soon(self) -> None:
         if not self.will_write:
             self.will_write = True
-            self.write_in_batch()
+            self.write_last(b"", must_batch=True)
 
     def write(self, data: bytes = b"") -> None:
         """Write the frames that wait. They stay in nghttp2 while the peer does not read."""

@@ -170,7 +170,7 @@ class HttpCall(ProxyCall[Attempt]):
         assert started is not None
         while self.timers:
             self.timers.popitem()[1].cancel()
-        if self.attempt is not None and not self.forwarder.has_whole_request:
+        if self.attempt is not None and self.forwarder.size > RETRY_BYTES_MAX:
             self.forbid_resend()
         self.attempt = None
         return started
