@@ -82,7 +82,8 @@ class Balancer:
             deadline: How long all attempts together wait for a response to start, in seconds.
                 Defaults to ``math.inf``. The library's own timeout always applies too.
             wait: How long a call waits for the next instance if the last one has just left, in
-                seconds. Defaults to 3, and 0 disables the wait.
+                seconds. Defaults to 3, and 0 disables the wait. If it is set, calls also wait for
+                the service's first instance.
             idempotent: Glob patterns of additional calls that are safe to retry, such as "POST
                 /search*" for HTTP, "/shop.Orders/Get*" for gRPC, or "*" for all calls.
             server_name: The ``Host`` and the TLS name for all instances. With the default, "", they
@@ -208,6 +209,13 @@ class CallRouter(ServiceNames):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         _shared.add(self)
+
+    def with_default_policy(self, policy: PolicyName) -> "CallRouter":
+        """Return a router that uses this policy unless the service or the balancer sets one."""
+        view = self._view | {"default_policy": policy}
+        return CallRouter(
+            self._registry, arguments=self._arguments, services=self._services, view=view
+        )
 
     def settings_for(self, service: LiveService) -> EffectiveSettings:
         """Return the current settings for a call to a service."""

@@ -246,7 +246,9 @@ class BalancedCall(ABC, Generic[_R]):
                 # If the service could not be loaded, its lookup has just waited for the registry.
                 is_view_current=not self.route.service.is_ready,
             )
-            self._failover = Failover(self.route, state, self.key)
+            # By default, a call to a misspelled name must fail at once.
+            is_set = self.settings.sources["wait"] != "default"
+            self._failover = Failover(self.route, state, self.key, waits_for_first=is_set)
         return self._failover
 
     def result(self) -> _R:

@@ -18,6 +18,7 @@ from waypost._balance.retries import (
     Wait,
     decide,
 )
+from waypost._balance.shares import NEVER
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost.errors import NoInstance
@@ -31,7 +32,11 @@ _NONE: Final = frozenset[InstanceId]()
 class Failover:
     """The failed attempts and the waits of one call."""
 
-    def __init__(self, route: Route, state: CallState, key: AffinityKey | None) -> None:
+    def __init__(
+        self, route: Route, state: CallState, key: AffinityKey | None, *, waits_for_first: bool
+    ) -> None:
+        """With ``waits_for_first``, a service that has had no instance yet is about to get one."""
+        self._waits_for_first = waits_for_first
         self._route, self.state, self._key = route, state, key
         self._tried_ports: dict[TrackedEndpoint, int] = {}
         """The attempts since the latest wait. An instance with a new port counts as untried."""
@@ -55,11 +60,12 @@ class Failover:
         serving = route.service.pool.serving
         untried = [each for each in serving if self._tried_ports.get(each) != each.instance.port]
         failing = self._to_avoid(untried, now_s)
+        is_starting = self._waits_for_first and route.service.pool.emptied_ns == -NEVER
         service = ServiceState(
             instance_ids=[each.id for each in serving],
             has_untried=bool(untried),
             has_budget=failing is not None,
-            emptied_s=route.service.pool.emptied_ns / 1e9,
+            emptied_s=now_s if is_starting else route.service.pool.emptied_ns / 1e9,
             first_wait_s=route.first_wait_s,
         )
         decision = decide(self.state, service, now_s)

@@ -125,7 +125,7 @@ import os
 from waypost._cli.main import main
 from waypost._proxy.outbound.port import LocalPort
 LocalPort.close_unused = lambda _: os.path.exists(os.environ["FAULT"]) and 1 / 0
-main()
+raise SystemExit(main())
 """
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import AsyncIterator
+from math import inf
 from pathlib import Path
 
 import httpx2
@@ -284,3 +285,36 @@ async def test_tcp_instance_that_stops_responding_degrades_its_service(
             await call(url, b"first", 0)
             await wait_until(lambda: counts.requests == 5, "the repair is reported")
             assert not (await details("cache")).health.faulty
+
+
+async def test_tcp_connections_take_turns_however_long_they_last() -> None:
+    async with replicas(count=2) as group, proxy_url(group.balancer(), "tcp://orders") as url:
+        writers = []
+        for count in range(1, 11):
+            _, writer = await asyncio.open_connection("127.0.0.1", httpx2.URL(url).port)
+            writers.append(writer)
+            writer.write(b"GET / HTTP/1.1\r\n\r\n")
+            await wait_until(lambda count=count: len(group.requests) == count, "it has arrived")
+            if group.requests[-1] == group.ports[0]:  # This instance seems to refuse each login.
+                writer.close()
+                await wait_until(
+                    lambda: group.ports[0] not in group.connections.values(), "it ends"
+                )
+        for writer in writers:
+            writer.close()
+
+    assert group.requests == group.requests[:2] * 5
+    assert set(group.requests) == set(group.ports)
+
+
+@pytest.mark.parametrize(("settings", "status"), [({}, 503), ({"wait": TIMEOUT_S}, 200)])
+async def test_only_a_chosen_wait_covers_the_first_instance(
+    client: httpx2.AsyncClient, server: LocalServer, settings: dict, status: int
+) -> None:
+    balancer = waypost.Balancer(str(server.native_address), **settings)
+    async with replicas(count=1) as group, proxy_url(balancer) as url:
+        route = await balancer._router.find_async("orders.waypost")
+        call = asyncio.ensure_future(client.get(url))
+        await wait_until(lambda: call.done() or route.first_wait_s < inf, "the call waits or ends")
+        await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
+        assert (await call).status_code == status

@@ -169,7 +169,8 @@ class CallsTable(_Table, frozen=True, kw_only=True):
         str | UnsetType,
         _duration(
             "How long a call waits for the next instance, if the last one has just left. The "
-            f"default is {_time_text(DEFAULT_WAIT_MS)}."
+            f"default is {_time_text(DEFAULT_WAIT_MS)}. If it is set, calls also wait for the "
+            "first instance."
         ),
     ] = UNSET
     idempotent: Annotated[

@@ -49,6 +49,7 @@ from waypost.model import validate_lane
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
+
     from waypost._cli.run.child import Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]

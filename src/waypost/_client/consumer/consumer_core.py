@@ -31,6 +31,7 @@ from waypost._client.settings.variables import ZONE_VARIABLE
 from waypost._os.client_thread import ClientLoop, has_closed, on_client_loop, open_client
 from waypost._os.rng import random
 from waypost._protocol.access.static_instances import parse_static
+from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost.errors import Unavailable
 from waypost.model import Query, ServiceName, lane_name, validate_service
 
@@ -112,6 +113,7 @@ class ConsumerCore:
         meta: Mapping[str, str] | None = None,
         near: str | None = None,
         panic: bool = False,
+        default_policy: PolicyName = DEFAULT_POLICY,
     ) -> LiveService:
         """Return the ``LiveService`` for these arguments, creating and caching it on first use."""
         if policy is not None:
@@ -119,7 +121,7 @@ class ConsumerCore:
         validate_service(name)
         query = query_of("any", tags, zone, version, meta)
         near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
-        return self._service(name, policy, query, near, panic, is_marked=False)
+        return self._service(name, policy, query, near, panic, default_policy, is_marked=False)
 
     def _service(
         self,
@@ -128,11 +130,12 @@ class ConsumerCore:
         query: Query,
         near: str,
         panic: bool,
+        default_policy: PolicyName,
         *,
         is_marked: bool,
     ) -> LiveService:
         filters = query.tags, query.zone, query.version, tuple(sorted(query.meta.items()))
-        key = name.lower(), policy, filters, near, panic, is_marked
+        key = name.lower(), policy, filters, near, panic, default_policy, is_marked
         service = self._services.get(key)
         if service is not None:
             service.idle_s = 0.0
@@ -141,7 +144,9 @@ class ConsumerCore:
         lane = own_lane()
 
         def open_marked(lane: str) -> LiveService:
-            return self._service(lane_name(name, lane), policy, query, near, panic, is_marked=True)
+            return self._service(
+                lane_name(name, lane), policy, query, near, panic, default_policy, is_marked=True
+            )
 
         def begin() -> LiveService:
             if key in self._services:  # Another thread was faster.
@@ -157,6 +162,7 @@ class ConsumerCore:
                 pauses=self.pauses,
                 near=near,
                 panic=panic,
+                default_policy=default_policy,
                 traffic=self.traffic,
                 own_lane=lane,
                 is_marked=is_marked,

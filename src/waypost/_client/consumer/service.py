@@ -200,6 +200,7 @@ class LiveService:
         pauses: PauseDetector,
         near: str = "",
         panic: bool = False,
+        default_policy: PolicyName = DEFAULT_POLICY,
         traffic: TrafficReporter | None = None,
         own_lane: str = "",
         is_marked: bool = False,
@@ -210,9 +211,7 @@ class LiveService:
         ``query`` must not filter by health, because the pool applies its own health filter.
         ``open_marked`` returns the service for marked calls to a lane, or to "" for no lane.
         """
-        self._client_loop = client_loop
-        self.live_view = live_view
-        self._query = query
+        self._client_loop, self.live_view, self._query = client_loop, live_view, query
         self.own_lane = own_lane
         """The lane of this process, which marks the calls whose context names no lane."""
         self.is_marked = is_marked
@@ -246,8 +245,9 @@ class LiveService:
         """The number of calls in flight, including those to instances that have been removed."""
         self._own_policy: PolicyName | PolicyFunction | None = policy
         """The policy that the application has chosen, or None to use that of the service."""
+        self._default_policy: PolicyName = default_policy
         self.pool = ServicePool(
-            DEFAULT_POLICY,
+            default_policy,
             random=random,
             clock=clock_ns,
             service=live_view.service,
@@ -599,7 +599,9 @@ class LiveService:
         excluded = len(registered) - len(records)
         with self._lock:
             self.lanes, self.pool.service = self.live_view.lanes, self.name
-            self.pool.set_policy(self._own_policy or self.live_view.calls.policy or DEFAULT_POLICY)
+            self.pool.set_policy(
+                self._own_policy or self.live_view.calls.policy or self._default_policy
+            )
             self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
             # Another thread takes either attribute as a sign that the pool is filled.
             self.records, self.is_ready = records, self.live_view.view.source is not None

@@ -37,7 +37,7 @@ class HttpHandler:
 
     async def _look_up(self, forwarder: Forwarder, names_proxy: bool, mark: Mark | None) -> None:
         try:
-            route = await self._port.route(mark)
+            route = await self._port.route(self._port.router, mark)
         except ProxyError as error:
             forwarder.refuse(error)
         else:

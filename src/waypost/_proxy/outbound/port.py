@@ -4,6 +4,7 @@ import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import product
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -46,6 +47,8 @@ class LocalPort:
         tls_context: Callable[[], ssl.SSLContext],
     ) -> None:
         self.upstream, self.router, self.lane = upstream, router, router.own_lane
+        # A connection's duration is no latency, and an instance that refuses logins has the fewest.
+        self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
         self.grpc_port = GrpcPort(upstream.port)
@@ -65,10 +68,10 @@ class LocalPort:
         route = self.router.routes.get(self.upstream.host)
         return None if mark or route is None or route.service.must_catch_up() else route
 
-    async def route(self, mark: Mark | None) -> Route:
-        """Return the route for a call, or raise ``ProxyError``."""
+    async def route(self, router: CallRouter, mark: Mark | None) -> Route:
+        """Return the route for a call from one of the two routers, or raise ``ProxyError``."""
         try:
-            route = await self.router.find_async(self.upstream.host, mark=mark)
+            route = await router.find_async(self.upstream.host, mark=mark)
         except WaypostError as error:
             raise ProxyError("destination_unavailable", str(error)) from None
         assert route is not None, "A host under .waypost is always a service."
@@ -91,9 +94,11 @@ class LocalPort:
 
     async def watch(self) -> None:
         """Load the service and keep it loaded, so that a first call needs no registry."""
+        routers = [] if self.upstream.is_http else [self.tcp_router]
+        routers += [] if self.upstream.scheme == "tcp" else [self.router]
         try:
-            for mark in None, mark_of("", self.lane):
-                (route := await self.route(mark)).service.holders.add(self)
+            for router, mark in product(routers, (None, mark_of("", self.lane))):
+                (route := await self.route(router, mark)).service.holders.add(self)
                 if route.error is not None:
                     raise ProxyError("destination_unavailable", str(route.error))
         except ProxyError as error:

@@ -94,7 +94,7 @@ class TcpCaller(TunnelEnd):
     async def _connect(self) -> None:
         port = self._port
         try:
-            route = await port.route(mark_of("", port.lane))
+            route = await port.route(port.tcp_router, mark_of("", port.lane))
             if not route.service.pool.serving:
                 await self._wait_for_preface()
             await _TcpCall(port, route, self).run()
@@ -114,7 +114,7 @@ class TcpCaller(TunnelEnd):
 class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
     def __init__(self, port: LocalPort, route: Route, caller: TcpCaller) -> None:
         self.port, self._caller = port, caller
-        super().__init__(port.router, route, "CONNECT", False, inf)
+        super().__init__(port.tcp_router, route, "CONNECT", False, inf)
 
     def headers(self) -> HeaderItems:
         return ()
