@@ -140,7 +140,9 @@ class CallsTable(_Table, frozen=True, kw_only=True):
 
     policy: Annotated[
         PolicyName | UnsetType,
-        _about(f"The load-balancing policy. The default is {DEFAULT_POLICY}."),
+        _about(
+            f"The load-balancing policy. The default is {DEFAULT_POLICY}, or round_robin for TCP."
+        ),
     ] = UNSET
     key: Annotated[
         str | UnsetType,

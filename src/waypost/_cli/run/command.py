@@ -10,11 +10,11 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     _Follow = Coroutine[Any, Any, Program | OSError]
     """Returns the program after it has ended, or the error if it cannot be run."""
 
+_T = TypeVar("_T")
 _Sockets = Iterable[socket.socket]
 _LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
@@ -179,9 +180,7 @@ def run(
 
     log_warnings()
     with serving(upstreams, caller, for_proxy) if upstreams else nullcontext() as proxy:
-        if proxy is not None:
-            proxy.ended.add_done_callback(_stop_after_failure)
-        program = asyncio.run(follow)
+        program = asyncio.run(follow if proxy is None else _follow_beside(proxy.ended, follow))
     if isinstance(program, OSError):
         return report_failed_start(command[0], program)
     if sys.platform != "win32" and (status := program.ended.result()) < 0:
@@ -189,14 +188,18 @@ def run(
     return program.exit_code
 
 
-def _stop_after_failure(proxy_ended: "Future[None]") -> None:
-    """Drain and stop the program if its proxy has failed, because it can make no more calls."""
-    if proxy_ended.exception() is None:
-        return
-    if sys.platform == "win32":
-        signal.raise_signal(signal.SIGTERM)
-    else:
-        os.kill(os.getpid(), signal.SIGTERM)  # The proxy's thread may block signals.
+async def _follow_beside(proxy_ended: "Future[None]", follow: Awaitable[_T]) -> _T:
+    """Follow the program. If its proxy fails, drain and stop it, because it can make no calls."""
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+
+    def stop(_: object) -> None:
+        with suppress(RuntimeError):  # The loop closes when the program has ended.
+            loop.call_soon_threadsafe(signal.raise_signal, signal.SIGTERM)
+
+    proxy_ended.add_done_callback(stop)
+    return await follow
 
 
 def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]:

@@ -54,7 +54,7 @@ class CallSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     deadline_ms: int | None = None
     """How long all attempts together wait for a response to start."""
     wait_ms: int | None = None
-    """How long a call waits for the next instance, if the last one has just left."""
+    """How long a call waits for the next instance. If it is set, also for the first one."""
     idempotent: tuple[str, ...] = ()
     """Globs of further calls that may be repeated, such as "POST /search*" or "/shop.Orders/*"."""
     server_name: str | None = None

@@ -146,7 +146,8 @@ class HttpCall(ProxyCall[Attempt]):
         """Replace ``Host`` if this attempt's instance needs that, or else restore the caller's."""
         request, pool = self.request, self.pool
         is_needed = pool.needs_name or self.settings.server_name or not self._own_host
-        self._has_new_host = bool(is_needed and self._names_proxy and not has_signed_host(request))
+        must_stay = not self._names_proxy or (self._own_host and has_signed_host(request))
+        self._has_new_host = bool(is_needed and not must_stay)
         request.authority = host = pool.authority if self._has_new_host else self._own_host
         # Servers compare Origin with Host, and WebSocket clients derive both from the URL.
         if self._own_host and request.by_name.get(b"origin") == b"http://" + self._own_host:
