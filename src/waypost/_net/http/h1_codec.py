@@ -8,6 +8,7 @@ forwarded message ends.
 import re
 from collections import deque
 from collections.abc import Sequence
+from math import inf
 from typing import Final, Generic, Literal, TypeVar
 
 import httptools
@@ -98,7 +99,8 @@ def has_no_body(method: bytes, status: int) -> bool:
 class _Messages(Generic[_H]):
     """Collects the headers and bodies that ``httptools`` reports, and turns them into parts."""
 
-    def __init__(self) -> None:
+    def __init__(self, fields_max: float = FIELDS_MAX) -> None:
+        self._fields_max = fields_max
         self.headers: list[Header] = []
         self.by_name: dict[bytes, bytes] = {}
         self.per_hop: dict[bytes, bytes] = {}
@@ -122,7 +124,7 @@ class _Messages(Generic[_H]):
         else:
             index[key] = value
         self.field_count += 1
-        if self.field_count > FIELDS_MAX:
+        if self.field_count > self._fields_max:
             raise ValueError(f"it has more than {FIELDS_MAX:,} headers")
 
     def join_repeats(self) -> None:
@@ -317,8 +319,9 @@ class ResponseReader:
 
         A lenient reader accepts common mistakes, and returns a head even if a header is malformed.
         Use it only for a connection that carries one response, which is not forwarded.
+        Its owner must limit the size of the head.
         """
-        self._messages = messages = _Messages[Http1Response]()
+        self._messages = messages = _Messages[Http1Response](inf if is_lenient else FIELDS_MAX)
         self.on_header, self.on_body = messages.on_header, messages.on_body
         self.on_message_complete = messages.on_message_complete
         self._parser = httptools.HttpResponseParser(self)
