@@ -35,7 +35,7 @@ class Failover:
     def __init__(
         self, route: Route, state: CallState, key: AffinityKey | None, *, waits_for_first: bool
     ) -> None:
-        """With ``waits_for_first``, a service that has had no instance yet is about to get one."""
+        """With ``waits_for_first``, the call also waits for a service's first instance."""
         self._waits_for_first = waits_for_first
         self._route, self.state, self._key = route, state, key
         self._tried_ports: dict[TrackedEndpoint, int] = {}

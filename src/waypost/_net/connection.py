@@ -87,6 +87,11 @@ class Connection(asyncio.Protocol, ABC):
                 if sock and (data := os.read(sock.fileno(), BUFFER_BYTES)):
                     self.data_received(data)
 
+    @property
+    def local_address(self) -> tuple[str, int]:
+        host, port, *_ = self.transport.get_extra_info("sockname") or ("", 0)
+        return host, port
+
     def pause_writing(self) -> None:
         self.is_full = True
 

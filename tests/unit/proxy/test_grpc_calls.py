@@ -20,6 +20,7 @@ from waypost._protocol.reports.tally import Tally
 from waypost._proxy.forward import RETRY_BYTES_MAX
 from waypost._proxy.outbound import grpc_call
 from waypost._proxy.outbound.dialer import Dialer
+from waypost._proxy.outbound.handler import HttpHandler
 from waypost._proxy.outbound.http2_caller import Http2Caller
 from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.upstreams import Upstream
@@ -66,7 +67,8 @@ class Proxy:
         )
         upstream = Upstream("", "orders.waypost", None, [])
         self.port = LocalPort(upstream, router_of(balancer), (), ssl.create_default_context)
-        self.caller = Http2Peer(Http2Caller(self.port))
+        handler = HttpHandler(self.port, ("127.0.0.1", 9000), self.port.http2_pools)
+        self.caller = Http2Peer(Http2Caller(self.port.connections, handler))
         self.instances: dict[Http2Peer, int] = {}
         self.settings: dict[Any, int] = {}
         self.requests: dict[tuple[Http2Peer, int], Received] = {}

@@ -4,9 +4,9 @@ To notice a dead server, the client sends an empty SETTINGS frame, which the ser
 acknowledge. A PING would serve as well, but a gRPC server disconnects a client that pings it more
 often than every five minutes (gRFC A8).
 
-``waypost run`` sees a request in flight by the fact that a connection's client has sent the last
-data. A response to another stream or to a probe would hide the request, so the client follows it
-with a window update of one byte.
+``waypost run`` assumes that a request is in flight if a connection's client has sent the last data.
+A response to another stream or to a probe would hide the request, so the client follows such a
+response with a window update of one byte.
 """
 
 import asyncio
@@ -108,7 +108,7 @@ class Http2Client(Http2Connection):
             self._show_request()
 
     def _show_request(self) -> None:
-        """Send the last data of the connection, if a request still waits for its response."""
+        """Send a window update if a request still waits for its response."""
         if (stream := self._waiting) is None or stream.has_response or not stream.is_open:
             return
         with suppress(NGH2Error):

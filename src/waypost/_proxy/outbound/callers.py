@@ -41,7 +41,8 @@ class NewCaller(Connection):
         if self._input.startswith(HTTP2_PREFACE):
             serve_http2(self._port, self, self._input)
         elif not HTTP2_PREFACE.startswith(self._input):
-            (caller := _Http1Caller(self._port)).replace(self)
+            handler = HttpHandler(self._port, self.local_address, self._port.http1_pools)
+            (caller := _Http1Caller(self._port, handler)).replace(self)
             caller.data_received(self._input)
 
     def on_writable(self) -> None:
@@ -61,21 +62,16 @@ def serve_http2(port: LocalPort, old: Connection, received: bytes) -> None:
     """Continue with HTTP/2 on a connection that has received the preface."""
     from waypost._proxy.outbound.http2_caller import Http2Caller  # It imports ngh2.
 
-    (caller := Http2Caller(port)).replace(old)
+    port.note_http2()
+    handler = HttpHandler(port, old.local_address, port.http2_pools)
+    (caller := Http2Caller(port.connections, handler)).replace(old)
     caller.data_received(received)
 
 
 class _Http1Caller(Http1Server):
-    _handler: HttpHandler
-
-    def __init__(self, port: LocalPort) -> None:
+    def __init__(self, port: LocalPort, handler: HttpHandler) -> None:
         super().__init__(port.connections)
-        self._port = port
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        local = transport.get_extra_info("sockname") or ("", 0)
-        self._handler = HttpHandler(self._port, local[:2], self._port.http1_pools)
+        self._port, self._handler = port, handler
 
     def accept(self, stream: ServerStream) -> None:
         self._port.has_had_request = True

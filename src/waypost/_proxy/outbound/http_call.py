@@ -62,7 +62,7 @@ class HttpCall(ProxyCall[Attempt]):
     ) -> None:
         """Prepare a call that has arrived at the address ``local``.
 
-        Only a ``Host`` that ``names_proxy`` is ever replaced.
+        ``Host`` can be replaced only if ``names_proxy`` is True.
         """
         self.port, self._pools = port, pools
         self.wanted_port: WantedPort = port.upstream.port

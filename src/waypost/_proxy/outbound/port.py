@@ -47,7 +47,7 @@ class LocalPort:
         tls_context: Callable[[], ssl.SSLContext],
     ) -> None:
         self.upstream, self.router, self.lane = upstream, router, router.own_lane
-        # A connection's duration is no latency, and an instance that refuses logins has the fewest.
+        # The usual default would prefer an instance that refuses logins and so looks idle.
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
