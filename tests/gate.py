@@ -70,6 +70,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/proxy/test_calls.py": (),
     "system/proxy/test_detection.py": (),
     "system/proxy/test_grpc.py": (),
+    "system/proxy/test_long_lived.py": (),
     "system/proxy/test_messages.py": (),
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),

@@ -75,6 +75,7 @@ def _calls() -> Any:
         wait_ms=st.integers(0, 60_000),
         idempotent=_some(st.sampled_from(["*", "POST /search*", "/shop.Orders/*"])),
         server_name=st.just("orders.invalid"),
+        keep_connections=st.booleans(),
     ) | st.just(CallSettings(policy="affinity", key="cookie:session"))
 
 

@@ -52,6 +52,11 @@ class OpenBody:
         if outcome == "success":
             started.service.open_stream(started, self._headers_ns)
 
+    @property
+    def started(self) -> StartedCall | None:
+        """The attempt, or None if it has ended."""
+        return next(iter(self._open), None)
+
     def read(self, read: Callable[..., _T], *arguments: Any, **options: Any) -> _T:
         """Call a function that waits for the next part of the body, and return its result."""
         began_ns = monotonic_ns()

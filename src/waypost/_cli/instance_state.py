@@ -194,8 +194,15 @@ async def _drain(
     drained = await registry.drain(name, instance_id, deadline, why=reason)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
     undo = instance_command(UNDO_DRAIN, await core_of(registry).full_name(name), instance_id)
+    state = f"Drained {name}/{instance_id}, {confirmation}. "
+    if drained.connections:
+        state = (
+            f"Draining {name}/{instance_id}, {confirmation}. It gets no new calls, but still has "
+            f"{output.count_text(drained.connections, 'open connection')}. Repeat this command to "
+            "count them again. "
+        )
     output.print_event(
-        f"Drained {name}/{instance_id}, {confirmation}. "
+        f"{state}"
         "Clients that poll or cache, such as Spring, are not counted. "
         f"The drain outlasts a restart. Undo: {undo}",
         "drained",
@@ -205,6 +212,7 @@ async def _drain(
         watchers=drained.watchers,
         unseen=drained.unseen,
         unreached=drained.unreached,
+        connections=drained.connections,
     )
     if drained.unseen:
         warn(

@@ -11,10 +11,10 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Final, cast
 
+from waypost._net.keepalive import Keepalive
+
 BUFFER_BYTES: Final = 64 * 1024
 """How much input may wait for the other side. It equals the write buffer of a transport."""
-_KEEPALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 9}
-"""The defaults of Go's dialer, which detect a dead peer within 150 seconds."""
 _NO_LINGER: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 
 
@@ -25,6 +25,8 @@ class Connections(set["Connection"]):
         super().__init__()
         self.is_stopping = False
         """Whether connections close after their current request."""
+        self.is_patient = False
+        """Whether connections wait for a peer that has stopped responding."""
         self.requests = 0
         """The number of HTTP/1.1 requests in progress."""
         self.with_input: list[BatchedConnection] = []
@@ -58,6 +60,7 @@ class Connection(asyncio.Protocol, ABC):
         self.has_eof = False
         self.loop = asyncio.get_running_loop()
         self._postponed: bytes = b""
+        self._keepalive: Keepalive | None = None
 
     @abstractmethod
     def on_writable(self) -> None:
@@ -124,6 +127,11 @@ class Connection(asyncio.Protocol, ABC):
             self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         self.close()
 
+    def reset_now(self) -> None:
+        """Reset the connection without waiting until the peer has read the remaining output."""
+        self.reset()
+        self.transport.abort()
+
     def close(self) -> None:
         self.write()
         if not self.transport.is_closing():
@@ -147,11 +155,16 @@ class Connection(asyncio.Protocol, ABC):
         poll.register(self.transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
         return bool(poll.poll(0))
 
-    def enable_keepalive(self) -> None:
-        self.set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _KEEPALIVE.items():
-            if hasattr(socket, option):
-                self.set_option(socket.IPPROTO_TCP, getattr(socket, option), value)
+    def close_if_peer_is_gone(self) -> None:
+        """Fail if the peer's machine has stopped responding. Call this method every second."""
+        if self._keepalive is None:
+            self._keepalive = Keepalive(self.transport)
+        if self._keepalive.has_expired(is_patient=self.open_connections.is_patient):
+            # An aborted transport would report a normal end.
+            self.transport.set_protocol(asyncio.Protocol())
+            self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+            self.transport.abort()
+            self.connection_lost(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
 
     def set_option(self, level: int, option: int, value: int | bytes) -> None:
         if sock := self.transport.get_extra_info("socket"):

@@ -49,6 +49,7 @@ _STREAM_ERRORS: Final = {
     "reset": "The instance reset the stream with {}, " + _MAY_HAVE_ACTED,
     "silent": "The instance has not responded on its connection for {}, and may have acted on "
     "the request. Check whether it is frozen, or whether a handler blocks its event loop.",
+    "withdrawn": "The proxy has ended this call to an instance, because {}. Call again.",
 }
 
 

@@ -218,9 +218,11 @@ class Attempt:
     Attributes:
         error: The reason why the stream has failed.
         open_body: The record of an accepted attempt, which lasts until the response ends.
+        tunnel: The tunnel that has taken over both connections after an upgrade.
     """
 
     _first: Part[Response]
+    tunnel: CallTunnel | None = None
 
     def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
         self.forwarder, self.instance = forwarder, instance
@@ -324,7 +326,8 @@ class Attempt:
         instance = self.instance.take_over()
         instance.input = self._first.data + instance.input
         tunnel = WebSocketTunnel if response.upgrade.lower() == b"websocket" else CallTunnel
-        tunnel(caller.take_over(), instance, self.open_body).start()
+        self.tunnel = tunnel(caller.take_over(), instance, self.open_body)
+        self.tunnel.start()
 
     def on_error(self, error: StreamError) -> None:
         self.error, self.forwarder.attempt = error, None
@@ -337,6 +340,13 @@ class Attempt:
     def break_off(self, _error: StreamError, /) -> None:
         """Show the caller that the instance's stream has failed after its response began."""
         self.forwarder.caller.abort()
+
+    def reset(self, why: str, /) -> None:
+        """End a response that is still open, which does not count against the instance."""
+        if self.open_body is not None and self.forwarder.attempt is self:
+            self.open_body.close()
+            self.abort()
+            self.break_off(StreamError("withdrawn", why))
 
     def time_out(self) -> None:
         """Fail an attempt whose response has not begun in time."""

@@ -116,7 +116,7 @@ class Proxy:
         await port.watch()
         while True:
             await asyncio.sleep(SWEEP_S)
-            port.close_unused()
+            port.sweep()
 
     async def _drain(self, port: LocalPort) -> None:
         """Give requests and streams as much time as ``waypost run`` gives those of a server."""
@@ -129,8 +129,7 @@ class Proxy:
                 each.close_if_idle()
             await asyncio.sleep(LOOK_S)
         for each in list(port.connections):
-            each.reset()
-            each.transport.abort()
+            each.reset_now()
         await asyncio.sleep(0)
 
 

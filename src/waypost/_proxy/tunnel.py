@@ -11,18 +11,24 @@ class CallTunnel(Tunnel):
 
     def __init__(self, caller: TunnelEnd, instance: TunnelEnd, attempt: OpenBody) -> None:
         super().__init__(caller, instance)
-        self._attempt = attempt
+        self.open_body = attempt
+
+    def reset(self, _why: str, /) -> None:
+        """Reset both connections, which does not count against the instance."""
+        self.open_body.close()
+        self._client.reset_now()
+        self._server.reset_now()
 
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
         if client.is_lost or server.is_lost:
-            self._attempt.end_with(RESET if server.is_broken and not client.has_eof else "")
+            self.open_body.end_with(RESET if server.is_broken and not client.has_eof else "")
 
 
-class WebSocketTunnel(Tunnel):
+class WebSocketTunnel(CallTunnel):
     """A tunnel whose first close frame decides the outcome."""
 
     def __init__(self, caller: TunnelEnd, instance: TunnelEnd, attempt: OpenBody) -> None:
-        super().__init__(caller, instance)
+        super().__init__(caller, instance, attempt)
         self._websocket = OpenWebSocket(attempt)
 
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:

@@ -262,6 +262,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         revision: The revision of the latest change, in the log of the instance's own site.
         silence: The details about a suspect instance, or None.
         cause: The reason in a form that programs can compare, unlike ``why``.
+        has_failed_check: Whether the instance has answered one of its checks with a failure.
+            A timeout or a refused connection is no answer.
     """
 
     instance: Instance
@@ -273,6 +275,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     silence: Silence | None = None
     cause: Cause = ""
+    has_failed_check: bool = False
 
     @property
     def site(self) -> str:

@@ -190,6 +190,13 @@ class CallsTable(_Table, frozen=True, kw_only=True):
             pattern=SERVER_NAME_PATTERN,
         ),
     ] = UNSET
+    keep_connections: Annotated[
+        bool | UnsetType,
+        _about(
+            "Whether the proxy keeps long-lived connections after a failover, a rollback or 30 s "
+            "of silence. By default, it resets them."
+        ),
+    ] = UNSET
 
 
 class ServiceTable(_Table, frozen=True, kw_only=True):

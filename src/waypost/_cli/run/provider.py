@@ -58,6 +58,9 @@ class _Command(Events):
         if not result.is_last:
             by = output.confirmation_text(result.watchers, result.unseen, result.unreached)
             text = f"Drained, {by}."
+            if result.connections:
+                left = output.count_text(result.connections, "open connection")
+                text = f"Draining, {by}, with {left}."
         self._report("drained", instance, text)
 
     def deregistered(self, instance: Instance, crash: str) -> None:

@@ -12,13 +12,14 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from waypost._balance import PolicyFunction, PolicyName
 from waypost._balance.policy_names import validate_policy
 from waypost._client.consumer.live_views import ChangeQueue, LiveViews
 from waypost._client.consumer.pauses import PauseDetector
-from waypost._client.consumer.service import LiveService
+from waypost._client.consumer.service import LiveService, connections_to_drained
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.consumer.traffic import TrafficReporter
 from waypost._client.link.channel import Channel
@@ -68,6 +69,7 @@ class ConsumerCore:
         if options.reports_traffic:
             self.traffic = TrafficReporter(self.channel, self._client_loop, self.namespace)
             self.pauses.on_pause = self.traffic.start_over
+            self.views.connections_to_drained = partial(connections_to_drained, self.traffic)
         self._closing: asyncio.Task[None] | None = None
         self.on_sweep: set[Callable[[], None]] = set()
         """Callbacks that run on the client loop after each search for unused services."""

@@ -622,7 +622,9 @@ class LiveView:
         connection = self._views.connection
         is_applied = self._due is None or self.is_postponed
         if self._to_confirm and is_applied and self.watch_id and connection is not None:
-            connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self._to_confirm))
+            counts = self._views.connections_to_drained(self)
+            seen = (self._to_confirm, counts) if counts else self._to_confirm
+            connection.send_frame(wire.SEEN, self.watch_id, wire.encode(seen))
             self._to_confirm = 0
 
     def stop(self) -> None:
@@ -684,6 +686,8 @@ class LiveViews:
         """The views by their watch id on the current connection."""
         self.can_report = False
         """Whether traffic reports reach a node that has a quorum, and so can end a rollout."""
+        self.connections_to_drained: Callable[[LiveView], dict[str, int]] = lambda _: {}
+        """Counts the open streams and tunnels to each draining instance of a view."""
         self._by_service: dict[ServiceName, LiveView] = {}
         self._loop = asyncio.get_running_loop()
         self._seen_before = 0, 0.0

@@ -13,6 +13,7 @@ An uncontended lock costs about 0.1 microseconds.
 
 import asyncio
 import os
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -211,7 +212,7 @@ class LiveService:
         ``query`` must not filter by health, because the pool applies its own health filter.
         ``open_marked`` returns the service for marked calls to a lane, or to "" for no lane.
         """
-        self._client_loop, self.live_view, self._query = client_loop, live_view, query
+        self._client_loop, self.live_view, self.query = client_loop, live_view, query
         self.own_lane = own_lane
         """The lane of this process, which marks the calls whose context names no lane."""
         self.is_marked = is_marked
@@ -579,7 +580,7 @@ class LiveService:
         log.warning("%s %s/%s was %s.", scope, self.name, endpoint.id, outcome)
 
     def _postpone(self, change: Change) -> bool:
-        is_gone = change.kind == "down" or not matching([change.record], self._query)
+        is_gone = change.kind == "down" or not matching([change.record], self.query)
         with self._lock:
             return not self._is_listed and self.pool.postpone(change.record, is_gone=is_gone)
 
@@ -588,11 +589,11 @@ class LiveService:
         registered = self.live_view.view.records.values()
         is_static = self.live_view.is_static
         # A static instance has no tags or version, and stands in for all instances.
-        records = tuple(registered if is_static else select(registered, self._query))
+        records = tuple(registered if is_static else select(registered, self.query))
         self.traffic = None if is_static else self._reporter
         rule, suspects = self.live_view.rule, self.live_view.suspects
         suspects.update()
-        candidates = suspects.marked((*records, *select(suspects.lost.values(), self._query)))
+        candidates = suspects.marked((*records, *select(suspects.lost.values(), self.query)))
         is_local = not any(record.site for record in records)  # Other sites get no reports.
         is_counted = is_local and self.traffic is not None and not self.is_marked
         can_report = is_counted and self.live_view.can_report
@@ -607,6 +608,20 @@ class LiveService:
             self.records, self.is_ready = records, self.live_view.view.source is not None
         in_use = [each.record for each in self.pool.endpoints if each.record.suspect]
         self.live_view.suspects_in_use[self] = in_use
+
+
+def connections_to_drained(traffic: TrafficReporter, live_view: LiveView) -> dict[str, int]:
+    """Count the open streams and tunnels to each draining instance of a view."""
+    counts = Counter(
+        (each.instance.service, each.instance.id)
+        for each in traffic.tally.streams.copy()
+        if isinstance(each, StartedCall) and each.service.live_view is live_view
+    )
+    return {
+        key[1]: count
+        for key, count in counts.items()
+        if (record := live_view.view.records.get(key)) and record.health == "draining"
+    }
 
 
 def caller_key() -> CallerKey:

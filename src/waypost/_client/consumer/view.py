@@ -171,7 +171,7 @@ def _is_same(a: Record, b: Record) -> bool:
     return (
         a.instance == b.instance
         and a.health == b.health
-        and (a.why, a.cause) == (b.why, b.cause)
+        and (a.why, a.cause, a.has_failed_check) == (b.why, b.cause, b.has_failed_check)
         and a.suspect == b.suspect
         and a.silence == b.silence
     )

@@ -196,10 +196,8 @@ class Http1Server(BatchedConnection):
     def close_if_abandoned(self, paused_s: float) -> None:
         """Notice a client that has left, if reading has been paused for this long."""
         is_stuck = not self.is_reading and monotonic() - self._received_s > paused_s
-        if is_stuck and self.awaits_response:
-            self.enable_keepalive()  # The client's FIN may wait behind its data.
-            if self.has_hung_up():
-                self.transport.abort()
+        if is_stuck and self.awaits_response and self.has_hung_up():
+            self.transport.abort()
 
     @property
     def is_idle(self) -> bool:

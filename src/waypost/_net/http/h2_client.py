@@ -149,7 +149,9 @@ class Http2Client(Http2Connection):
         if self._silent_s == 1:
             self._show_request()
         probe_after_s = PROBE_AFTER_S if self._waiting is None else PROBE_REQUEST_AFTER_S
-        if self._unanswered_s >= PROBE_TIMEOUT_S:
+        if self.streams and self.open_connections.is_patient:
+            self._unanswered_s = 0
+        elif self._unanswered_s >= PROBE_TIMEOUT_S:
             self.fail(StreamError("silent", f"{self._silent_s} s"))
         elif self._unanswered_s:
             self._unanswered_s += 1

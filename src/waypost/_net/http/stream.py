@@ -95,9 +95,10 @@ class StreamError(NamedTuple):
     - ``refused``: The server guarantees that it has not processed the request.
     - ``reset``: The peer has ended only this stream. The detail is the name of its error code.
     - ``silent``: The peer has stopped responding, for the time in the detail.
+    - ``withdrawn``: This side has ended the stream, for the reason in the detail.
     """
 
-    kind: Literal["closed", "invalid", "broken", "refused", "reset", "silent"]
+    kind: Literal["closed", "invalid", "broken", "refused", "reset", "silent", "withdrawn"]
     detail: str = ""
 
 

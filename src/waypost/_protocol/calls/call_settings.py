@@ -59,6 +59,8 @@ class CallSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Globs of further calls that may be repeated, such as "POST /search*" or "/shop.Orders/*"."""
     server_name: str | None = None
     """The `Host` and the TLS name for all instances, instead of the name in the caller's URL."""
+    keep_connections: bool | None = None
+    """Whether the proxy keeps long-lived connections to a wrong or a silent instance."""
 
 
 NO_CALL_SETTINGS: Final = CallSettings()

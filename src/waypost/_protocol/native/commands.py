@@ -377,6 +377,7 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
     output: str = ""
     is_silent: bool = False
     has_timed_out: bool = False
+    is_answered: bool = False
 
 
 class PutNode(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):

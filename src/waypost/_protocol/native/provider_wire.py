@@ -93,6 +93,11 @@ class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
     is_last: bool = False
     """True if no watcher was asked, because the service's last usable instance is stopping."""
+    connections: int = 0
+    """The TCP connections, WebSockets and streams that watchers still have open to the instance.
+
+    Only Waypost's proxy and its Python client count them. Drain again to get the current number.
+    """
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -25,12 +25,10 @@ class Dialer:
     ) -> _C:
         """Return a new connection, or raise ``OSError``. TLS offers the protocols in ``alpn``."""
         if to.uses_tls:
-            connection = await self._dial_with_tls(to, make, alpn)
-        else:
-            _, connection = await self._loop.create_connection(
-                lambda: make(self._connections), to.host, to.port
-            )
-        connection.enable_keepalive()  # The caller's own probes test only the proxy.
+            return await self._dial_with_tls(to, make, alpn)
+        _, connection = await self._loop.create_connection(
+            lambda: make(self._connections), to.host, to.port
+        )
         return connection
 
     async def _dial_with_tls(

@@ -250,6 +250,8 @@ class HttpCall(ProxyCall[Attempt]):
             if (new := through_proxy(old, self.port.upstream.host, self.pool.to, proxy)) != old:
                 response.set(b"Location", new)
         self.forwarder.respond(attempt)
+        if attempt.tunnel is not None:
+            self.port.open_calls.add(attempt.tunnel)
 
     def error_of(self, attempt: Attempt) -> ProxyError:
         """Describe an attempt that has ended without a response."""
@@ -262,3 +264,4 @@ class HttpCall(ProxyCall[Attempt]):
 
     def follow(self, response: Attempt, body: OpenBody) -> None:
         response.open_body = body
+        self.port.open_calls.add(response)

@@ -5,10 +5,11 @@ import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import product
-from time import monotonic
+from time import monotonic, monotonic_ns
 from typing import Final, TypeVar
+from weakref import WeakSet
 
-from waypost._balance import Outcome
+from waypost._balance import Outcome, TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import BalancedCall, shorter
 from waypost._calls.failover import Step
@@ -17,14 +18,19 @@ from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost._client.settings.lanes import Mark, mark_of
 from waypost._net.connection import Connections
+from waypost._net.host_port import join_host_port
 from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.destinations import Destination, GrpcPort
+from waypost._protocol.reports.tally import is_early
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.errors import ProxyError, connect_error
+from waypost._proxy.forward import Attempt
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.pools import Http1Pool, Http2Pool, Pool
+from waypost._proxy.outbound.resets import has_replacement, why_wrong
 from waypost._proxy.outbound.upstreams import Upstream
+from waypost._proxy.tunnel import CallTunnel
 from waypost.errors import WaypostError
 from waypost.model._names import split_lane
 
@@ -61,6 +67,8 @@ class LocalPort:
         self._sees_calls = upstream.is_http
         self.has_tcp_responses = False
         """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
+        self.open_calls = WeakSet[CallTunnel | Attempt]()
+        """The tunnels and the responses that may still be open."""
         self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     def known_route(self, mark: Mark | None) -> Route | None:
@@ -104,12 +112,49 @@ class LocalPort:
         except ProxyError as error:
             self.warn(error)
 
-    def close_unused(self) -> None:
-        """Close the connections that no caller needs."""
+    def sweep(self) -> None:
+        """Close the connections that are unused, dead or wrong. Call this method every second."""
         for pool in *self.http1_pools.take_unused(), *self.http2_pools.take_unused():
             pool.close()
+        host = self.upstream.host
+        if route := self.router.routes.get(host) or self.tcp_router.routes.get(host):
+            self.connections.is_patient = bool(route.service.live_view.calls.keep_connections)
         for each in list(self.connections):
             each.close_if_unused()
+            each.close_if_peer_is_gone()
+        if not self.connections.is_patient:
+            self._reset_wrong_calls()
+
+    def _reset_wrong_calls(self) -> None:
+        reasons = dict[tuple[TrackedEndpoint, int], str]()
+        for each in list(self.open_calls):
+            started = None if each.open_body is None else each.open_body.started
+            if started is None or (
+                isinstance(each, Attempt) and is_early(monotonic_ns() - started.began_ns)
+            ):
+                continue
+            if (key := (started.endpoint, started.instance.port)) not in reasons:
+                reasons[key] = self._why_reset(started)
+            if reasons[key]:
+                each.reset(reasons[key])
+
+    def _why_reset(self, started: StartedCall) -> str:
+        """Return and log the reason to reset the connections to an instance, or return ""."""
+        service, instance = started.service, started.instance
+        view, rule = service.live_view.view, service.live_view.rule
+        why = why_wrong(
+            instance, view.records.get((instance.service, instance.id)), service.query, rule
+        )
+        serving = (each.record for each in service.pool.serving)
+        if not (why and has_replacement(instance, serving, rule)):
+            return ""
+        if self._log_limit.admit(f"reset {why}", monotonic()):
+            address = join_host_port(instance.host, instance.port)
+            log.warning(
+                "Resetting the long-lived connections to %s/%s at %s, because %s.",
+                instance.service, instance.id, address, why,
+            )  # fmt: skip
+        return why
 
     def warn(self, error: ProxyError) -> None:
         """Log an error, because a TCP caller gets no message, and many HTTP callers hide it."""

@@ -140,7 +140,8 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
         return True
 
     def follow(self, response: TunnelEnd, body: OpenBody) -> None:
-        _TcpTunnel(self._caller, response, body, self.port).start()
+        self.port.open_calls.add(tunnel := _TcpTunnel(self._caller, response, body, self.port))
+        tunnel.start()
 
 
 class _TcpTunnel(CallTunnel):
@@ -166,7 +167,7 @@ class _TcpTunnel(CallTunnel):
     def discard(self) -> None:
         """Close the connection to the instance, which has carried nothing and counts as no call."""
         self._caller.tunnel = self._server.tunnel = None
-        self._attempt.forget()
+        self.open_body.forget()
         self._server.close()
 
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
@@ -178,5 +179,5 @@ class _TcpTunnel(CallTunnel):
         if self._is_waiting and (client.has_eof or client.is_lost):
             self._is_waiting = False
             if port.has_tcp_responses and port.loop.time() - self._sent_s >= PATIENCE_S:
-                self._attempt.fail(asyncio.CancelledError())
+                self.open_body.fail(asyncio.CancelledError())
         super().observe(client, server)

@@ -114,7 +114,10 @@ class LocalChecks:
     def results(self) -> list[ReportCheck]:
         """Return one batch of the results that the catalog may lack, for the caller to send."""
         unsent = [
-            (each.account, ReportCheck(*key, *each.result, has_timed_out=each.has_timed_out))
+            (
+                each.account,
+                ReportCheck(*key, *each.result, False, each.has_timed_out, each.is_answered),
+            )
             for key, each in self._running.items()
             if each.result is not None
             and (each.may_differ or each.listed != (each.stored.status, each.stored.output))
@@ -172,6 +175,7 @@ class _RunningCheck:
         """The result as a listing would show it."""
         self.has_timed_out = stored.has_timed_out
         """See ``CheckState``. The catalog may miss a failure between a success and a timeout."""
+        self.is_answered = False
         self.is_unsure = False
         """True if a result was sent, and it is unknown whether the registry has stored it."""
         self._probes = probes
@@ -249,6 +253,7 @@ class _RunningCheck:
 
     def _publish(self, found: ProbeResult) -> None:
         self.has_timed_out = found.is_slow and (self.has_timed_out or self.status != "critical")
+        self.is_answered = found.is_answered
         self.result = found.status, _output_of(found)
         self.listed = found.status, abbreviated(self.result[1])
         self._on_change()

@@ -86,6 +86,7 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             since_ms=since_ms,
             is_silent=False,
             has_timed_out=False,
+            has_failed=False,
         )
     if state != before:
         _set_state(catalog, command.node, record, states, state)
@@ -119,7 +120,9 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     if before is None:
         return _unknown_check(command)
     catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
-    state = replace(_with_cause(before, command), output=cut_output(command.output))
+    has_failed = command.is_answered and command.status == "critical"
+    output = cut_output(command.output)
+    state = replace(_with_cause(before, command), output=output, has_failed=has_failed)
     if before.status != command.status:
         state = replace(state, status=command.status, since_ms=catalog.now_ms)
         if state.is_silent and is_agent_session(state):
@@ -324,7 +327,9 @@ def _update_record(
     """Update an instance's record if any of the given values differs from the stored one."""
     if silence is None or silence.is_of_checks:
         silence = catalog.checks.silence_of(key_of(record))
-    if (health, why, silence) == (record.health, record.why, record.silence):
+    has_failed = catalog.checks.has_failed(key_of(record))
+    stored = record.health, record.why, record.silence, record.has_failed_check
+    if (health, why, silence, has_failed) == stored:
         return
     shown = replace(
         record,
@@ -334,6 +339,7 @@ def _update_record(
         suspect=silence is not None,
         revision=catalog.revision,
         silence=silence,
+        has_failed_check=has_failed,
     )
     service = catalog.services.by_name[record.instance.service]
     catalog.services.put(service, record, shown)

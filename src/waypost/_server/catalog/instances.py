@@ -167,7 +167,16 @@ def _register_again(
     if not is_same_session and before.session:
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
     record = Record(
-        given, health, since_ms, why, bool(silence), session_id, catalog.revision, silence, cause
+        given,
+        health,
+        since_ms,
+        why,
+        bool(silence),
+        session_id,
+        catalog.revision,
+        silence,
+        cause,
+        before.has_failed_check,
     )
     is_start = given.version != held.version or (
         before.health == "draining" and health != "draining"

@@ -29,6 +29,7 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import Channel, Receiver
+from waypost._server.registry.reads.watches import Confirmations
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -45,8 +46,8 @@ from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, Waypo
 
 log = logging.getLogger("waypost.cluster")
 
-_decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int]).decode
-_decode_seen = msgspec.msgpack.Decoder(tuple[int, int, list[str]]).decode
+_decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int, str]).decode
+_decode_seen = msgspec.msgpack.Decoder(tuple[Confirmations, list[str]]).decode
 
 
 class Cluster:
@@ -170,14 +171,16 @@ class Cluster:
         node.sessions.renewed(held, node.clock())
         return b""
 
-    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
+    async def all_seen(
+        self, service: str, revision: int, deadline_ms: int, instance_id: str = ""
+    ) -> Drained:
         """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
         A node that is not connected is reported instead of awaited. Otherwise, every drain would
         last until its deadline while one node is down. After ``MISSING_NS`` its clients have moved,
         so it is reported only if another node is still connected to it.
         """
-        body = peer_frames.encode((service, revision, deadline_ms))
+        body = peer_frames.encode((service, revision, deadline_ms, instance_id))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
         connected, since_ns = list(self.peers.present), self._clock() - MISSING_NS
         absent = self.serving - {self._me.name, *(hello.name for hello in connected)}
@@ -185,33 +188,34 @@ class Cluster:
             name for name in absent if max(self._started_ns, self.last_contact_ns(name)) > since_ns
         }
 
-        async def count_at(peer: PeerHello) -> tuple[int, int]:
+        async def count_at(peer: PeerHello) -> Confirmations:
             try:
                 response = await self.calls.call(peer.nid, SEEN, body, within_s)
             except WaypostError as error:
                 log.info("A peer did not confirm the drain of %s: %s", service, error)
                 unreached.add(peer.name)
-                return 0, 0
-            watchers, unseen, its_peers = _decode_seen(response)
+                return Confirmations(0, 0)
+            counts, its_peers = _decode_seen(response)
             unreached.update(absent.intersection(its_peers))
-            return watchers, unseen
+            return counts
 
         counts = await asyncio.gather(*map(count_at, connected))
         return Drained(
             revision,
-            watchers=sum(watchers for watchers, _ in counts),
-            unseen=sum(unseen for _, unseen in counts),
+            watchers=sum(each.watchers for each in counts),
+            unseen=sum(each.unseen for each in counts),
+            connections=sum(each.connections for each in counts),
             unreached=tuple(sorted(unreached)),
         )
 
     async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        service, revision, deadline_ms = _decode_drain(body)
+        service, revision, deadline_ms, instance_id = _decode_drain(body)
         # Catch up with the log first. This node cannot send a revision to its watchers until the
         # node has applied that revision.
         await self._node.barrier()
         watches = self._node.observers.watches
-        watchers, unseen = await watches.all_seen(service, revision, deadline_ms / 1000)
-        return peer_frames.encode((watchers, unseen, [hello.name for hello in self.peers.present]))
+        counts = await watches.all_seen(service, revision, deadline_ms / 1000, instance_id)
+        return peer_frames.encode((counts, [hello.name for hello in self.peers.present]))
 
     def members(self) -> list[MemberView]:
         return self.membership.state().members

@@ -60,7 +60,9 @@ class NoPeers:
     async def handle(self, request: ClusterRequest) -> ClusterState:
         raise Rejected(_IN_MEMORY)
 
-    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
+    async def all_seen(
+        self, service: str, revision: int, deadline_ms: int, instance_id: str = ""
+    ) -> Drained:
         return Drained(revision, watchers=0, unseen=0, unreached=())
 
     async def call_owner(self, name: str, session: str) -> None:

@@ -105,7 +105,9 @@ class PeerNodes(PeerChannels, Protocol):
         """Perform a client's membership request and return the cluster's state."""
         ...
 
-    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
+    async def all_seen(
+        self, service: str, revision: int, deadline_ms: int, instance_id: str = ""
+    ) -> Drained:
         """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
         Returns:

@@ -317,6 +317,16 @@ async def test_silent_server_is_probed_without_pings(is_alive: bool, has_respons
     assert not server.received(ngh2.PingReceived)
 
 
+async def test_patient_client_waits_for_a_silent_server() -> None:
+    client, server = await connected()
+    client.open_connections.is_patient = True
+    response = send(client)
+    for _ in range(2 * (PROBE_REQUEST_AFTER_S + PROBE_TIMEOUT_S)):
+        client.close_if_unused()
+    await exchange(server)
+    assert not response.errors
+
+
 @pytest.mark.parametrize("has_response", [False, True])
 async def test_client_sends_the_last_frame_while_a_request_waits(has_response: bool) -> None:
     client, server = await connected()

@@ -173,7 +173,7 @@ async def test_drain_waits_until_every_watcher_has_confirmed() -> None:
     assert not drain.done()
     harness.watches.confirmed(second, 2)
 
-    assert await drain == (2, 0)
+    assert await drain == (2, 0, 0)
 
 
 async def test_drain_counts_unconfirmed_watchers_at_its_deadline() -> None:
@@ -181,7 +181,7 @@ async def test_drain_counts_unconfirmed_watchers_at_its_deadline() -> None:
     harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
     harness.apply(register("orders", 1))
 
-    assert await harness.watches.all_seen("orders", 1, 0.01) == (1, 1)
+    assert await harness.watches.all_seen("orders", 1, 0.01) == (1, 1, 0)
 
 
 async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
@@ -204,7 +204,7 @@ async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
     assert (requests, drain.done()) == ([3], False)
 
     harness.watches.confirmed(watcher, 3)
-    assert await drain == (1, 0)
+    assert await drain == (1, 0, 0)
 
 
 async def test_drain_stops_waiting_for_an_ended_watch() -> None:
@@ -216,7 +216,7 @@ async def test_drain_stops_waiting_for_an_ended_watch() -> None:
 
     harness.watches.end(watcher)
 
-    assert await drain == (1, 0)
+    assert await drain == (1, 0, 0)
 
 
 async def test_future_revision_does_not_count_as_a_confirmation() -> None:
@@ -227,7 +227,7 @@ async def test_future_revision_does_not_count_as_a_confirmation() -> None:
     harness.apply(register("orders", 1, "2"))
 
     assert reader.revisions == [1, 2]
-    assert await harness.watches.all_seen("orders", 2, 0.01) == (1, 1)
+    assert await harness.watches.all_seen("orders", 2, 0.01) == (1, 1, 0)
 
 
 async def test_delivery_counts_for_a_reader_that_never_confirms() -> None:
@@ -241,7 +241,7 @@ async def test_delivery_counts_for_a_reader_that_never_confirms() -> None:
     reader.is_slow = False
     harness.watches.catch_up(watcher)
 
-    assert await drain == (1, 0)
+    assert await drain == (1, 0, 0)
 
 
 def test_watch_of_an_unchanged_service_resumes_after_compaction() -> None:

@@ -147,7 +147,7 @@ class ServiceSubscription(PushSubscription):
 
     def confirm(self) -> None:
         for watcher in self._watchers:
-            self._reads.confirm_watch(watcher, self._revision)
+            self._reads.confirm_watch(watcher, self._revision, {})
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self.changed()

@@ -136,7 +136,7 @@ def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckComma
         command = replace(command, check=check)
     if isinstance(command, ReportCheck):
         # Only the registry can observe a silence or a timeout.
-        command = replace(command, is_silent=False, has_timed_out=False)
+        command = replace(command, is_silent=False, has_timed_out=False, is_answered=True)
     if isinstance(command, PutNode | DropNode) or not command.service:
         return command
     return _with_canonical_service(command)

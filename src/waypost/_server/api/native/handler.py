@@ -309,7 +309,8 @@ class RequestHandler:
             self._require(kind, _ADMIN_ACTIONS.get(kind, "send this request"))
         match kind:
             case wire.SEEN:
-                self._watches.seen(frame_id, wire.decode_number(body))
+                seen = wire.decode_seen(body)
+                self._watches.seen(frame_id, *((seen, {}) if isinstance(seen, int) else seen))
             case wire.HELLO:
                 self._hello(frame_id, wire.decode_hello(body))
             case wire.ATTACH:

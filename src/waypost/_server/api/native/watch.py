@@ -387,11 +387,13 @@ class NativeWatches:
             # Both refer to the watch, and the cycles would delay freeing them.
             del native.watcher, native.consumer
 
-    def seen(self, watch_id: int, revision: int) -> None:
+    def seen(self, watch_id: int, revision: int, connections: dict[str, int]) -> None:
         """Record that the client has applied the watch's updates up to ``revision``."""
         native = self._open.get(watch_id)
         if native is not None:
-            native.reads.confirm_watch(native.watcher, min(revision, native.watcher.sent))
+            native.reads.confirm_watch(
+                native.watcher, min(revision, native.watcher.sent), connections
+            )
 
     def catch_up(self) -> None:
         """Send pending updates for each watch until none are left or the write buffer is full."""

@@ -710,6 +710,8 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     """The number of those watchers that have not confirmed the drain."""
     unreached: list[str]
     """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
+    connections: int
+    """The TCP connections, WebSockets and streams that Waypost's own callers have open."""
 
 
 class BatchResult(msgspec.Struct, frozen=True, gc=False):

@@ -134,7 +134,11 @@ async def drain(call: Call, body: OperatorDrain) -> Response:
 
 def _drain_report(drained: Drained) -> Response:
     unreached = list(drained.unreached)
-    return json_response(DrainReport(drained.revision, drained.watchers, drained.unseen, unreached))
+    return json_response(
+        DrainReport(
+            drained.revision, drained.watchers, drained.unseen, unreached, drained.connections
+        )
+    )
 
 
 async def deregister(call: Call) -> Response:

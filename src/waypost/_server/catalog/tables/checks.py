@@ -102,6 +102,10 @@ class CheckTable:
         held = self.instances.get(key)
         return () if held is None else held.checks
 
+    def has_failed(self, key: InstanceKey) -> bool:
+        """Return the value of ``Record.has_failed_check`` for an instance."""
+        return any(state.has_failed for state in self.own(key))
+
     def of_node(self, node: NodeName) -> States:
         """Return a node's checks, which apply to all instances on the node."""
         return self.nodes.get(node, ())

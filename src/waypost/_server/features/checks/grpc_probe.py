@@ -128,7 +128,9 @@ class GrpcResponseReader:
         number = message[1] if len(message) >= 2 and message[0] == 0x08 else 0
         status_name = _STATUS_NAMES.get(number, str(number))
         status: CheckStatus = "passing" if number == _SERVING else "critical"
-        return ProbeResult(status, f"gRPC check {self._check.target}: {status_name}")
+        return ProbeResult(
+            status, f"gRPC check {self._check.target}: {status_name}", is_answered=True
+        )
 
     def _failure(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"gRPC check {self._check.target}: {why}")

@@ -165,7 +165,9 @@ class HttpResponseReader:
             if self._check.follow_redirects:
                 elsewhere = _redirected(self._check, code, location)
         text += f" Output: {output}"
-        return ProbeResult(status_of(code), text, elsewhere=elsewhere, http_status=code)
+        return ProbeResult(
+            status_of(code), text, is_answered=True, elsewhere=elsewhere, http_status=code
+        )
 
     def _failure(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"{shown(self._check)}: {why}")

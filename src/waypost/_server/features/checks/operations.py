@@ -119,7 +119,9 @@ class CheckOperations:
         log entry.
         """
         output = cut_output(output)
-        command = ReportCheck(service, instance_id, node, check_id, status, output)
+        command = ReportCheck(
+            service, instance_id, node, check_id, status, output, is_answered=True
+        )
         require(command)
         await self._node.freshness.require_majority()
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)

@@ -32,6 +32,8 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
 
     That includes a refusal, which a firewall can send, and an alias whose target is suspect.
     """
+    is_answered: bool = False
+    """Whether the status is the target's own: an HTTP status, a gRPC status or an exit code."""
     elsewhere: Check | None = None
     """The check of a redirect's target, which must be run to get the final result."""
     http_status: int = 0

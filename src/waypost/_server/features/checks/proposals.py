@@ -50,7 +50,8 @@ class Proposals:
     def report(self, entry: RosterEntry, result: ProbeResult) -> None:
         """Propose a new status and output for a check."""
         status, output = result.status, result.output
-        self.offer(entry, ReportCheck(*entry.key, status, output, result.is_silent, result.is_slow))
+        causes = result.is_silent, result.is_slow, result.is_answered
+        self.offer(entry, ReportCheck(*entry.key, status, output, *causes))
 
     def offer(self, entry: RosterEntry, *commands: Command) -> None:
         """Propose commands for a check, unless the node is overloaded or has no quorum."""

@@ -96,7 +96,9 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
     if code < 0:
         return ProbeResult("critical", f"{name} was killed by signal {-code}.\n{output.text}")
     return ProbeResult(
-        _STATUSES.get(code, "critical"), output.text or f"{name} exited with code {code}."
+        _STATUSES.get(code, "critical"),
+        output.text or f"{name} exited with code {code}.",
+        is_answered=True,
     )
 
 

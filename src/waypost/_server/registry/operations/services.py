@@ -332,16 +332,21 @@ class NodeRegistry:
         # receive that write's revision.
         revision = self.visible().record(service, instance_id).revision
         watches, peers = self.node.observers.watches, self.node.peers
-        remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms))
+        remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms, instance_id))
         try:
             # Count the local watchers now. A task would start too late to count a blocking query,
             # which stops watching as soon as it has seen the change.
-            watchers, unseen = await watches.all_seen(service, revision, deadline_ms / 1000)
+            own = await watches.all_seen(service, revision, deadline_ms / 1000, instance_id)
             others = await remote
         finally:
             remote.cancel()
-        watchers, unseen = watchers + others.watchers, unseen + others.unseen
-        return Drained(revision, watchers, unseen, others.unreached)
+        return Drained(
+            revision,
+            own.watchers + others.watchers,
+            own.unseen + others.unseen,
+            others.unreached,
+            connections=own.connections + others.connections,
+        )
 
     def _may_have_usable_instance(self, service: str) -> bool:
         sites = () if self._sites is None else self._sites.others.values()

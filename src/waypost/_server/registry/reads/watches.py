@@ -27,10 +27,10 @@ catalog's revision.
 import asyncio
 from bisect import bisect
 from collections import ChainMap
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -144,6 +144,7 @@ class Watcher:
     __slots__ = (
         "awaited",
         "confirms",
+        "has_connections",
         "is_active",
         "is_dropped",
         "is_lagging",
@@ -178,6 +179,8 @@ class Watcher:
         """The highest revision that the client was asked to confirm."""
         self.seen = 0
         """The highest confirmed revision. The client has usually applied later ones too."""
+        self.has_connections = False
+        """Whether the client had connections to a draining instance at its last confirmation."""
         self.is_lagging = False
         self.is_dropped = False
         """Whether the client has lost its connection, and may keep calling the same instances."""
@@ -200,13 +203,22 @@ class Watcher:
             self.send_request(self.sent)
 
 
+class Confirmations(NamedTuple):
+    """The responses of one node's watchers to a drain. ``Drained`` describes the fields."""
+
+    watchers: int
+    unseen: int
+    connections: int = 0
+
+
 class _Barrier:
     """The watchers for which one drain is waiting."""
 
-    __slots__ = ("done", "revision", "service", "total", "waiting")
+    __slots__ = ("connections", "done", "instance_id", "revision", "service", "total", "waiting")
 
-    def __init__(self, service: str, revision: int) -> None:
-        self.service = service
+    def __init__(self, service: str, revision: int, instance_id: str) -> None:
+        self.service, self.instance_id = service, instance_id
+        self.connections = 0
         self.revision = revision
         self.total = 0
         self.waiting: set[Watcher] = set()
@@ -217,6 +229,8 @@ class _Barrier:
         revision = self.revision
         self.total += len(watchers)
         for watcher in watchers:
+            if watcher.has_connections:  # Its count is out of date, so it must confirm again.
+                watcher.seen = watcher.requested = 0
             if (watcher.seen if watcher.confirms else watcher.sent) < revision:
                 self.waiting.add(watcher)
                 watcher.awaited = max(watcher.awaited, revision)
@@ -440,34 +454,36 @@ class Watches:
             if self._barriers:
                 self._advance_drains(watcher)
 
-    def confirmed(self, watcher: Watcher, revision: int) -> None:
-        """Record that a watcher has applied all changes up to ``revision``."""
-        watcher.seen = max(watcher.seen, revision)
+    def confirmed(
+        self, watcher: Watcher, revision: int, connections: Mapping[str, int] = {}
+    ) -> None:
+        """Record that a watcher has applied all changes up to ``revision``.
+
+        ``connections`` has the number that the watcher has open to each draining instance.
+        """
+        watcher.seen, watcher.has_connections = max(watcher.seen, revision), bool(connections)
         if self._barriers:
             for barrier in self._barriers:
-                if watcher.seen >= barrier.revision:
-                    barrier.waiting.discard(watcher)
+                if watcher.seen >= barrier.revision and watcher in barrier.waiting:
+                    barrier.waiting.remove(watcher)
+                    barrier.connections += connections.get(barrier.instance_id, 0)
             self._release()
 
-    async def all_seen(self, service: str, revision: int, timeout_s: float) -> tuple[int, int]:
-        """Wait until every watcher of a service has applied ``revision``.
-
-        Returns:
-            The total number of watchers, and the number that did not acknowledge the revision in
-            time.
-        """
+    async def all_seen(
+        self, service: str, revision: int, timeout_s: float, instance_id: str = ""
+    ) -> Confirmations:
+        """Wait until every watcher of a service has applied the ``revision`` of a drain."""
+        barrier = _Barrier(service, revision, instance_id)
         relayed = asyncio.gather(*(relay(service, timeout_s) for relay in self.relays))
         try:
-            counts = [await self._watchers_seen(service, revision, timeout_s), *await relayed]
+            counts = [await self._watchers_seen(barrier, timeout_s), *await relayed]
         finally:
             relayed.cancel()
-        return sum(total for total, _ in counts), sum(unseen for _, unseen in counts)
+        watchers, unseen = map(sum, zip(*counts, strict=True))
+        return Confirmations(watchers, unseen, barrier.connections)
 
-    async def _watchers_seen(
-        self, service: str, revision: int, timeout_s: float
-    ) -> tuple[int, int]:
-        barrier = _Barrier(service, revision)
-        for name in (service, ALL):
+    async def _watchers_seen(self, barrier: _Barrier, timeout_s: float) -> tuple[int, int]:
+        for name in (barrier.service, ALL):
             barrier.add(self._by_service.get(name, ()))
         if not barrier.waiting:
             return barrier.total, 0

@@ -187,8 +187,10 @@ class FilteredView(ReadView):
     def end_watch(self, watcher: Watcher) -> None:
         self._whole.end_watch(watcher)
 
-    def confirm_watch(self, watcher: Watcher, revision: Revision) -> None:
-        self._whole.confirm_watch(watcher, revision)
+    def confirm_watch(
+        self, watcher: Watcher, revision: Revision, connections: dict[str, int]
+    ) -> None:
+        self._whole.confirm_watch(watcher, revision, connections)
 
     def resume_watch(self, watcher: Watcher) -> None:
         self._whole.resume_watch(watcher)

@@ -186,7 +186,9 @@ class ReadView(ABC):
         """Stop a watch."""
 
     @abstractmethod
-    def confirm_watch(self, watcher: Watcher, revision: Revision) -> None:
+    def confirm_watch(
+        self, watcher: Watcher, revision: Revision, connections: dict[str, int]
+    ) -> None:
         """Record that a reader has applied everything up to a revision."""
 
     @abstractmethod

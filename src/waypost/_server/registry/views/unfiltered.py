@@ -123,8 +123,10 @@ class LocalView(ReadView):
     def end_watch(self, watcher: Watcher) -> None:
         self._watches.end(watcher)
 
-    def confirm_watch(self, watcher: Watcher, revision: Revision) -> None:
-        self._watches.confirmed(watcher, revision)
+    def confirm_watch(
+        self, watcher: Watcher, revision: Revision, connections: dict[str, int]
+    ) -> None:
+        self._watches.confirmed(watcher, revision, connections)
 
     def resume_watch(self, watcher: Watcher) -> None:
         self._watches.catch_up(watcher)

@@ -249,7 +249,13 @@ async def test_drained_instance_is_not_resolved(rest: RestHarness) -> None:
 
     drained = await rest.post(WEB_1 + "/drain", {"deadline": 1}, 200)
 
-    assert drained == {"revision": rest.node.revision, "watchers": 0, "unseen": 0, "unreached": []}
+    assert drained == {
+        "revision": rest.node.revision,
+        "watchers": 0,
+        "unseen": 0,
+        "unreached": [],
+        "connections": 0,
+    }
     assert [i["id"] for i in (await rest.get(path_of("web")))["instances"]] == ["web-2"]
 
 

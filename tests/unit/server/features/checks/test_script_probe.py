@@ -32,11 +32,13 @@ async def run_script(*args: str, timeout_ms: int = 60_000) -> ProbeResult:
 async def test_exit_code_sets_the_status_and_both_streams_are_kept(code: int, status: str) -> None:
     result = await run_script("sh", "-c", f"echo fine; echo indeed >&2; exit {code}")
 
-    assert result == ProbeResult(status, "fine\nindeed\n")
+    assert result == ProbeResult(status, "fine\nindeed\n", is_answered=True)
 
 
 async def test_silent_script_reports_its_exit_code() -> None:
-    assert await run_script("false") == ProbeResult("warning", "false exited with code 1.")
+    assert await run_script("false") == ProbeResult(
+        "warning", "false exited with code 1.", is_answered=True
+    )
 
 
 async def test_missing_program_is_critical() -> None:
@@ -47,7 +49,9 @@ async def test_missing_program_is_critical() -> None:
 
 
 async def test_arguments_are_not_interpreted_by_a_shell() -> None:
-    assert await run_script("echo", "$HOME; false") == ProbeResult("passing", "$HOME; false\n")
+    assert await run_script("echo", "$HOME; false") == ProbeResult(
+        "passing", "$HOME; false\n", is_answered=True
+    )
 
 
 async def test_script_gets_no_stdin_and_no_credentials(
@@ -91,7 +95,7 @@ async def test_probe_ends_although_a_child_holds_the_output_open(
 
     result = await run_script("sh", "-c", f"echo fine; sleep 100 & echo $! > {pid}")
 
-    assert result == ProbeResult("passing", "fine\n")
+    assert result == ProbeResult("passing", "fine\n", is_answered=True)
     left = int(pid.read_text())
     assert is_alive(left)
     os.kill(left, signal.SIGKILL)

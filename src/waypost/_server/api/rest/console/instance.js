@@ -90,13 +90,13 @@ function actions({ id, incarnation, weight, cause }, path) {
     "只要实例健康，消费者就会重新向它发起调用。",
   );
   async function drain(form) {
-    const { watchers, unseen, unreached } = await send("PUT", `${path}/drain`, { why: form.why, deadline: 5 });
+    const { watchers, unseen, unreached, connections } = await send("PUT", `${path}/drain`, { why: form.why, deadline: 5 });
     const seen = watchers - unseen;
     const nodes = unreached.join(", ");
     return t(
-      `Drained. ${seen} of ${watchers} watchers have confirmed.` +
+      `${connections ? `Draining. Open connections: ${connections}.` : "Drained."} ${seen} of ${watchers} watchers have confirmed.` +
         (nodes && ` Watchers on unreachable nodes (${nodes}) are not counted.`),
-      `已摘流，${watchers} 个订阅者中 ${seen} 个已确认。` + (nodes && `不可达节点（${nodes}）上的订阅者未计入。`),
+      `${connections ? `正在摘流，仍有 ${connections} 个连接。` : "已摘流，"}${watchers} 个订阅者中 ${seen} 个已确认。` + (nodes && `不可达节点（${nodes}）上的订阅者未计入。`),
     );
   }
   return [

@@ -1,0 +1,68 @@
+"""Notices a TCP peer whose machine has vanished, without ending one that has only stopped reading.
+
+Keepalive probes cover an idle connection, but the kernel sends none while it has data to deliver.
+``TCP_USER_TIMEOUT`` would cover that case, but it also ends a connection whose peer acknowledges
+every probe of its full window. This module therefore reads the kernel's counters, which needs
+Linux. Other systems have only the keepalive probes and their own limit on retransmissions.
+
+Source: tcp(7), and ``struct tcp_info`` in Linux's ``include/uapi/linux/tcp.h``.
+"""
+
+import asyncio
+import socket
+import struct
+import sys
+from contextlib import suppress
+from typing import Final
+
+SILENCE_S: Final = 25
+"""How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s."""
+_UNANSWERED_MIN: Final = 2
+"""One unanswered packet proves nothing, because it may have just been sent."""
+_TCP_INFO: Final = struct.Struct("=2xBB48xII")
+"""The retransmissions, the probes, and the milliseconds since the last data and acknowledgment."""
+_OPTIONS: Final = {
+    getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None): (10, 10),
+    getattr(socket, "TCP_KEEPINTVL", None): (3, 60),
+    getattr(socket, "TCP_KEEPCNT", None): (6, 120),
+    # This is TCP_RTO_MAX_MS of Linux 6.15. By default, probes of a full window are 120 s apart.
+    44 if sys.platform == "linux" else None: (10_000, 120_000),
+}
+"""The usual and the patient value of each option. The probes give up after 28 s, or two hours."""
+
+
+class Keepalive:
+    """Watches the peer of one connection."""
+
+    __slots__ = ("_is_patient", "_transport", "_wait_s")
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport, self._wait_s = transport, 0
+        self._is_patient: bool | None = None
+
+    def has_expired(self, *, is_patient: bool) -> bool:
+        """Return True if the peer has vanished. Call this method every second."""
+        if is_patient is not self._is_patient:
+            self._is_patient = is_patient
+            self._set_options(is_patient=is_patient)
+        self._wait_s -= 1
+        if is_patient or self._wait_s > 0 or sys.platform != "linux":
+            return False
+        with suppress(OSError):  # The connection may have just ended.
+            if sock := self._transport.get_extra_info("socket"):
+                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                retransmissions, probes, *silent_ms = _TCP_INFO.unpack(info)
+                self._wait_s = SILENCE_S - min(silent_ms) // 1000
+                unanswered: int = max(retransmissions, probes)
+                return self._wait_s <= 0 and unanswered >= _UNANSWERED_MIN
+        return False
+
+    def _set_options(self, *, is_patient: bool) -> None:
+        if not (sock := self._transport.get_extra_info("socket")):
+            return
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, values in _OPTIONS.items():
+            if option is not None:
+                with suppress(OSError):  # The kernel may be older than the option.
+                    sock.setsockopt(socket.IPPROTO_TCP, option, values[is_patient])

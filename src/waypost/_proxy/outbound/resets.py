@@ -1,0 +1,52 @@
+"""Decides when a long-lived connection must leave its instance.
+
+A reset interrupts whatever the connection carries, so it needs a fact about the instance. Silence,
+a timeout, an eviction and a deregistration may only mean that the registry has lost contact.
+
+Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a timeout.
+"""
+
+from collections.abc import Iterable
+
+from waypost._protocol.routing.preference import REJECTED, tier_of
+from waypost._protocol.routing.queries import matching
+from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost.model import Instance, Query, Record, is_pickable
+
+
+def why_wrong(
+    connected: Instance, now: Record | None, query: Query, rule: RoutingRule | None
+) -> str:
+    """Return the reason why a connection's instance is the wrong one, or "".
+
+    ``connected`` is the instance when the connection was opened, and ``now`` has the same id.
+    """
+    if now is None or is_unconfirmed(now):
+        return ""
+    if _address_of(now.instance) != _address_of(connected):
+        return "it was replaced at another address"
+    if not matching([now], query):
+        return "it no longer has the upstream's tag"
+    if tier_of(rule, now.instance.version) == REJECTED:
+        return "its version was rejected"
+    # Many programs fail their check on purpose while they finish their connections.
+    if now.has_failed_check and now.health != "draining":
+        return "it has answered its health check with a failure"
+    return ""
+
+
+def has_replacement(
+    connected: Instance, serving: Iterable[Record], rule: RoutingRule | None
+) -> bool:
+    """Return True if a new connection would reach a healthy instance at another address."""
+    return any(
+        is_pickable(each)
+        and tier_of(rule, each.instance.version) != REJECTED
+        and _address_of(each.instance) != _address_of(connected)
+        for each in serving
+    )
+
+
+def _address_of(instance: Instance) -> tuple[str, int]:
+    return instance.host, instance.port

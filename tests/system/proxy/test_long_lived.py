@@ -1,0 +1,160 @@
+"""Long-lived connections follow their instance, and a drain counts them."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from urllib.parse import urlsplit
+
+import grpc
+import pytest
+
+import waypost
+from tests.support.grpc_replicas import grpc_replicas
+from tests.support.http_messages import SWITCH, UPGRADE, request
+from tests.support.local_proxy import proxy_url
+from tests.support.nodes import LocalServer
+from tests.support.replicas import replicas
+from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.reports import tally
+from waypost._protocol.reports.traffic import Counts
+from waypost._proxy.outbound.port import LocalPort
+
+_STREAM = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n"
+_OPENINGS = {
+    "tcp": ("tcp://db", b"hello\r\n\r\n", b"hello"),
+    "upgrade": ("db", request(b"GET /", *UPGRADE), SWITCH),
+    "response": ("db", request(b"GET /"), _STREAM),
+}
+"""The upstream, the caller's first bytes and the instance's response."""
+
+
+class Connection:
+    """A connection through the proxy to the instance "a", beside which "b" is healthy."""
+
+    def __init__(self, server: LocalServer, sweeps: list[LocalPort]) -> None:
+        self._server, self._sweeps = server, sweeps
+
+    @asynccontextmanager
+    async def open(self, kind: str) -> AsyncIterator[None]:
+        upstream, first, response = _OPENINGS[kind]
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(response)
+            await asyncio.gather(reader.read(), return_exceptions=True)
+            writer.close()
+
+        self._balancer = waypost.Balancer(str(self._server.native_address))
+        async with await asyncio.start_server(serve, "127.0.0.1") as a, replicas(count=1) as b:
+            self.other_port = b.ports[0]
+            await self.register("a", a.sockets[0].getsockname()[1])
+            async with proxy_url(self._balancer, upstream) as url:
+                self._reader, self.writer = await asyncio.open_connection(
+                    "127.0.0.1", urlsplit(url).port
+                )
+                self.writer.write(first)
+                await self._reader.read(1000)
+                await self.register("b", self.other_port)
+                try:
+                    yield
+                finally:
+                    self.writer.close()
+
+    async def register(self, instance_id: str, port: int) -> None:
+        await self._server.register("db", instance_id, host="127.0.0.1", port=port)
+
+    async def is_open(self) -> bool:
+        """Wait until the proxy has acted on the registry's latest state."""
+        await self._server.node.observers.watches.all_seen("db", self._server.node.revision, 1)
+        self._sweeps.clear()
+        await wait_until(lambda: len(self._sweeps) > 1, "the proxy has looked twice")
+        return not (self._reader.exception() or self._reader.at_eof())
+
+
+@pytest.fixture
+def connection(server: LocalServer, monkeypatch: pytest.MonkeyPatch) -> Connection:
+    sweeps, sweep = list[LocalPort](), LocalPort.sweep
+    monkeypatch.setattr("waypost._proxy.server.SWEEP_S", 0.02)
+    monkeypatch.setattr(LocalPort, "sweep", lambda port: (sweep(port), sweeps.append(port)))
+    return Connection(server, sweeps)
+
+
+@pytest.mark.parametrize("kind", _OPENINGS)
+async def test_replaced_instance_loses_its_connections_without_an_error(
+    server: LocalServer, connection: Connection, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts = Counts()
+    server.features.traffic.on_counts.append(lambda _, __, rows, ___: counts.add(rows[0].counts))
+    async with connection.open(kind):
+        assert await connection.is_open()
+        await connection.register("a", connection.other_port)
+        if kind == "response":
+            assert await connection.is_open()
+            monkeypatch.setattr(tally, "STREAM_S", 0)
+        assert not await connection.is_open()
+        await wait_until(lambda: counts.requests == 1, "the connection is reported")
+    assert not counts.errors
+
+
+async def test_setting_keeps_the_connections(server: LocalServer, connection: Connection) -> None:
+    async with connection.open("tcp"):
+        declared = DeclaredService(calls=CallSettings(keep_connections=True))
+        request = ConfigurationRequest("apply", Apply("test", {"db": declared}))
+        await server.features.configuration.handle(request)
+        await connection.register("a", connection.other_port)
+        assert await connection.is_open()
+
+
+@pytest.mark.parametrize(
+    ("fault", "stays"), [("503", False), ("hangs", True), ("closes", True), ("refuses", True)]
+)
+async def test_only_an_answered_check_resets(
+    server: LocalServer, connection: Connection, fault: str, stays: bool
+) -> None:
+    async with connection.open("tcp"), replicas(*[fault] * 1000, count=1, dead=1) as checked:
+        target = f"http://127.0.0.1:{checked.ports[fault == 'refuses']}/"
+        check = Check("http", kind="http", target=target, interval_ms=1000, timeout_ms=200)
+        await server.features.checks.put("db", "a", check, status="passing")
+        catalog = server.node.catalog
+        await wait_until(lambda: catalog.find("db", "a").health == "critical", "the check fails")
+        assert await connection.is_open() is stays
+
+
+async def test_stream_of_a_replaced_instance_ends_with_the_reason(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tally, "STREAM_S", 0)
+    async with grpc_replicas() as group:
+        await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
+        async with (
+            proxy_url(waypost.Balancer(str(server.native_address))) as url,
+            grpc.aio.insecure_channel(url.removeprefix("http://")) as channel,
+        ):
+            stream = channel.stream_stream("/t.T/Many")(timeout=TIMEOUT_S)
+            await stream.write(b"a")
+            assert await stream.read() == b"a"
+            await server.register("orders", "a", host="127.0.0.1", port=group.ports[1])
+            assert await stream.code() is grpc.StatusCode.UNAVAILABLE
+            assert "replaced at another address" in await stream.details()
+
+
+@pytest.mark.parametrize("kind", _OPENINGS)
+async def test_each_drain_counts_the_open_connections(
+    server: LocalServer, connection: Connection, kind: str
+) -> None:
+    async with connection.open(kind), waypost.connect(str(server.native_address)) as registry:
+        assert (await registry.drain("db", "a")).connections == 1
+        assert await connection.is_open()
+        assert (await registry.drain("db", "a")).connections == 1
+        assert (await registry.drain("db", "b")).connections == 0
+        connection.writer.close()
+
+        async def is_drained() -> bool:
+            return not (await registry.drain("db", "a")).connections
+
+        await wait_until(is_drained, "the connection has ended")
