@@ -21,14 +21,15 @@ _UNANSWERED_MIN: Final = 2
 """One unanswered packet proves nothing, because it may have just been sent."""
 _TCP_INFO: Final = struct.Struct("=2xBB48xII")
 """The retransmissions, the probes, and the milliseconds since the last data and acknowledgment."""
-_OPTIONS: Final = {
-    getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None): (10, 10),
-    getattr(socket, "TCP_KEEPINTVL", None): (3, 60),
-    getattr(socket, "TCP_KEEPCNT", None): (6, 120),
-    # This is TCP_RTO_MAX_MS of Linux 6.15. By default, probes of a full window are 120 s apart.
-    44 if sys.platform == "linux" else None: (10_000, 120_000),
-}
-"""The usual and the patient value of each option. The probes give up after 28 s, or two hours."""
+_TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
+"""An option of Linux 6.15. Without it, the probes of a full window are up to 120 s apart."""
+_OPTIONS: Final = (
+    (getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None), 10, 10),
+    (getattr(socket, "TCP_KEEPINTVL", None), 3, 60),
+    (getattr(socket, "TCP_KEEPCNT", None), 6, 120),
+    (_TCP_RTO_MAX_MS, 10_000, 120_000),
+)
+"""Each option with its usual and its patient value. Probes give up after 28 s, or two hours."""
 
 
 class Keepalive:
@@ -62,7 +63,7 @@ class Keepalive:
             return
         with suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, values in _OPTIONS.items():
+        for option, usual, patient in _OPTIONS:
             if option is not None:
                 with suppress(OSError):  # The kernel may be older than the option.
-                    sock.setsockopt(socket.IPPROTO_TCP, option, values[is_patient])
+                    sock.setsockopt(socket.IPPROTO_TCP, option, patient if is_patient else usual)

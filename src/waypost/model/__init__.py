@@ -263,7 +263,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         silence: The details about a suspect instance, or None.
         cause: The reason in a form that programs can compare, unlike ``why``.
         has_failed_check: Whether the instance has answered one of its checks with a failure.
-            A timeout or a refused connection is no answer.
+            A timeout or a refused connection does not count.
     """
 
     instance: Instance

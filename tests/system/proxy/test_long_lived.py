@@ -20,7 +20,6 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.reports import tally
 from waypost._protocol.reports.traffic import Counts
 from waypost._proxy.outbound.port import LocalPort
 
@@ -49,11 +48,11 @@ class Connection:
             await asyncio.gather(reader.read(), return_exceptions=True)
             writer.close()
 
-        self._balancer = waypost.Balancer(str(self._server.native_address))
+        self.balancer = waypost.Balancer(str(self._server.native_address))
         async with await asyncio.start_server(serve, "127.0.0.1") as a, replicas(count=1) as b:
             self.other_port = b.ports[0]
             await self.register("a", a.sockets[0].getsockname()[1])
-            async with proxy_url(self._balancer, upstream) as url:
+            async with proxy_url(self.balancer, upstream) as url:
                 self._reader, self.writer = await asyncio.open_connection(
                     "127.0.0.1", urlsplit(url).port
                 )
@@ -71,9 +70,13 @@ class Connection:
     async def is_open(self) -> bool:
         """Wait until the proxy has acted on the registry's latest state."""
         await self._server.node.observers.watches.all_seen("db", self._server.node.revision, 1)
+        await self.wait_for_sweep()
+        return not (self._reader.exception() or self._reader.at_eof())
+
+    async def wait_for_sweep(self) -> None:
         self._sweeps.clear()
         await wait_until(lambda: len(self._sweeps) > 1, "the proxy has looked twice")
-        return not (self._reader.exception() or self._reader.at_eof())
+        self.port = self._sweeps[0]
 
 
 @pytest.fixture
@@ -95,7 +98,7 @@ async def test_replaced_instance_loses_its_connections_without_an_error(
         await connection.register("a", connection.other_port)
         if kind == "response":
             assert await connection.is_open()
-            monkeypatch.setattr(tally, "STREAM_S", 0)
+            monkeypatch.setattr("waypost._proxy.outbound.port.LONG_LIVED_S", 0)
         assert not await connection.is_open()
         await wait_until(lambda: counts.requests == 1, "the connection is reported")
     assert not counts.errors
@@ -125,10 +128,39 @@ async def test_only_an_answered_check_resets(
         assert await connection.is_open() is stays
 
 
+async def test_ejected_instance_is_no_replacement(
+    connection: Connection, server: LocalServer
+) -> None:
+    async with connection.open("response"):
+        assert await connection.is_open()
+        service = (await connection.balancer._router.find_async("db.waypost")).service
+        service.pool.find("b").ejection.returns_ns = 2**63
+        instance = service.pool.find("a").instance
+        await server.features.checks.put("db", "a", Check("own", ttl_ms=60_000))
+        await server.features.checks.report("db", "a", "own", "critical", "no")
+        assert await connection.is_open()
+        assert not connection.port._why_reset(service, instance)
+        service.pool.find("b").ejection.returns_ns = 0
+        assert connection.port._why_reset(service, instance)
+
+
+async def test_static_instance_needs_no_tag(connection: Connection) -> None:
+    async with (
+        replicas(count=2) as group,
+        proxy_url(group.balancer(), "tcp://primary.orders.service.waypost") as url,
+    ):
+        reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(url).port)
+        await wait_until(lambda: group.accepted, "the proxy has connected")
+        await connection.wait_for_sweep()
+        writer.write(request(b"GET /"))
+        assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
+        writer.close()
+
+
 async def test_stream_of_a_replaced_instance_ends_with_the_reason(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tally, "STREAM_S", 0)
+    monkeypatch.setattr("waypost._proxy.outbound.port.LONG_LIVED_S", 0)
     async with grpc_replicas() as group:
         await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
         async with (

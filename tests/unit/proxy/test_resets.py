@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._proxy.outbound.resets import has_replacement, why_wrong
-from waypost.model import Instance, Query, Record, Silence
+from waypost.model import SITE_KEY, Instance, Query, Record, Silence
 
 CONNECTED = Instance("db", "a", "127.0.0.1", 5001, version="2", tags=("primary",))
 PRIMARY = Query(tags=("primary",))
@@ -38,6 +38,7 @@ def test_fact_makes_an_instance_wrong(now: Record, rule: RoutingRule | None, why
     [
         (None, REJECTING),
         (record(health="critical"), None),
+        (record(instance={"port": 5002, "meta": {SITE_KEY: "west"}}), None),
         (record(health="draining", has_failed_check=True), None),
         (record(suspect=True, silence=Silence("session", 0, 0)), None),
         (record(instance={"port": 5002}, suspect=True, silence=Silence("restore", 0, 0)), None),

@@ -193,8 +193,8 @@ class CallsTable(_Table, frozen=True, kw_only=True):
     keep_connections: Annotated[
         bool | UnsetType,
         _about(
-            "Whether the proxy keeps long-lived connections after a failover, a rollback or 30 s "
-            "of silence. By default, it resets them."
+            "Whether the proxy keeps long-lived connections after a failover, a rollback or a "
+            "network interruption. By default, it resets them."
         ),
     ] = UNSET
 

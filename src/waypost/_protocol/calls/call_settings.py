@@ -60,7 +60,7 @@ class CallSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     server_name: str | None = None
     """The `Host` and the TLS name for all instances, instead of the name in the caller's URL."""
     keep_connections: bool | None = None
-    """Whether the proxy keeps long-lived connections to a wrong or a silent instance."""
+    """Whether the proxy keeps long-lived connections after a failover or an interruption."""
 
 
 NO_CALL_SETTINGS: Final = CallSettings()

@@ -577,12 +577,13 @@ encode = msgspec.msgpack.Encoder().encode
 decode_hello = msgspec.msgpack.Decoder(Hello).decode
 decode_welcome = msgspec.msgpack.Decoder(Welcome).decode
 decode_login_token = msgspec.msgpack.Decoder(LoginToken).decode
-_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 decode_text = msgspec.msgpack.Decoder(str).decode
 decode_nodes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_bytes = msgspec.msgpack.Decoder(bytes).decode
 decode_number = msgspec.msgpack.Decoder(int).decode
-decode_seen = msgspec.msgpack.Decoder(int | tuple[int, dict[str, _Count]]).decode
+decode_seen = msgspec.msgpack.Decoder(
+    int | tuple[int, dict[str, Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]]]
+).decode
 decode_holding = msgspec.msgpack.Decoder(Holding).decode
 decode_resolve = msgspec.msgpack.Decoder(Resolve).decode
 decode_resolved = msgspec.msgpack.Decoder(Resolved).decode

@@ -9,29 +9,29 @@ from time import monotonic, monotonic_ns
 from typing import Final, TypeVar
 from weakref import WeakSet
 
-from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance import Outcome
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import BalancedCall, shorter
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.route import Route
-from waypost._client.consumer.service import StartedCall
+from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.settings.lanes import Mark, mark_of
 from waypost._net.connection import Connections
 from waypost._net.host_port import join_host_port
 from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.destinations import Destination, GrpcPort
-from waypost._protocol.reports.tally import is_early
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.errors import ProxyError, connect_error
 from waypost._proxy.forward import Attempt
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.pools import Http1Pool, Http2Pool, Pool
-from waypost._proxy.outbound.resets import has_replacement, why_wrong
+from waypost._proxy.outbound.resets import LONG_LIVED_S, has_replacement, why_wrong
 from waypost._proxy.outbound.upstreams import Upstream
 from waypost._proxy.tunnel import CallTunnel
 from waypost.errors import WaypostError
+from waypost.model import Instance
 from waypost.model._names import split_lane
 
 log = SafeLogger("waypost.client")
@@ -126,27 +126,27 @@ class LocalPort:
             self._reset_wrong_calls()
 
     def _reset_wrong_calls(self) -> None:
-        reasons = dict[tuple[TrackedEndpoint, int], str]()
+        reasons = dict[tuple[LiveService, str, str, int], str]()
+        before_ns = monotonic_ns() - LONG_LIVED_S * 1e9
         for each in list(self.open_calls):
             started = None if each.open_body is None else each.open_body.started
-            if started is None or (
-                isinstance(each, Attempt) and is_early(monotonic_ns() - started.began_ns)
-            ):
+            if started is None or (isinstance(each, Attempt) and started.began_ns > before_ns):
                 continue
-            if (key := (started.endpoint, started.instance.port)) not in reasons:
-                reasons[key] = self._why_reset(started)
+            service, instance = started.service, started.instance
+            if (key := (service, instance.id, instance.host, instance.port)) not in reasons:
+                reasons[key] = self._why_reset(service, instance)
             if reasons[key]:
                 each.reset(reasons[key])
 
-    def _why_reset(self, started: StartedCall) -> str:
+    def _why_reset(self, service: LiveService, instance: Instance) -> str:
         """Return and log the reason to reset the connections to an instance, or return ""."""
-        service, instance = started.service, started.instance
-        view, rule = service.live_view.view, service.live_view.rule
-        why = why_wrong(
-            instance, view.records.get((instance.service, instance.id)), service.query, rule
-        )
-        serving = (each.record for each in service.pool.serving)
-        if not (why and has_replacement(instance, serving, rule)):
+        view, now_ns = service.live_view, monotonic_ns()
+        if view.is_static:  # Its instances have no tags, and nothing is known about them.
+            return ""
+        record = view.view.records.get((instance.service, instance.id))
+        why = why_wrong(instance, record, service.query, view.rule)
+        usable = (e.record for e in service.pool.serving if e.ejection.returns_ns <= now_ns)
+        if not (why and has_replacement(instance, usable, view.rule)):
             return ""
         if self._log_limit.admit(f"reset {why}", monotonic()):
             address = join_host_port(instance.host, instance.port)

@@ -7,12 +7,16 @@ Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a tim
 """
 
 from collections.abc import Iterable
+from typing import Final
 
 from waypost._protocol.routing.preference import REJECTED, tier_of
 from waypost._protocol.routing.queries import matching
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
-from waypost.model import Instance, Query, Record, is_pickable
+from waypost.model import SITE_KEY, Instance, Query, Record, is_pickable
+
+LONG_LIVED_S: Final = 60
+"""The age from which a response is reset. A younger one will probably end by itself."""
 
 
 def why_wrong(
@@ -23,6 +27,8 @@ def why_wrong(
     ``connected`` is the instance when the connection was opened, and ``now`` has the same id.
     """
     if now is None or is_unconfirmed(now):
+        return ""
+    if now.site != connected.meta.get(SITE_KEY, ""):  # Two sites can use the same id.
         return ""
     if _address_of(now.instance) != _address_of(connected):
         return "it was replaced at another address"

@@ -116,7 +116,12 @@ class LocalChecks:
         unsent = [
             (
                 each.account,
-                ReportCheck(*key, *each.result, False, each.has_timed_out, each.is_answered),
+                ReportCheck(
+                    *key,
+                    *each.result,
+                    has_timed_out=each.has_timed_out,
+                    is_answered=each.is_answered,
+                ),
             )
             for key, each in self._running.items()
             if each.result is not None
@@ -190,8 +195,8 @@ class _RunningCheck:
     @property
     def may_differ(self) -> bool:
         """Whether the catalog may have another status, or a timeout that has become a failure."""
-        has_failed = self.stored.has_timed_out and not self.has_timed_out
-        return self.is_unsure or self.status != self.stored.status or has_failed
+        has_new_cause = self.stored.has_timed_out and not self.has_timed_out
+        return self.is_unsure or self.status != self.stored.status or has_new_cause
 
     async def _run(self) -> None:
         ACCOUNT.set(self.account)

@@ -144,7 +144,6 @@ class Watcher:
     __slots__ = (
         "awaited",
         "confirms",
-        "has_connections",
         "is_active",
         "is_dropped",
         "is_lagging",
@@ -179,8 +178,6 @@ class Watcher:
         """The highest revision that the client was asked to confirm."""
         self.seen = 0
         """The highest confirmed revision. The client has usually applied later ones too."""
-        self.has_connections = False
-        """Whether the client had connections to a draining instance at its last confirmation."""
         self.is_lagging = False
         self.is_dropped = False
         """Whether the client has lost its connection, and may keep calling the same instances."""
@@ -229,7 +226,7 @@ class _Barrier:
         revision = self.revision
         self.total += len(watchers)
         for watcher in watchers:
-            if watcher.has_connections:  # Its count is out of date, so it must confirm again.
+            if watcher.send_request and not watcher.is_dropped:  # It must count its connections.
                 watcher.seen = watcher.requested = 0
             if (watcher.seen if watcher.confirms else watcher.sent) < revision:
                 self.waiting.add(watcher)
@@ -461,7 +458,7 @@ class Watches:
 
         ``connections`` has the number that the watcher has open to each draining instance.
         """
-        watcher.seen, watcher.has_connections = max(watcher.seen, revision), bool(connections)
+        watcher.seen = max(watcher.seen, revision)
         if self._barriers:
             for barrier in self._barriers:
                 if watcher.seen >= barrier.revision and watcher in barrier.waiting:
