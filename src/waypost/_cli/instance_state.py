@@ -205,7 +205,7 @@ async def _drain(
         f"{state}"
         "Clients that poll or cache, such as Spring, are not counted. "
         f"The drain outlasts a restart. Undo: {undo}",
-        "drained",
+        "draining" if drained.connections else "drained",
         service=name,
         id=instance_id,
         revision=drained.revision,

@@ -155,16 +155,18 @@ class Connection(asyncio.Protocol, ABC):
         poll.register(self.transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
         return bool(poll.poll(0))
 
-    def close_if_peer_is_gone(self) -> None:
-        """Fail if the peer's machine has stopped responding. Call this method every second."""
+    def is_peer_gone(self) -> bool:
+        """Return True if the peer's machine has vanished. Call this method every second."""
         if self._keepalive is None:
             self._keepalive = Keepalive(self.transport)
-        if self._keepalive.has_expired(is_patient=self.open_connections.is_patient):
-            # An aborted transport would report a normal end.
-            self.transport.set_protocol(asyncio.Protocol())
-            self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
-            self.transport.abort()
-            self.connection_lost(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+        return self._keepalive.has_expired(is_patient=self.open_connections.is_patient)
+
+    def time_out(self) -> None:
+        """End the connection as the kernel does if the peer acknowledges nothing."""
+        self.transport.set_protocol(asyncio.Protocol())  # It would report a normal end.
+        self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+        self.transport.abort()
+        self.connection_lost(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
 
     def set_option(self, level: int, option: int, value: int | bytes) -> None:
         if sock := self.transport.get_extra_info("socket"):

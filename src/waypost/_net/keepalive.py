@@ -15,7 +15,7 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-SILENCE_S: Final = 25
+SILENCE_S: Final = 27
 """How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s."""
 _UNANSWERED_MIN: Final = 2
 """One unanswered packet proves nothing, because it may have just been sent."""
@@ -24,12 +24,16 @@ _TCP_INFO: Final = struct.Struct("=2xBB48xII")
 _TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
 """An option of Linux 6.15. Without it, the probes of a full window are up to 120 s apart."""
 _OPTIONS: Final = (
-    (getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None), 10, 10),
-    (getattr(socket, "TCP_KEEPINTVL", None), 3, 60),
-    (getattr(socket, "TCP_KEEPCNT", None), 6, 120),
-    (_TCP_RTO_MAX_MS, 10_000, 120_000),
+    (getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None), 5, 15),
+    (getattr(socket, "TCP_KEEPINTVL", None), 2, 60),
+    (getattr(socket, "TCP_KEEPCNT", None), 12, 120),
+    (_TCP_RTO_MAX_MS, 5_000, 120_000),
 )
-"""Each option with its usual and its patient value. Probes give up after 28 s, or two hours."""
+"""Each option with its usual and its patient value. Probes give up after 29 s, or two hours.
+
+The silence counts from the last acknowledgment, so frequent probes let a connection survive a
+longer interruption.
+"""
 
 
 class Keepalive:

@@ -209,7 +209,7 @@ class CheckState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Such a check is silent while the service has no healthy instance of an unrejected version.
     """
     has_failed: bool = False
-    """Whether the check is critical because its target has answered with a failure."""
+    """Whether the target has answered with a failure, and the check has been critical since."""
 
 
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -17,7 +17,7 @@ from tests.support.replicas import replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.commands import Apply, ReportCheck
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.traffic import Counts
@@ -126,6 +126,23 @@ async def test_only_an_answered_check_resets(
         catalog = server.node.catalog
         await wait_until(lambda: catalog.find("db", "a").health == "critical", "the check fails")
         assert await connection.is_open() is stays
+
+
+async def test_failure_counts_until_the_check_passes(server: LocalServer) -> None:
+    await server.register("db", "a", host="127.0.0.1")
+    await server.features.checks.put("db", "a", Check("own", kind="manual"))
+    seen = []
+    for status, is_answered in (
+        ("critical", False),
+        ("critical", True),
+        ("critical", False),
+        ("passing", True),
+    ):
+        await server.registry.write(
+            [ReportCheck("db", "a", "", "own", status, is_answered=is_answered)]
+        )
+        seen.append(server.node.catalog.find("db", "a").has_failed_check)
+    assert seen == [False, True, True, False]
 
 
 async def test_ejected_instance_is_no_replacement(

@@ -27,6 +27,7 @@ def record(*, instance: dict | None = None, **fields: object) -> Record:
         (record(), REJECTING, "rejected"),
         (record(health="draining"), REJECTING, "rejected"),
         (record(health="critical", has_failed_check=True), None, "check"),
+        (record(health="draining", cause="maintenance", has_failed_check=True), None, "check"),
     ],
 )
 def test_fact_makes_an_instance_wrong(now: Record, rule: RoutingRule | None, why: str) -> None:

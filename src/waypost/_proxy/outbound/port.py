@@ -19,6 +19,7 @@ from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.settings.lanes import Mark, mark_of
 from waypost._net.connection import Connections
 from waypost._net.host_port import join_host_port
+from waypost._net.keepalive import SILENCE_S
 from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.destinations import Destination, GrpcPort
@@ -38,6 +39,10 @@ log = SafeLogger("waypost.client")
 
 LOG_EVERY_S: Final = 10.0
 """The minimum time between warnings of one type, so that failing calls cannot flood the log."""
+_PEER_IS_GONE: Final = (
+    "Resetting a connection for %s, because %s has been silent for %d s. If the network has long "
+    "interruptions, set keep_connections for the service."
+)
 _C = TypeVar("_C")
 _R = TypeVar("_R")
 
@@ -121,7 +126,11 @@ class LocalPort:
             self.connections.is_patient = bool(route.service.live_view.calls.keep_connections)
         for each in list(self.connections):
             each.close_if_unused()
-            each.close_if_peer_is_gone()
+            if each.is_peer_gone():
+                if self._log_limit.admit("gone", monotonic()):
+                    peer, *_ = each.transport.get_extra_info("peername") or ("its peer",)
+                    log.warning(_PEER_IS_GONE, host, peer, SILENCE_S)
+                each.time_out()
         if not self.connections.is_patient:
             self._reset_wrong_calls()
 

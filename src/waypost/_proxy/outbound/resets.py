@@ -9,6 +9,7 @@ Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a tim
 from collections.abc import Iterable
 from typing import Final
 
+from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.routing.preference import REJECTED, tier_of
 from waypost._protocol.routing.queries import matching
 from waypost._protocol.routing.rules import RoutingRule
@@ -37,7 +38,8 @@ def why_wrong(
     if tier_of(rule, now.instance.version) == REJECTED:
         return "its version was rejected"
     # Many programs fail their check on purpose while they finish their connections.
-    if now.has_failed_check and now.health != "draining":
+    is_stopping = now.health == "draining" and not is_maintenance(now.cause)
+    if now.has_failed_check and not is_stopping:
         return "it has answered its health check with a failure"
     return ""
 

@@ -120,7 +120,7 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     if before is None:
         return _unknown_check(command)
     catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
-    has_failed = command.is_answered and command.status == "critical"
+    has_failed = command.status == "critical" and (command.is_answered or before.has_failed)
     output = cut_output(command.output)
     state = replace(_with_cause(before, command), output=output, has_failed=has_failed)
     if before.status != command.status:

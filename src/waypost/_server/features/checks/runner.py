@@ -583,5 +583,5 @@ def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:
         has_ended = not result.is_slow
     else:
         has_ended = state.is_silent and not result.is_silent
-    has_ended |= state.has_failed != result.is_answered
+    has_ended |= result.is_answered and not state.has_failed
     return has_ended or is_other_failure(state.check, state.output, result.output)
