@@ -2,9 +2,11 @@
 
 A filter is an expression such as ``Service.Meta.zone == "a" and not (ServiceTags contains "old")``.
 A selector names a field of the listed objects. If its path passes through a list, the term is true
-if it is true for any element. A missing map key never equals or contains a value. ``matches`` uses
-RE2, which runs in linear time. With Python's backtracking engine, a single request could block the
-node for minutes.
+if it is true for any element. That includes a negated operator, so ``a != b`` differs from
+``not (a == b)`` there. A missing map key never equals, contains or matches a value.
+
+``matches`` uses RE2, which runs in linear time. With Python's backtracking engine, a single request
+could block the node for minutes.
 
 The ``near`` parameter is ignored, because Waypost does not measure distances between nodes. Consul
 also leaves the order unchanged when it has no coordinates.
@@ -15,6 +17,7 @@ Source: the grammar and README of hashicorp/go-bexpr.
 import importlib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from waypost._server.api.consul.errors import ConsulError
@@ -22,6 +25,7 @@ from waypost._server.api.consul.query import FALSE, TRUE, ConsulQuery
 
 Datum = Mapping[str, Any]
 Test = Callable[[Datum], bool]
+_ValueTest = Callable[[Any], bool]
 
 CHARS_MAX: Final = 4096
 """The maximum length of a filter expression.
@@ -223,31 +227,23 @@ class _Parser:
 
     def _term(self) -> Test:
         first = self._next()
+        is_negated = self._take_word("not")
         if self._take_word("in"):
-            return _has(self._selector(self._next()), _value(first))
-        if self._take_word("not"):
-            if self._take_word("in"):
-                return _negated(_has(self._selector(self._next()), _value(first)))
-            path = self._selector(first)
-            if self._take_word("contains"):
-                return _negated(_has(path, _value(self._next())))
-            if self._take_word("matches"):
-                return _negated(_matches(path, self._pattern()))
-            raise _filter_error("Expected 'in', 'contains' or 'matches' after 'not'.")
+            return _any_at(self._selector(self._next()), _has(_value(first)), is_negated)
         path = self._selector(first)
-        if self._take_mark("=="):
-            return _equals(path, _value(self._next()))
-        if self._take_mark("!="):
-            return _negated(_equals(path, _value(self._next())))
         if self._take_word("contains"):
-            return _has(path, _value(self._next()))
+            return _any_at(path, _has(_value(self._next())), is_negated)
         if self._take_word("matches"):
-            return _matches(path, self._pattern())
+            return _any_at(path, _matches(self._pattern()), is_negated)
+        if is_negated:
+            raise _filter_error("Expected 'in', 'contains' or 'matches' after 'not'.")
+        if (is_negated := self._take_mark("!=")) or self._take_mark("=="):
+            return _any_at(path, partial(_is, wanted=_value(self._next())), is_negated)
         if self._take_word("is"):
             is_negated = self._take_word("not")
             if not self._take_word("empty"):
                 raise _filter_error("Expected 'empty' or 'not empty' after 'is'.")
-            return _negated(_empty(path)) if is_negated else _empty(path)
+            return _any_at(path, _is_empty, is_negated)
         raise _filter_error(f"Expected an operator after {first.text[:40]!r}.")
 
     def _pattern(self) -> str:
@@ -311,7 +307,8 @@ def _unescaped(text: str) -> str:
 def _values_at(datum: Any, path: tuple[str, ...]) -> list[Any]:
     """Return all values at a field path.
 
-    If the path passes through a list, the rest of the path is applied to every element.
+    If the path passes through a list, the rest of the path is applied to every element. A missing
+    key has the value None, so that a negated operator is true for it.
     """
     values = [datum]
     for segment in path:
@@ -319,7 +316,8 @@ def _values_at(datum: Any, path: tuple[str, ...]) -> list[Any]:
         for value in values:
             members: Sequence[Any] = value if type(value) in (list, tuple) else (value,)
             reached += [
-                each[segment] for each in members if isinstance(each, Mapping) and segment in each
+                each[segment] if isinstance(each, Mapping) and segment in each else None
+                for each in members
             ]
         values = reached
     return values
@@ -329,8 +327,9 @@ def _negated(test: Test) -> Test:
     return lambda datum: not test(datum)
 
 
-def _equals(path: tuple[str, ...], wanted: str) -> Test:
-    return lambda datum: any(_is(value, wanted) for value in _values_at(datum, path))
+def _any_at(path: tuple[str, ...], test: _ValueTest, is_negated: bool) -> Test:
+    """Build a term that is true if the operator, with its negation, holds for any value."""
+    return lambda datum: any(test(value) != is_negated for value in _values_at(datum, path))
 
 
 def _is(value: Any, wanted: str) -> bool:
@@ -346,27 +345,19 @@ def _is(value: Any, wanted: str) -> bool:
     return bool(value == wanted)
 
 
-def _has(path: tuple[str, ...], wanted: str) -> Test:
+def _has(wanted: str) -> _ValueTest:
     """Build the predicate for the ``in`` and ``contains`` operators.
 
     It matches a substring of a string, an element of a list or a key of a map.
     """
-    return lambda datum: any(
-        value is not None and not isinstance(value, int | float) and wanted in value
-        for value in _values_at(datum, path)
-    )
+    return lambda value: not isinstance(value, int | float | None) and wanted in value
 
 
-def _empty(path: tuple[str, ...]) -> Test:
-    return lambda datum: (
-        not any(
-            value if not isinstance(value, int | float) else True
-            for value in _values_at(datum, path)
-        )
-    )
+def _is_empty(value: Any) -> bool:
+    return not value and not isinstance(value, int | float)
 
 
-def _matches(path: tuple[str, ...], pattern: str) -> Test:
+def _matches(pattern: str) -> _ValueTest:
     try:
         re2: Any = importlib.import_module("re2")
     except ImportError:
@@ -382,9 +373,7 @@ def _matches(path: tuple[str, ...], pattern: str) -> Test:
         search = re2.compile(pattern, options).search
     except re2.error as error:
         raise _filter_error(f"{pattern[:80]!r} is not a valid RE2 expression: {error}") from None
-    return lambda datum: any(
-        isinstance(value, str) and search(value) is not None for value in _values_at(datum, path)
-    )
+    return lambda value: isinstance(value, str) and search(value) is not None
 
 
 def _filter_error(why: str) -> ConsulError:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.consul.filters import ANY, CHARS_MAX, parse
+from waypost._server.api.consul.filters import ANY, CHARS_MAX, ENTRY_FIELDS, parse
 
 FIELDS = {
     "Node": None,
@@ -67,7 +67,7 @@ DATUM = {
         ('not Node == "x"', True),
         ('not (Node == "node-1" and Port == 80)', False),
         ('Checks.Status == "critical"', True),
-        ('Checks.Status != "critical"', False),
+        ('Checks.Status != "critical"', True),
         ('Node matches "^node-[0-9]+$"', True),
         ('Node not matches "^x"', True),
         ('Node == "say \\"hi\\""', False),
@@ -76,6 +76,49 @@ DATUM = {
 )
 def test_filter_is_evaluated(expression: str, is_match: bool) -> None:
     assert parse(expression, FIELDS)(DATUM) is is_match
+
+
+def _entry(tags: list[str], meta: dict[str, str], status: str = "") -> dict[str, object]:
+    checks = [{"Status": "passing", "ServiceTags": []}, {"Status": status, "ServiceTags": tags}]
+    return {"Service": {"Tags": tags, "Meta": meta}, "Checks": checks if status else []}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("expression", "listed"),
+    [
+        ('Checks.Status != "passing"', "bad"),
+        ('Checks.Status != "critical"', "bad good"),
+        ('"passing" not in Checks.Status', "bad"),
+        ('Checks.Status not contains "passing"', "bad"),
+        ('Checks.Status not matches "passing"', "bad"),
+        ('not (Checks.Status == "passing")', "unchecked"),
+        ('not (Checks.Status != "passing")', "good unchecked"),
+        ('"a" not in Checks.ServiceTags', "bad good"),
+        ('not ("a" in Checks.ServiceTags)', "unchecked"),
+        ("Checks.ServiceTags is empty", "bad good"),
+        ("Checks.ServiceTags is not empty", "bad good"),
+        ("not (Checks.ServiceTags is empty)", "unchecked"),
+        ("Checks is empty", "unchecked"),
+        ("Checks is not empty", "bad good"),
+        ('"b" not in Service.Tags', "good unchecked"),
+        ('Service.Tags not contains "b"', "good unchecked"),
+        ("Service.Tags is not empty", "bad good"),
+        ('Service.Meta.k != "v"', "bad unchecked"),
+        ('"v" not in Service.Meta.k', "bad unchecked"),
+        ('Service.Meta.k not matches "v"', "bad unchecked"),
+    ],
+)
+def test_negation_lists_the_same_instances_as_consul(expression: str, listed: str) -> None:
+    """The results are those of ``/v1/health/service`` in Consul 1.7.3, from conda-forge."""
+    entries = {
+        "bad": _entry(["a", "b"], {"k": "w"}, "critical"),
+        "good": _entry(["a"], {"k": "v"}, "passing"),
+        "unchecked": _entry([], {}),
+    }
+    test = parse(expression, ENTRY_FIELDS)
+
+    assert [name for name, entry in entries.items() if test(entry)] == listed.split()
 
 
 @pytest.mark.parametrize(
