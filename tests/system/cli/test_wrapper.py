@@ -411,5 +411,35 @@ def test_wrapper_as_pid_1_reaps_orphans_and_stops(cli: Cli, server: str, program
         assert outside.wait().code == 0
 
 
+@pytest.mark.parametrize(
+    ("reaction", "code"),
+    [("signal.raise_signal(15)", 0), ("signal.raise_signal(9)", 137), ("os._exit(143)", 143)],
+)
+def test_wrapper_as_pid_1_exits_with_0_only_if_its_signal_ends_the_program(
+    cli: Cli, server: str, reaction: str, code: int
+) -> None:
+    container = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"]
+    port = free_port()
+    script = f"""
+        import os, signal, socket, threading
+        signal.pthread_sigmask(signal.SIG_BLOCK, [15])
+        listener = socket.create_server(("127.0.0.1", {port}))
+        threading.Thread(target=lambda: list(iter(listener.accept, None))).start()
+        signal.sigwait([15])
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [15])
+        {reaction}
+    """
+    with cli.start(
+        *("run", f"init-{code}", "--host", "127.0.0.1", "--port", str(port)),
+        *("--", sys.executable, "-c", textwrap.dedent(script)),
+        server=server,
+        command=[*container, "--mount-proc", *WAYPOST],
+    ) as outside:
+        outside.wait_for_stderr("Waypost registered")
+        os.kill(int(_children_of(outside.pid)[0]), signal.SIGTERM)
+
+        assert outside.wait().code == code
+
+
 def _children_of(pid: int) -> list[str]:
     return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()

@@ -40,7 +40,10 @@ class Program(Protocol):
 
     @property
     def exit_code(self) -> int:
-        """The exit code as a shell reports it (128 + N if killed by signal N)."""
+        """The exit code as a shell reports it (128 + N if killed by signal N).
+
+        If this process is PID 1, the code is 0 for a program that obeyed the signal of ``end``.
+        """
         ...
 
     @property
@@ -85,6 +88,10 @@ class _SupervisedProgram:
     @property
     def exit_code(self) -> int:
         status = self.ended.result()
+        # Servers such as uvicorn raise the stop signal again after a clean shutdown. As PID 1, they
+        # would survive that and exit with 0.
+        if os.getpid() == 1 and -status == self._stop_signals != signal.SIGKILL:
+            return 0
         return 128 - status if status < 0 else status
 
     @property

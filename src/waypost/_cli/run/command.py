@@ -152,7 +152,8 @@ def run(
 
     \b
     Exit codes: that of the program, or 126 or 127 if it cannot be run.
-    If signal N kills the program, it also ends this command (128 + N as PID 1).
+    If signal N kills the program, it also ends this command.
+    As PID 1, the code is then 128 + N, or 0 if this command sent N to stop the program.
     """
     if stop_signal not in (None, "TERM") and sys.platform == "win32":
         raise click.UsageError(
