@@ -59,7 +59,10 @@ _GRANT_OPTIONS: Final = {
     ),
     "operate": (
         "SERVICE",
-        "Allow draining and removing any instance of this service, and splitting its traffic.",
+        (
+            "Allow draining and removing any instance of this service, splitting its traffic, and "
+            "changing its call settings, including the TLS name that callers verify."
+        ),
     ),
     "keys": ("KEY", "Allow reading, writing and locking this key, or a prefix such as 'ci/'."),
     "keys_read": ("KEY", "Allow reading this key or prefix."),

@@ -234,7 +234,11 @@ class _GrantsTable(_Table, frozen=True, kw_only=True):
     lanes: Annotated[_Names, _about("The services that it may register, but only in a lane.")] = ()
     resolve: Annotated[_Names, _about("The services that it may look up.")] = ()
     operate: Annotated[
-        _Names, _about("The services that it may declare, drain, split and roll out.")
+        _Names,
+        _about(
+            "The services that it may declare, drain, split and roll out. That covers their call "
+            "settings, including the TLS name that callers verify."
+        ),
     ] = ()
     keys: Annotated[_Names, _about("The keys or prefixes that it may read, write and lock.")] = ()
     keys_read: Annotated[_Names, _about("The keys or prefixes that it may read.")] = ()
