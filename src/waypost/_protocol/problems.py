@@ -60,6 +60,8 @@ class NodeProblem(msgspec.Struct, frozen=True, gc=False):
     """The full name of the affected service, or "" if the problem is not about one service."""
     command: str = ""
     """The command to run next, which works in every default namespace, or "" if there is none."""
+    scope: str = "registry"
+    """``registry``, or ``clients`` for a problem of services, agents or logins."""
 
     @property
     def is_failure(self) -> bool:

@@ -215,6 +215,20 @@ def test_history_pages_back_after_a_late_response(waypost_registry: TemporaryReg
             expect(early).to_have_count(0)
 
 
+def test_banner_shows_only_problems_of_the_registry() -> None:
+    degraded = waypost.NodeProblem("ServiceDegraded", "error", "One fails.", scope="clients")
+    problems = [degraded]
+    with server_in_thread() as node, chromium() as page:
+        node.server.node.problems.add(lambda: problems)
+
+        page.goto(f"http://{node.server.http_address}/")
+
+        expect(page.locator("main [data-kind=ServiceDegraded]")).to_be_visible()
+        expect(page.locator("#alarm")).to_be_empty()
+        problems.append(waypost.NodeProblem("BackupOverdue", "error", "No backup."))
+        expect(page.locator("#alarm")).to_contain_text("No backup.")
+
+
 def test_overview_begins_with_the_problems_and_cuts_no_note() -> None:
     with (
         server_in_thread() as node,

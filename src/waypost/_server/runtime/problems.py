@@ -210,11 +210,12 @@ def per_service(
     for name in names[:NAMES_MAX]:
         argument = command_argument(name)
         text = message.format(f"{name} {notes[name]}".strip(), argument)
-        yield NodeProblem(kind, severity, text, subject, name, f"waypost describe {argument}")
+        command = f"waypost describe {argument}"
+        yield NodeProblem(kind, severity, text, subject, name, command, scope="clients")
     if others := names[NAMES_MAX:]:
         text = message.partition(".")[0].format(listed(others)) + "."
         command = "waypost list services --namespace /"
-        yield NodeProblem(kind, severity, text, subject, command=command)
+        yield NodeProblem(kind, severity, text, subject, command=command, scope="clients")
 
 
 def _is_from_an_outage(error: Exception) -> bool:

@@ -10,7 +10,7 @@ import uvloop
 from tests.support.waiting import wait_until
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.monitor import WINDOW_NS, RecentIncrease
-from waypost._server.runtime.problems import STARTING_NS, Problems
+from waypost._server.runtime.problems import NAMES_MAX, STARTING_NS, Problems, per_service
 
 
 def test_lasting_problem_is_logged_once_and_a_brief_one_never(
@@ -31,6 +31,14 @@ def test_private_problems_are_hidden_on_request() -> None:
     problems.add(lambda: [NodeProblem("ServiceDown", "warning", "secret")], is_private=True)
 
     assert (len(problems.current()), problems.current(with_private=False)) == (1, [])
+
+
+def test_problems_of_services_are_not_those_of_the_registry() -> None:
+    notes = {f"s{number}": "" for number in range(NAMES_MAX + 1)}
+
+    problems = per_service("ServiceDegraded", "error", "", "{0} is degraded.", notes)
+
+    assert [each.scope for each in problems] == ["clients"] * len(notes)
 
 
 def test_check_that_fails_is_a_problem() -> None:

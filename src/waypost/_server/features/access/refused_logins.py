@@ -124,11 +124,15 @@ def _describe(locked_out: list[str], refused: list[str]) -> list[NodeProblem]:
     if locked_out:
         names = sorted(locked_out)
         message = f"The tokens or JWTs of {listed(names)} have expired. {fix.format(names[0])}"
-        problems.append(NodeProblem("LoginFailing", "error", message, "expired identities"))
+        problems.append(
+            NodeProblem("LoginFailing", "error", message, "expired identities", scope="clients")
+        )
     if refused:
         message = (
             f"Some clients of {listed(sorted(refused))} present an expired token or JWT, although "
             f"the identity still has a valid token. {fix.format(min(refused))}"
         )
-        problems.append(NodeProblem("LoginFailing", "warning", message, "expired credentials"))
+        problems.append(
+            NodeProblem("LoginFailing", "warning", message, "expired credentials", scope="clients")
+        )
     return problems

@@ -274,5 +274,7 @@ class TrustedIssuers:
                     f"its logins {effect}. Repair the issuer or the rule's files on this node."
                 )
                 severity: Severity = "warning" if issuer.has_keys else "error"
-                problems.append(NodeProblem("LoginFailing", severity, message, rule.name))
+                problems.append(
+                    NodeProblem("LoginFailing", severity, message, rule.name, scope="clients")
+                )
         return problems

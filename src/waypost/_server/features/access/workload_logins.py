@@ -157,7 +157,7 @@ class WorkloadLogins:
     def _problems(self) -> list[NodeProblem]:
         table = self._node.catalog.identities
         return [
-            NodeProblem("LoginFailing", "warning", why, f"limit of {rule}")
+            NodeProblem("LoginFailing", "warning", why, f"limit of {rule}", scope="clients")
             for rule in (() if self._node.is_cut_off else table.rules)
             if (why := identity_shortage(table, rule) or token_shortage(table, rule))
         ]

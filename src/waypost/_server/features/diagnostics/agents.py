@@ -88,14 +88,14 @@ class AgentSurvey:
                 f"The registry hears nothing from the agent of {listed(self._silent)}. Check that "
                 "the agent is running, and request /readyz from it to see why it is not connected."
             )
-            yield NodeProblem("AgentDown", "error", message, "silent agents")
+            yield NodeProblem("AgentDown", "error", message, "silent agents", scope="clients")
         if self._gone:
             message = (
                 f"The agent of {listed(self._gone)} was stopped, or has been down for more than "
                 f"{SILENT_MS // 60_000} minutes. Start it, or remove a retired machine with "
                 f"'waypost deregister --machine {shlex.quote(self._gone[0])}'."
             )
-            yield NodeProblem("AgentDown", "warning", message, "gone agents")
+            yield NodeProblem("AgentDown", "warning", message, "gone agents", scope="clients")
 
     def metrics(self) -> list[Metric]:
         """Return the number of agents in each state, unless the catalog may be outdated."""

@@ -115,7 +115,9 @@ class Monitor:
         if count > max(EXPIRED_MIN, self._node.catalog.services.instance_count // EXPIRED_SHARE):
             message = f"{count} instances were evicted in 15 minutes."
             command = "waypost history --since 15m --namespace /"
-            yield NodeProblem("LeasesExpiring", "warning", message, command=command)
+            yield NodeProblem(
+                "LeasesExpiring", "warning", message, command=command, scope="clients"
+            )
 
     def _check_disk(self) -> Iterator[NodeProblem]:
         syncs = self._node.engine.trace.recent_syncs_s(WINDOW_NS / 1e9)

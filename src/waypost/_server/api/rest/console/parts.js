@@ -141,11 +141,9 @@ export function cursorPager(name, cursor, next, [back, forward] = [t("Previous",
   );
 }
 
-// These errors are about the registry's clients, so they do not concern every reader.
-const OF_CLIENTS = ["ServiceDown", "CallsFailing", "AgentDown", "LoginFailing"];
-/** Returns the problem that the banner shows, if there is one. */
+/** Returns the problem that the banner shows, if any. A problem of clients does not concern every reader. */
 export const registryFault = ({ problems }) =>
-  problems.find(({ kind, severity }) => severity !== "warning" && !OF_CLIENTS.includes(kind));
+  problems.find(({ scope, severity }) => severity !== "warning" && scope === "registry");
 
 /** Lists problems, except the one that the banner shows for `status`. */
 export function problemList(problems, status) {
