@@ -34,6 +34,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The median disk sync time on {{ $labels.instance }} exceeds 50 ms.", runbook: "docs/how-to/runbook.md#waypostslowdisk"}
+      - alert: WaypostDiskLow
+        expr: waypost_problems{kind="DiskLow"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The disk of {{ $labels.instance }} is nearly full.", runbook: "docs/how-to/runbook.md#waypostdisklow"}
       - alert: WaypostDiskFull
         expr: waypost_problems{kind="DiskFull"} > 0
         for: 1m

@@ -18,6 +18,7 @@ KINDS: Final = (
     "FrequentElections",
     "ClockSkew",
     "SlowDisk",
+    "DiskLow",
     "DiskFull",
     "SnapshotFailing",
     "AuditLogFailing",

@@ -44,6 +44,7 @@ from waypost._server.features.checks.silent_ports import SilentPorts
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.call_faults import CallFaults
+from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.features.diagnostics.node_metrics import metrics_of
@@ -160,7 +161,9 @@ def build_features(
     missing = MissingServices(node, registry.unfiltered, traffic)
     states = ServiceStates(node, missing, traffic, CallFaults(node, reachability, traffic))
     monitor = Monitor(node, missing, traffic, survey, states)
-    reports = NodeReports(node, peers, backup_schedule)
+    disk = DiskSpace(node)
+    reports = NodeReports(node, peers, disk, backup_schedule)
+    registry.metrics.add(disk.metrics)
     registry.metrics.add(monitor.agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(

@@ -1,10 +1,12 @@
-/* Loaded into a node: its disk is slow, stuck, full or rejects snapshots while a file
+/* Loaded into a node: its disk is slow, stuck, low, full or rejects snapshots while a file
    $BAD_DISK/PID.FAULT exists. If $SYNC_MS is set, every sync takes that much longer. */
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/statvfs.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -33,6 +35,13 @@ int fdatasync(int file) {
 int renameat(int from_dir, const char *from, int to_dir, const char *to) {
     if (is("nosnap") && strstr(to, ".snap")) return errno = EIO, -1;
     return syscall(SYS_renameat2, from_dir, from, to_dir, to, 0);
+}
+
+int statvfs64(const char *path, struct statvfs64 *result) {
+    int (*real)(const char *, struct statvfs64 *) = dlsym(RTLD_NEXT, "statvfs64");
+    int status = real(path, result);
+    if (is("low")) result->f_bavail = 0;
+    return status;
 }
 
 int posix_fallocate64(int file, off64_t at, off64_t size) {

@@ -246,6 +246,15 @@ def slow_down_disk(lab: Lab) -> Iterator[NodeProcess]:
     lab.write(node, 15)
 
 
+@causes("DiskLow", "warning")
+def use_up_disk(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    repair = lab.break_disk(node, "low")
+    poll_until(lambda: "\nwaypost_disk_free_bytes 0" in lab.request(node, "GET", "/metrics").text)
+    yield node
+    repair()
+
+
 @causes("DiskFull", "critical")
 def fill_disk(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()

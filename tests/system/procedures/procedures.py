@@ -369,7 +369,7 @@ def repair_network(m: GuideMachines) -> None:
     m.require_intact()
 
 
-@procedure("scripted", "Full disks", "WaypostDiskFull")
+@procedure("scripted", "Full disks", "WaypostDiskLow", "WaypostDiskFull")
 def free_disk_space(m: GuideMachines) -> None:
     m.kill("c")
     Path("c").rename("large-disk")
@@ -381,6 +381,7 @@ def free_disk_space(m: GuideMachines) -> None:
     m.wait_for_health()
     # The node is writing too, so the free space is not known in advance.
     subprocess.run(["dd", "if=/dev/zero", "of=small-disk/old-backup", "bs=1M"], check=False)
+    poll_until(lambda: "DiskLow" in m.problems("c"), "c reports DiskLow")
     Path("value").write_bytes(os.urandom(400_000))
     put = ("-sS", "-T", "value", *[f"https://{m.hosts['a']}:8501/v1/kv/k"])
     poll_until(lambda: curl(m, *put) and "DiskFull" in m.problems("c"), "c reports DiskFull")

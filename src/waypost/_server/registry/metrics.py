@@ -41,6 +41,11 @@ GROUPS: Final = {
         ),
         Definition("waypost_writable", "gauge", "1 if this node accepts writes, otherwise 0."),
         Definition(
+            "waypost_disk_free_bytes",
+            "gauge",
+            "Free space on the disk of the data directory. Present if the node has one.",
+        ),
+        Definition(
             "waypost_has_disk_space",
             "gauge",
             "0 if the log cannot be written because the disk is full or failing, otherwise 1.",

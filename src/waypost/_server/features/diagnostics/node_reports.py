@@ -4,7 +4,6 @@ Collecting reports does not require a leader, so it also works during an outage.
 """
 
 import asyncio
-import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from statistics import median
@@ -15,6 +14,7 @@ import msgspec
 
 from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
+from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.node import Node
@@ -66,16 +66,17 @@ class NodeReports:
         self,
         node: Node,
         peers: PeerChannels,
+        disk: DiskSpace,
         backup_schedule: Callable[[], BackupSchedule] | None,
     ) -> None:
         """Create the object. ``backup_schedule`` is None if the node saves no backups."""
-        self._node = node
+        self._node, self._disk = node, disk
         self._channel = peers.channel(REPORT, self._respond)
         self._backup_schedule = backup_schedule
 
-    async def _own(self, topic: Topic, subject: str) -> NodeReport:
+    def _own(self, topic: Topic, subject: str) -> NodeReport:
         node = self._node
-        details = await self._details() if topic == "details" else None
+        details = self._details() if topic == "details" else None
         engine, status = node.engine, node.engine.member_status
         report = NodeReport(
             node.name,
@@ -98,22 +99,14 @@ class NodeReports:
                 pass
         return report
 
-    async def _details(self) -> NodeDetails:
+    def _details(self) -> NodeDetails:
         node = self._node
-        total = free = None
-        if node.settings.data_dir:
-            # A timeout is an OSError too, so a hung disk cannot hide the other details.
-            with suppress(OSError):
-                async with asyncio.timeout(WAIT_S / 2):
-                    total, _, free = await asyncio.to_thread(
-                        shutil.disk_usage, node.settings.data_dir
-                    )
         syncs = node.engine.trace.recent_syncs_s(_SYNCS_WITHIN_S)
         return NodeDetails(
             (node.clock() - node.startup.started_ns) / 1e9,
             node.clients.connections,
-            total,
-            free,
+            self._disk.total_bytes,
+            self._disk.free_bytes,
             median(syncs) * 1000 if syncs else None,
             None if self._backup_schedule is None else self._backup_schedule(),
             node.problems.current(),
@@ -121,7 +114,7 @@ class NodeReports:
 
     async def _respond(self, body: bytes) -> bytes:
         return msgspec.msgpack.encode(
-            await self._own(*msgspec.msgpack.decode(body, type=tuple[Topic, str]))
+            self._own(*msgspec.msgpack.decode(body, type=tuple[Topic, str]))
         )
 
     async def gather(self, topic: Topic, subject: str = "") -> list[NodeReport]:
@@ -137,7 +130,7 @@ class NodeReports:
             requested_s = monotonic()
             with suppress(TimeoutError, WaypostError):
                 if name == node.name:
-                    report = await self._own(topic, subject)
+                    report = self._own(topic, subject)
                 else:
                     async with asyncio.timeout(WAIT_S):
                         body = await self._channel.call(name, request)

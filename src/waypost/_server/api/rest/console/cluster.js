@@ -7,7 +7,6 @@ import { badge, card, PAGE_SIZE, pager, problemList, table, tile } from "./parts
 import { sitesCard } from "./site.js";
 import { bytesText, durationText, msText, t } from "./words.js";
 
-const LITTLE_DISK = 0.1; // The free share of a disk below which an operator should add space.
 
 export const title = () => t("Cluster", "集群");
 
@@ -100,7 +99,7 @@ function nodeTable({ members, details }, { builds }) {
       builds[name]?.version ?? "–",
       lag ?? "–",
       own?.disk_bytes ? disk(own) : "–",
-      own?.sync_ms ? h(`span.${hasSlowDisk(own) ? "warn" : ""}`, msText(own.sync_ms)) : "–",
+      own?.sync_ms ? h(`span.${hasProblem(own.problems, "SlowDisk") ? "warn" : ""}`, msText(own.sync_ms)) : "–",
       own?.backups
         ? h(
             `span.${failsToBackUp(own) ? "bad" : ""}`,
@@ -125,11 +124,11 @@ function nodeTable({ members, details }, { builds }) {
   return table(headings, members.map(row));
 }
 
-const hasSlowDisk = ({ problems }) => problems.some((each) => each.kind === "SlowDisk");
+const hasProblem = (problems, kind) => problems.some((each) => each.kind === kind);
 
-function disk({ disk_bytes: all, disk_free_bytes: free }) {
+function disk({ disk_bytes: all, disk_free_bytes: free, problems }) {
   const text = t(`${bytesText(free)} free of ${bytesText(all)}`, `剩余 ${bytesText(free)}，共 ${bytesText(all)}`);
-  return h(`span.${free < LITTLE_DISK * all ? "warn" : ""}`, text);
+  return h(`span.${hasProblem(problems, "DiskLow") ? "warn" : ""}`, text);
 }
 
 const agentTable = (agents) =>
