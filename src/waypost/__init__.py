@@ -26,6 +26,8 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+from waypost._installation import Installation as _Installation
+
 __version__ = "1.0.0"
 
 _HOMES = {
@@ -146,11 +148,20 @@ __all__ = list(_HOMES)  # pyright: ignore[reportUnsupportedDunderAll]
 
 
 class _ShortNames:
-    """A finder and loader that import ``waypost.integrations.httpx`` as ``waypost.httpx``."""
+    """A finder and loader that import ``waypost.integrations.httpx`` as ``waypost.httpx``.
+
+    The finder sees every import, so it also refuses the modules of another build.
+    """
+
+    def __init__(self) -> None:
+        self._installation = _Installation(__path__[0])
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         package, _, rest = name.partition(".")
-        if package != __name__ or rest.partition(".")[0] not in _INTEGRATIONS:
+        if package != __name__ or not rest:
+            return None
+        self._installation.require_unchanged(name)
+        if rest.partition(".")[0] not in _INTEGRATIONS:
             return None
         return ModuleSpec(name, self)  # pyright: ignore[reportArgumentType]
 

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from waypost._client.settings.variables import NO_PATCH_VARIABLE
+from waypost._installation import RestartNeededError
 
 CLIENT_PATCHES: Final[dict[str, str]] = {
     "aiohttp": "aiohttp._client_patch",
@@ -89,6 +90,8 @@ def warn(message: str) -> None:
 def _install(library: str, patch: str, module: ModuleType) -> None:
     try:
         import_module(f"waypost.integrations.{patch}").install(module, *_patches[library][patch])
+    except RestartNeededError:
+        pass  # The error has been logged, and the library's version is not its cause.
     except UnsupportedVersionError as error:
         warn(str(error))
     except Exception as error:  # noqa: BLE001

@@ -9,6 +9,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from functools import cache
 
+from waypost._installation import RestartNeededError
 from waypost._net.host_names import connect_to_any
 from waypost._net.tls import TlsTransport
 from waypost.errors import Unavailable
@@ -43,6 +44,8 @@ async def connect_to_node(
     # Import this module lazily, because a client without TLS does not need cryptography.
     try:
         from waypost._protocol.access.verify_node import check_node
+    except RestartNeededError as error:
+        raise Unavailable(str(error)) from error
     except ImportError as error:
         raise Unavailable(
             f"Cannot verify the node's certificate ({error}). Reinstall the cryptography package."

@@ -1,0 +1,102 @@
+"""Refuse to import a module of Waypost from another build than the one that is running.
+
+Waypost imports most modules on first use, and a forked worker inherits those of its parent. After
+an upgrade in place, such a late import would mix two builds, which fails in arbitrary ways.
+
+Builds can share a release number, so this module compares files and commits. Every program imports
+it, so at first it imports only modules that Python has already loaded.
+"""
+
+# ruff: noqa: PTH116, PTH118, PTH123 - importing pathlib would slow the start of every program
+
+import os
+import sys
+from time import time
+
+_STARTING_S = 1.0
+"""How long imports go unchecked, so that a program's start costs no additional system calls."""
+
+
+class RestartNeededError(ImportError):
+    """The installed files are not those of the running build."""
+
+
+class Installation:
+    """The state of the package's directory when this process first imported from it."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._loaded_at = time()
+        self._stamp = self._stamp_of("__init__.py")
+        self._commit = self._read_commit()
+        self._logged_pid = 0
+
+    def require_unchanged(self, module: str) -> None:
+        """Log and raise ``RestartNeededError`` if a module would come from another build.
+
+        While the application is loading, only log the error. A worker that fails to load stops all
+        of gunicorn, and every replica usually gets the same upgrade.
+        """
+        if 0 <= time() - self._loaded_at < _STARTING_S or not self._has_changed(module):
+            return
+        message = (
+            f"Waypost's files in {self._directory} have changed since this program started. "
+            "Restart the whole program, because a reload would mix two builds."
+        )
+        # The importer may catch the error, and may then repeat the import for every request.
+        if self._logged_pid != os.getpid():
+            self._logged_pid = os.getpid()
+            _log(message)
+        if not _is_application_loading():
+            raise RestartNeededError(message, name=module)
+
+    def _has_changed(self, module: str) -> bool:
+        if self._stamp is None:  # A frozen or zipped program has no files to compare.
+            return False
+        if self._stamp_of("__init__.py") != self._stamp:
+            # An installer replaces every file, which is harmless if it installs the same commit.
+            return not self._commit or self._read_commit() != self._commit
+        # Git and rsync replace only the files that differ. Their times mean nothing if the files
+        # were already newer than this machine's clock.
+        path = os.path.join(*module.split(".")[1:])
+        stamp = self._stamp_of(f"{path}.py") or self._stamp_of(path, "__init__.py")
+        return stamp is not None and self._stamp[0] <= self._loaded_at < stamp[0]
+
+    def _stamp_of(self, *path: str) -> tuple[float, int] | None:
+        """Return a file's modification time and size, or None if the file is missing."""
+        try:
+            status = os.stat(os.path.join(self._directory, *path))
+        except OSError:
+            return None
+        return status.st_mtime, status.st_size
+
+    def _read_commit(self) -> bytes:
+        """Return the commit that ``setup.py`` has recorded, if it identifies the files."""
+        try:
+            with open(os.path.join(self._directory, "_protocol", "commit.txt"), "rb") as file:
+                commit = file.read().strip()
+        except OSError:
+            return b""
+        return b"" if commit.endswith(b".dirty") else commit
+
+
+def _is_application_loading() -> bool:
+    """Return True if this thread is importing a module of another package."""
+    from traceback import walk_stack
+
+    return any(
+        frame.f_code.co_name == "<module>"
+        and frame.f_globals.get("__name__", "").partition(".")[0] not in ("__main__", "waypost")
+        for frame, _ in walk_stack(None)
+    )
+
+
+def _log(message: str) -> None:
+    # It is too late to import the logger that is safe on Waypost's threads. Without that module,
+    # there are no such threads.
+    if logger := getattr(sys.modules.get("waypost._os.safe_logging"), "log", None):
+        logger.error(message)
+    else:
+        import logging
+
+        logging.getLogger("waypost.client").error(message)
