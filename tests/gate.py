@@ -67,6 +67,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # The local proxy
     "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call",),
+    "system/cli/test_failing_calls.py": (),
     "system/proxy/test_calls.py": (),
     "system/proxy/test_detection.py": (),
     "system/proxy/test_grpc.py": (),

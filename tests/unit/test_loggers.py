@@ -16,6 +16,7 @@ LOGGERS = {
     "_client/": "waypost.client",
     "simple.py": "waypost.client",
     "_proxy/": "waypost.client",
+    "_calls/access_log.py": "waypost.access",
     "_calls/": "waypost.integrations",
     "_serving/": "waypost.integrations",
     "integrations/": "waypost.integrations",

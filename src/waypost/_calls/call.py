@@ -10,7 +10,7 @@ microsecond. A successful first attempt therefore avoids function calls where it
 """
 
 from abc import ABC, abstractmethod
-from logging import DEBUG
+from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
 from typing import Any, Final, Generic, TypeVar
@@ -26,6 +26,7 @@ from waypost._balance.retries import (
     FailureKind,
     Return,
 )
+from waypost._calls import access_log
 from waypost._calls.balancer import CallRouter
 from waypost._calls.failover import Failover, Step
 from waypost._calls.open_body import OpenBody
@@ -34,21 +35,25 @@ from waypost._calls.request import (
     CallRequest,
     HeaderItems,
     KeyFunction,
+    baggage_in,
     key_in,
     text_of,
     values_in,
 )
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall, caller_key
+from waypost._client.settings.lanes import mark_of
 from waypost._net.host_port import join_host_port
 from waypost._os.safe_logging import report_fault
 from waypost._protocol.calls.call_settings import CALLER_KEY
 from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
+from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import Instance
+from waypost.model._names import split_lane
 
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
@@ -76,6 +81,7 @@ class BalancedCall(ABC, Generic[_R]):
     """The response's attribute with the HTTP status. Without one, every response is a success."""
     needs_tls = False
     """Whether the caller requires TLS, even from instances that do not declare it."""
+    is_grpc = False
     is_timed = True
     """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
     read_timeout_s: float | None = None
@@ -88,6 +94,7 @@ class BalancedCall(ABC, Generic[_R]):
     tried: tuple[str, ...] = ()
     _failover: Failover | None = None
     _report: CallReport | None = None
+    _entry: access_log.AccessEntry | None = None
     _result: _R | BaseException | None = None
     """The response or the error that the caller gets if no further attempt succeeds."""
     _is_result_a_response = False
@@ -118,6 +125,16 @@ class BalancedCall(ABC, Generic[_R]):
             self._report = CallReport(
                 service.name, settings=dict(settings.values), sources=dict(settings.sources)
             )
+        if 0 < access_log.logger.level <= INFO:
+            self._entry = self._access_entry()
+
+    def _access_entry(self) -> access_log.AccessEntry:
+        service = self.route.service
+        name, lane = split_lane(service.name)
+        if service.is_marked and not lane:  # The service has no instance in the call's lane.
+            mark = mark_of(baggage_in(self.headers()), service.own_lane)
+            lane = mark.lane if mark else ""
+        return access_log.AccessEntry(name, lane, *self.method_and_target())
 
     # The methods with which an adapter describes its library
 
@@ -128,6 +145,10 @@ class BalancedCall(ABC, Generic[_R]):
     @abstractmethod
     def target(self) -> str:
         """Return the request's path and query, as they are sent."""
+
+    def method_and_target(self) -> tuple[str, str]:
+        """Return the arguments of ``route_of``."""
+        return GRPC if self.is_grpc else self.method, self.target()
 
     def body(self) -> Any:
         """Return the value of ``CallRequest.body``."""
@@ -268,6 +289,8 @@ class BalancedCall(ABC, Generic[_R]):
             has_failed = all(each.error for each in report.attempts)
             report.gave_up = (report.gave_up or _ENDED_BY_CALLER.why) if has_failed else ""
             publish(report)
+        if self._entry is not None:
+            self._entry.finish(prefers_response=self._is_result_a_response)
 
     # The attempts
 
@@ -296,6 +319,8 @@ class BalancedCall(ABC, Generic[_R]):
         service = self.route.service
         if self._report is not None:
             self._report.attempts.append(AttemptReport(service.pool.explain(endpoint)))
+        if self._entry is not None:
+            self._entry.begin(endpoint.instance)
         return service.begin(endpoint, self.is_timed)
 
     def end(
@@ -311,20 +336,31 @@ class BalancedCall(ABC, Generic[_R]):
 
         ``status`` is for the traffic report, and ``error`` for the report of the call.
         """
-        service = started.service
+        service, request = started.service, self.method_and_target() if status else None
         if self.key is not None and status in RATE_LIMITS:  # An ejection would move the key.
             started.stop()
-            service.count(started, outcome, None, status)
+            service.count(started, outcome, None, status, request)
         else:
-            service.end(started, outcome, status, is_timed=self.is_timed, has_response=has_response)
+            service.end(
+                started,
+                outcome,
+                status,
+                is_timed=self.is_timed,
+                has_response=has_response,
+                request=request,
+            )
         if outcome in FINAL_OUTCOMES:
             self._note_served(started)
         self._report_attempt(started, error)
+        if self._entry is not None:
+            self._entry.end(status or error)
 
     def release(self, started: StartedCall, error: str) -> None:
         """End an attempt without recording it as a success or a failure of the instance."""
         started.service.release(started, is_timed=self.is_timed)
         self._report_attempt(started, error)
+        if self._entry is not None:
+            self._entry.end(CANCELED if error == "abandoned" else error)
 
     def _note_served(self, started: StartedCall) -> None:
         self.route.first_wait_s = inf
@@ -360,12 +396,26 @@ class BalancedCall(ABC, Generic[_R]):
                 return self._after_status(started, response)
         self.is_unharmed = True
         self.needs_finish = self._report is not None or self._failover is not None
+        if self._entry is not None:
+            self.needs_finish = True
+            self._entry.success = str(status) if self.status_field and not self.is_grpc else "OK"
         is_known = now_s <= endpoint.known_until_s and not self.needs_finish
         if self.has_open_body(response):
             if not is_known:
                 self._note_served(started)
             report = self._report_attempt(started, "")
-            self.follow(response, OpenBody(self.route, started, outcome, label, report))
+            self.follow(
+                response,
+                OpenBody(
+                    self.route,
+                    started,
+                    outcome,
+                    label,
+                    report,
+                    self.method_and_target(),
+                    self._entry,
+                ),
+            )
         elif is_known and not label and now_s - self.began_s <= KNOWN_S:
             started.stop()  # The pool would learn nothing from this call. See ``KNOWN_S``.
             started.service.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
@@ -447,6 +497,8 @@ class BalancedCall(ABC, Generic[_R]):
         started.service.forget(started)
         if self._report is not None:
             self._report.attempts.pop()
+        if self._entry is not None:
+            self._entry.forget()
 
 
 def _has_refusal(error: object, depth: int = 8) -> bool:

@@ -15,10 +15,11 @@ from typing import Any, Final, TypeVar
 
 from waypost._balance import Outcome
 from waypost._balance.outcome import outcome_of_error
+from waypost._calls.access_log import AccessEntry
 from waypost._calls.report import AttemptReport
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall, status_of_error
-from waypost._protocol.reports.statuses import RESET
+from waypost._protocol.reports.statuses import RESET, TIMEOUT
 from waypost._protocol.reports.tally import is_early
 
 _STALLED_NS: Final = 250_000_000
@@ -32,7 +33,17 @@ _T = TypeVar("_T")
 class OpenBody:
     """An attempt whose response headers have arrived, and whose body has not ended yet."""
 
-    __slots__ = ("_headers_ns", "_open", "_outcome", "_report", "_route", "_status", "_waited_ns")
+    __slots__ = (
+        "_entry",
+        "_headers_ns",
+        "_open",
+        "_outcome",
+        "_report",
+        "_request",
+        "_route",
+        "_status",
+        "_waited_ns",
+    )
 
     def __init__(
         self,
@@ -41,11 +52,16 @@ class OpenBody:
         outcome: Outcome | None,
         status: str = "",
         report: AttemptReport | None = None,
+        request: tuple[str, str] | None = None,
+        entry: AccessEntry | None = None,
     ) -> None:
         """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
         started.service.note_response(started)
         self._route, self._status, self._report = route, status, report
         self._outcome: Outcome | None = outcome
+        self._request, self._entry = request, entry
+        if entry is not None:
+            entry.hold()
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
         self._waited_ns = self._headers_ns = monotonic_ns() - started.began_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
@@ -166,12 +182,14 @@ class OpenBody:
         if self._outcome is not None:
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
-            started.service.count(started, outcome, latency_ns, status)
+            started.service.count(started, outcome, latency_ns, status, self._request)
             is_broken = outcome in ("failed_after_sending", "overloaded")
             if is_broken and is_early(monotonic_ns() - started.began_ns):
                 started.service.count_failed_call()
             if outcome is None:
                 waited_ns = latency_ns
             self._route.ended.append((started, outcome, waited_ns))
+        if self._entry is not None:
+            self._entry.close_body(status or ("" if outcome else TIMEOUT))
 
     __del__ = close

@@ -1,13 +1,16 @@
 """Shows the log of the client library in commands that keep running."""
 
 import logging
+import os
 
-from waypost._cli.serve.log import OneLine
+from waypost._cli.serve.log import OneLine, Unhindered
+from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
 
 
 def log_warnings() -> None:
     """Send the client library's warnings to stderr."""
-    handler = logging.StreamHandler()
+    # The access log can fill a pipe, which must not block the proxy's thread at its next warning.
+    handler = Unhindered() if os.environ.get(ACCESS_LOG_VARIABLE) else logging.StreamHandler()
     handler.setFormatter(OneLine("waypost: %(message)s"))
     logging.getLogger("waypost").addHandler(handler)
 

@@ -48,6 +48,7 @@ _REJECTIONS: Final = STATUSES - FAILURES
 _HIDDEN: Final = {
     "checks": "The token may not see the checks, which needs the register or the operate grant.",
     "callers": "The token may not see the callers, which needs the operate grant.",
+    "routes": "The token may not see the failing routes, which needs the operate grant.",
     "actors": "The token may not see who made the changes, which needs the operate grant.",
 }
 
@@ -68,7 +69,7 @@ class _Description(msgspec.Struct, frozen=True):
     def hidden(self) -> dict[str, str]:
         """The parts that the token may not see, each with an explanation."""
         parts = ["checks"] * (self.checks is None)
-        parts += [] if self.details.may_inspect else ["callers", "actors"]
+        parts += [] if self.details.may_inspect else ["callers", "routes", "actors"]
         return {part: _HIDDEN[part] for part in parts}
 
 
@@ -80,8 +81,8 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
 
     The command shows the state and its reason, the declaration, instances, lanes, checks, drains,
     the share of each version, the split, rollout, recent changes and problems, and the traffic by
-    status, version, instance and caller. It names the parts that the token may not see. When the
-    output is piped, it prints one JSON object with the complete lists.
+    status, route, version, instance and caller. It names the parts that the token may not see.
+    When the output is piped, it prints one JSON object with the complete lists.
 
     \b
     Exit codes: 0 success, even if the service is down, 1 the registry knows nothing of the service.
@@ -158,6 +159,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "rollout": shown.rollout,
         "traffic": shown.traffic.current,
         "traffic_details": shown.traffic,
+        "routes": shown.traffic.routes,
         "callers": shown.traffic.consumers,
         "called_by": shown.details.called_by,
         "history": shown.changes,
@@ -179,8 +181,9 @@ def _print(shown: _Description) -> None:
         "Overrides": [override_text(each) for each in shown.overrides],
         "Versions": list(map(_version_text, details.versions)) or ["none"],
         "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
-        "Rollout": [_rollout_text(shown.rollout)],
+        "Rollout": [_rollout_text(shown.rollout), *_rejected_routes(shown)],
         "Traffic": [_traffic_text(shown.traffic), *_report_lines(shown.traffic, details.versions)],
+        "Failing routes": _route_lines(shown.traffic),
         "By version": _ranked((e.version, e.current) for e in shown.traffic.versions if e.current),
         "By instance": _ranked((each.id, each.current) for each in shown.traffic.instances),
         "Callers": _caller_lines(shown.traffic, details.called_by),
@@ -262,8 +265,25 @@ def _rollout_text(rollout: RolloutStatus | None) -> str:
     return " ".join(parts).strip()
 
 
+def _rejected_routes(shown: _Description) -> list[str]:
+    """Describe the route that has failed most on the version that the rollout has rejected."""
+    if shown.rollout is None or shown.rollout.state != "rolled_back":
+        return []
+    routes = [
+        e for e in shown.traffic.routes or () if e.route and e.version == shown.rollout.version
+    ]
+    return list(map(output.route_text, routes[:1]))
+
+
+def _route_lines(traffic: ServiceTraffic) -> list[str]:
+    if traffic.routes is None:
+        return [_HIDDEN["routes"]] if traffic.current and traffic.current.errors else []
+    return list(map(output.route_text, traffic.routes))
+
+
 def _version_text(shown: VersionShare) -> str:
-    facts = f"{shown.verdict}, {shown.healthy} usable, {shown.share:g}% of the calls"
+    verdict = shown.verdict + " (not measured)" * shown.is_unmeasured
+    facts = f"{verdict}, {shown.healthy} usable, {shown.share:g}% of the calls"
     return f"{shown.version or '(none)'}: {facts}. {shown.why}"
 
 
@@ -278,6 +298,8 @@ def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> li
     if now is None:
         return []
     lines = [f"last 30 s, sources: {sources_text(now.sources, now.unaccounted)}"]
+    if now.sources == ["tcp"]:
+        lines[0] += ". The calls inside TCP connections cannot be seen"
     if traffic.is_partial:
         lines[0] += ". Some data is missing, because it exceeds the limits."
     if statuses := [f"{name} ({count:,})" for name, count in now.statuses.items()]:
@@ -288,8 +310,8 @@ def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> li
     called = {each.version for each in traffic.versions if each.current and each.current.requests}
     if strays := [e.version or "(none)" for e in shares if not e.share and e.version in called]:
         lines.append(
-            f"These versions have no share, but receive calls: {', '.join(strays)}. If this lasts "
-            "over a minute, a caller has an old list of instances. Check the logs of the gateways."
+            f"These versions have no share, but got calls recently: {', '.join(strays)}. If this "
+            "lasts over a minute, a caller has an old list of instances. Check the gateways' logs."
         )
     return lines
 
@@ -308,9 +330,10 @@ def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:
 
 
 def _figures_text(figures: TrafficFigures) -> str:
-    errors = f"{figures.error_rate:.1%} errors"
+    is_tunnel = figures.sources == ["tcp"]
+    errors = "errors: -" if figures.error_rate is None else f"{figures.error_rate:.1%} errors"
     parts = [
-        f"{figures.rate:,.1f} req/s",
+        f"{figures.rate:,.1f} {'connections' if is_tunnel else 'req'}/s",
         f"{errors} ({figures.main_error})" if figures.main_error else errors,
     ]
     parts += [f"{n:,} with status {s}" for s, n in figures.statuses.items() if s in _REJECTIONS]

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
+    from waypost._protocol.native.diagnostics import FailingRoute
+
 _STYLES: Final[dict[Health | CheckStatus, str]] = dict(
     zip(HEALTHS, ("cyan", "green", "yellow", "red", "magenta"), strict=True)
 )
@@ -271,6 +273,18 @@ def confirmation_text(watchers: int, unseen: int, unreached: tuple[str, ...]) ->
     if unreached:
         return f"{confirmed}, not counting those on unreachable nodes ({', '.join(unreached)})"
     return confirmed if watchers else "with no watchers to wait for"
+
+
+def route_text(route: "FailingRoute") -> str:
+    """Describe a failing route, with its statuses, its instances and its time."""
+    first, last = time_text(route.first_ms), time_text(route.last_ms)
+    when = f"at {last}" if first == last else f"from {first} to {last}"
+    if not route.route:
+        return f"other routes: {count_text(route.failures, 'failure')}, {when}"
+    counts = ", ".join(f"{n:,} \N{MULTIPLICATION SIGN} {s}" for s, n in route.statuses.items())
+    ids = ", ".join(route.instances) + " and others" * route.has_more_instances
+    place = (ids and f" on {ids}") + (route.version and f" (version {route.version})")
+    return f"{route.route}: {counts}{place}, {when}"
 
 
 def time_text(at_ms: int) -> str:

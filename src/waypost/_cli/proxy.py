@@ -8,9 +8,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from waypost._cli.options import address_option, json_option, namespace_option, with_options
+from waypost._cli.options import (
+    address_option,
+    is_json_chosen,
+    json_option,
+    namespace_option,
+    with_options,
+)
 from waypost._client.settings.extras import require_proxy
-from waypost._client.settings.variables import LANE_VARIABLE, NAMESPACE_VARIABLE, NO_NAMESPACE
+from waypost._client.settings.variables import (
+    ACCESS_LOG_VARIABLE,
+    LANE_VARIABLE,
+    NAMESPACE_VARIABLE,
+    NO_NAMESPACE,
+)
 from waypost._proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
 
 if TYPE_CHECKING:
@@ -57,6 +68,12 @@ proxy_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
         type=_trusting,
         metavar="FILE",
         help="The CA certificates that verify instances with TLS. [default: those of the system]",
+    ),
+    click.option(
+        "--access-log",
+        is_flag=True,
+        help="Write one line for each call to stderr, with its path, status, duration and "
+        "attempts. With --json, the lines are JSON.",
     ),
 )
 
@@ -113,6 +130,7 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
         await asyncio.wrap_future(server.ended)
 
     require_proxy()
+    os.environ |= access_log_variables(options)
     log_warnings()
     log_events()
     # These calls only validate the settings.
@@ -122,6 +140,12 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     upstreams = [open_fixed(each, host or LOOPBACK) for each in upstream]
     with serving(upstreams, name, options) as server:
         asyncio.run(wait_for_stop(server))
+
+
+def access_log_variables(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables with which a process writes the access log, if it is wanted."""
+    form = "json" if is_json_chosen() else "text"
+    return {ACCESS_LOG_VARIABLE: form} if options["access_log"] else {}
 
 
 def announcement(upstream: Upstream) -> str:
@@ -135,6 +159,7 @@ def serving(
     upstreams: Sequence[Upstream], name: str, options: Mapping[str, Any]
 ) -> Generator["Proxy"]:
     """Run the proxy with the options of the current command, as the caller ``name``."""
+    from waypost._calls import access_log
     from waypost._calls.balancer import Balancer, close_shared_clients
     from waypost._proxy.server import Proxy
 
@@ -150,3 +175,4 @@ def serving(
             yield server
     finally:  # The last traffic report must leave, although a signal may end this process next.
         close_shared_clients()
+        access_log.flush()

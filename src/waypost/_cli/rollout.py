@@ -378,7 +378,8 @@ def _time_text(left_ms: int) -> str:
 
 
 def _cells(figures: VersionFigures) -> list[str]:
-    errors = f"{figures.errors / figures.requests:.1%}" if figures.requests else "-"
+    is_known = figures.requests and (figures.errors or figures.sources != ("tcp",))
+    errors = f"{figures.errors / figures.requests:.1%}" if is_known else "-"
     times = ("-" if each is None else f"{each:,g} ms" for each in (figures.p50_ms, figures.p90_ms))
     sources = sources_text(figures.sources, figures.unaccounted) or "-"
     return [f"{figures.requests:,}", errors, *times, sources]

@@ -99,7 +99,7 @@ def _traffic_cells(figures: TrafficSummary | None) -> tuple[str, str, str, str]:
         return "-", "-", "-", "-"
     return (
         _number_text(figures.rate),
-        f"{_number_text(figures.error_rate * 100)}%" if figures.requests else "-",
+        "-" if figures.error_rate is None else f"{_number_text(figures.error_rate * 100)}%",
         _latency_text(figures.p50_ms),
         _latency_text(figures.p99_ms),
     )
@@ -125,7 +125,7 @@ def _traffic_notes(
     hangs = [
         f"{each.shown_service} has {output.count_text(figures.overdue, 'overdue call')}."
         for each in summaries
-        if (figures := traffic.get(each.service)) and figures.has_hangs
+        if (figures := traffic.get(each.service)) and figures.hang_level
     ]
     return [*hangs, "The traffic covers the last 30 s. A dash means not measured."]
 

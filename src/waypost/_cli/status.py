@@ -1,5 +1,6 @@
 """The ``waypost status`` command."""
 
+from contextlib import suppress
 from typing import cast
 
 import click
@@ -9,7 +10,10 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, shown_server
 from waypost._cli.terminal import echo, visible
-from waypost._protocol.native.wire import NodeStatus, SiteStatus
+from waypost._client.registry import core_of
+from waypost._protocol.native.diagnostics import FailingRoute
+from waypost._protocol.native.wire import Inspect, NodeStatus, SiteStatus
+from waypost.errors import WaypostError
 
 
 @click.command(short_help="Show the problems of the registry and its services.")
@@ -18,22 +22,27 @@ from waypost._protocol.native.wire import NodeStatus, SiteStatus
 async def status(registry: "waypost.Registry", details: bool) -> int:
     """Show the problems of the registry and its services, followed by a summary of the node.
 
-    The most severe problems come first. JSON output always includes the details.
+    The most severe problems come first, with the routes that fail most if the token may operate
+    their services. JSON output always includes the details.
 
     \b
     Exit codes: 0 nothing is broken (there may be warnings), 5 the node does not accept writes
     or reports an error.
     """
     node = await registry.status()
+    routes = list[FailingRoute]()
+    with suppress(WaypostError):  # The problems matter most when a node can serve little else.
+        body = await core_of(registry).inspect(Inspect("routes"))
+        routes = msgspec.json.decode(body, type=list[FailingRoute])
     if output.is_for_people():
-        _print_problems(node)
+        _print_problems(node, routes)
         echo("")
         if details:
             _print_details(node)
         else:
             _print_summary(node)
     else:
-        output.print_json(_fields(node))
+        output.print_json(_fields(node) | {"routes": routes})
     return exits.NOT_AS_WANTED if any(each.is_failure for each in node.problems) else exits.OK
 
 
@@ -44,14 +53,20 @@ def _fields(node: NodeStatus) -> dict[str, object]:
     return fields
 
 
-def _print_problems(node: NodeStatus) -> None:
+def _print_problems(node: NodeStatus, routes: list[FailingRoute]) -> None:
+    """Print each route beside the first problem of its service, or else after all problems."""
     if not node.problems:
         echo("No problems found.")
     for problem in node.problems:
         label = click.style(f"{problem.severity}:", fg=output.problem_color(problem), bold=True)
         click.echo(f"{label} {visible(problem.message)}")
+        echo(*(f"  {output.route_text(e)}" for e in routes if e.service == problem.service))
+        routes = [each for each in routes if each.service != problem.service]
         if problem.command:
             echo(f"  {problem.command}")
+    if routes:
+        echo("", "Routes that have failed recently:")
+        echo(*(f"  {each.service}: {output.route_text(each)}" for each in routes))
 
 
 def _print_summary(node: NodeStatus) -> None:

@@ -23,8 +23,9 @@ from typing import Final, Literal
 from waypost._client.settings.variables import TRAFFIC_VARIABLE, is_on
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
+from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED, FAILURES
-from waypost._protocol.reports.tally import OVERDUE, AttemptKey, Tally, bucket_for
+from waypost._protocol.reports.tally import FAILED, OVERDUE, AttemptKey, RouteKey, Tally, bucket_for
 from waypost._protocol.reports.traffic import OVERDUE_S, bucket_of
 from waypost._serving.messages import InFlight
 from waypost._serving.request_kinds import RequestKind
@@ -89,10 +90,10 @@ class LoadMeter:
         if self.tally is not None:
             self.tally.count(_key(kind, status, bucket), count)
 
-    def take_counts(self) -> dict[AttemptKey, int]:
+    def take_counts(self) -> tuple[dict[AttemptKey, int], dict[RouteKey, int]]:
         """Return the requests since the previous call, for a traffic report."""
         if self.tally is None:
-            return {}
+            return {}, {}
         self.count_successes()
         self.tally.count_open_streams(now_ns := monotonic_ns())
         for request in self.running.copy():
@@ -141,6 +142,8 @@ class MeasuredRequest:
         "_kind",
         "_latency_ns",
         "_meter",
+        "_method",
+        "_path",
         "_status",
         "_stream_key",
         "_tally",
@@ -150,9 +153,11 @@ class MeasuredRequest:
         "responded_ns",
     )
 
-    def __init__(self, meter: LoadMeter, kind: RequestKind, is_load: bool = True) -> None:
+    def __init__(
+        self, meter: LoadMeter, kind: RequestKind, method: str, path: str, is_load: bool = True
+    ) -> None:
         """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
-        self._meter = meter
+        self._meter, self._method, self._path = meter, method, path
         self._kind: RequestKind = kind
         self._status = CANCELED
         self._latency_ns: int | None = None
@@ -243,7 +248,8 @@ class MeasuredRequest:
         try:
             if self._stream_key is not None:
                 key = self._key(status) if status else self._stream_key
-                self._tally.end_stream(self, key, monotonic_ns())
+                route = route_of(self._method, self._path) if key[-1] == FAILED else ""
+                self._tally.end_stream(self, key, monotonic_ns(), route)
                 return
             latency_ns = self._latency_ns
             if not status and self._kind == "call" and latency_ns is not None:
@@ -251,7 +257,10 @@ class MeasuredRequest:
                 if len(meter.latencies_ns) >= BATCH_SIZE:
                     meter.count_successes()
                 return
-            meter.count(self._kind, status, bucket_for(status, latency_ns))
+            if status in FAILURES:
+                self._tally.count_failure(self._key(status), route_of(self._method, self._path))
+            else:
+                meter.count(self._kind, status, bucket_for(status, latency_ns))
         except Exception:  # noqa: BLE001
             report_fault("the traffic counts")
 

@@ -110,7 +110,9 @@ class MeasuredWsgi(_MeasuredApp):
             return _reject_wsgi(target, environ, start_response)
         lane = lane_in(environ.get("HTTP_BAGGAGE")) or self._meter.lane
         kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)), lane)
-        response = _MeasuredResponse(MeasuredRequest(self._meter, kind), environ, start_response)
+        method, prefix = environ.get("REQUEST_METHOD", ""), environ.get("SCRIPT_NAME", "")
+        request = MeasuredRequest(self._meter, kind, method, prefix + path)
+        response = _MeasuredResponse(request, environ, start_response)
         if not (lane or may_inherit_lane()):
             return response.run(self._app)
         with (scope := LaneScope(lane)):
@@ -296,7 +298,7 @@ class MeasuredAsgi(_MeasuredApp):
         return _in_lane(lane, request) if lane or may_inherit_lane() else request
 
     async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
-        request = MeasuredRequest(self._meter, kind)
+        request = MeasuredRequest(self._meter, kind, scope.get("method", ""), scope.get("path", ""))
 
         async def receive_measured() -> Any:
             message = await receive()
@@ -332,7 +334,7 @@ class MeasuredAsgi(_MeasuredApp):
             request.end(RESET)
 
     async def _websocket(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
-        request = MeasuredRequest(self._meter, kind, is_load=False)
+        request = MeasuredRequest(self._meter, kind, "GET", scope.get("path", ""), is_load=False)
 
         async def receive_measured() -> Any:
             message = await receive()

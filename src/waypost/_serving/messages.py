@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NamedTuple, cast
 import msgspec
 
 from waypost._os.concealed import reveal
-from waypost._protocol.reports.tally import AttemptKey
+from waypost._protocol.reports.tally import AttemptKey, RouteKey
 from waypost._serving.settings import InstanceSettings
 from waypost._serving.sockets import Listening
 from waypost.model import LoadReport
@@ -44,6 +44,7 @@ class Report(msgspec.Struct, tag=True):
     load: LoadReport | None = None
     """The load since the previous report, or None if the worker was idle."""
     counts: list[tuple[AttemptKey, int]] = []
+    routes: list[tuple[RouteKey, int]] = []
     requests: list[InFlight] | None = None
     has_websockets: bool = False
 

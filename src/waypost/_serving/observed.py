@@ -331,8 +331,8 @@ class ObservedServer(Server):
         traffic, instance = self._reports_to[0].traffic, self._reports_to[1].instance
         if traffic is not None and report.counts:
             version = self._own_settings.with_hook(worker.state.settings).get("version", "")
-            for key, count in report.counts:
-                traffic.tally.count((instance.service, instance.id, version, *key[3:]), count)
+            row = instance.service, instance.id, version
+            traffic.tally.add_all(row, report.counts, report.routes)
             traffic.schedule()
         if report.load is not None:
             self._send_load(report.load)

@@ -229,7 +229,8 @@ class Observer:
         return report
 
     def _take_report(self) -> Report:
-        return Report(self.hook.meter.take(), list(self.hook.meter.take_counts().items()))
+        load, (counts, routes) = self.hook.meter.take(), self.hook.meter.take_counts()
+        return Report(load, list(counts.items()), list(routes.items()))
 
     def _ping_loop(self) -> None:
         """Report an event loop that is blocked, which this thread's responses would hide."""

@@ -83,7 +83,7 @@ def requests() -> None:
     meter.tally, reported = tally, list[int]()
 
     def serve(n: int) -> None:
-        request = MeasuredRequest(meter, "call")
+        request = MeasuredRequest(meter, "call", "GET", "/")
         request.respond("" if n % 3 else "500")
         if n % 2:
             request.note_chunk()

@@ -12,7 +12,7 @@ from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server, server_in_thread
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.shop import Service, Shop
-from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.tally import FAILED, Tally
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.features.traffic.reports import Traffic
 from waypost.testing._registry import TemporaryRegistry
@@ -160,7 +160,8 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
         tally.add("page", "page-1", "", "exception", None, 100)
         tally.add("fine", "fine-1", "", "", 10**6, 100)
         traffic.report("", *tally.take_reports("provider", "", 1))
-        tally.add("page", "page-1", "", "500", None, 25)
+        for _ in range(25):
+            tally.count_failure(("page", "page-1", "", False, "500", FAILED), "GET /<b>/*")
         tally.add("fine", "fine-1", "", "404", 10**6, 50)
         tally.calls["ratings", "no_instance"] += 100
         traffic.report("", *tally.take_reports("envoy", "edge", 1))
@@ -182,13 +183,14 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
                 expect(row.locator(".dot")).to_have_class(f"dot {tone}")
             expect(page.locator("main [data-kind=CallsFailing]")).to_contain_text("its providers")
             expect(page.get_by_role("link", name="Open page")).to_have_count(1)
+            expect(page.locator(".routes tbody")).to_contain_text(re.compile("<b>/.25 . 500page-1"))
             expect(page.locator("#alarm")).to_be_empty()
             page.set_viewport_size({"width": 390, "height": 660})
             expect(page.locator(".problems p").last).to_be_in_viewport()
             assert faults_of(page) == []
             page.goto(f"{url}#/service?service=page")
             expect(page.locator("main")).to_contain_text(
-                re.compile("not report send 75% .*Errors by status.*exception75.*50025")
+                re.compile("not report send 75% .*GET /<b>/.*Errors by status.*exception75.*50025")
             )
             assert faults_of(page) == []
             page.goto(f"{url}#/service?service=silent")
@@ -274,6 +276,12 @@ def test_version_without_evidence_does_not_look_passed() -> None:
         expect(page.locator(".rollout :is(.good, .passed)")).to_have_count(0)
         page.goto(url)
         expect(page.locator(".services .badge")).to_have_text("not measured")
+
+        registry.register("orders", port=3, version="2.19")
+        registry.start_rollout("orders", "2.19", steps=[50], hold=3600)
+        expect(page.locator(".services")).to_contain_text("2.18 (1, not measured), 2.19 (1)")
+        page.goto(f"{url}#/service?service=orders")
+        expect(page.locator(".reasons p", has_text="not measured")).to_contain_text("2.18")
 
 
 def test_open_dialog_cannot_promote_a_version_that_was_rejected_meanwhile() -> None:

@@ -401,6 +401,38 @@ async def test_all_adapters_follow_the_rule(name: str, server: LocalServer) -> N
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize("behavior", ["fails", "breaks"])
+async def test_failure_reaches_the_access_log_and_the_routes(
+    adapter: str, behavior: Behavior, server: LocalServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "waypost.access")
+    server.features.traffic.shortest_s = 0.1
+    name = f"orders-{ADAPTERS.index(adapter)}"
+    instances = Instances(lambda _, count: "responds" if count else behavior)
+
+    def lines() -> list[Any]:
+        return [each.args[0] for each in caplog.records if each.name == "waypost.access"]
+
+    async with client(adapter, instances, Scenario("read", behavior), server) as call:
+        await call()
+        await wait_until(lambda: lines() and server.features.traffic.routes_of(name), "it is shown")
+
+    if "grpc" in adapter:
+        method, route = "gRPC", f"/scenarios.Shop/{'GET' if behavior == 'fails' else 'Stream'}"
+        outcomes = ["INTERNAL", "OK"] if behavior == "fails" else ["UNAVAILABLE"]
+    else:
+        method, route = "GET", "GET /"
+        outcomes = ["500", "200"] if behavior == "fails" else ["reset"]
+    (line,), (failing,) = lines(), server.features.traffic.routes_of(name)
+    seen = [each.outcome for each in line.attempts]
+    # Some libraries read the whole body before they return, and can repeat the request.
+    assert seen == outcomes or seen == ["reset", "200"]
+    assert (line.service, line.method, line.status) == (name, method, seen[-1])
+    assert (failing.route, failing.statuses) == (route, {outcomes[0]: 1})
+    assert failing.instances == [line.attempts[0].instance]
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
 @pytest.mark.parametrize("behavior", ["overloaded", "fails", "breaks"])
 async def test_unhealthy_instance_receives_few_writes(
     adapter: str, behavior: Behavior, server: LocalServer

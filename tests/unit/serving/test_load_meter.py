@@ -99,7 +99,7 @@ async def test_asgi_request_lasts_until_its_body_ends(ending: str, failed: int) 
 def test_open_streams_add_no_response_time_and_little_load() -> None:
     meter = LoadMeter()
     for _ in range(100):
-        request = MeasuredRequest(meter, "call")
+        request = MeasuredRequest(meter, "call", "GET", "/")
         request.respond("")
         request.note_chunk()
     meter.take()
@@ -111,7 +111,7 @@ def test_open_streams_add_no_response_time_and_little_load() -> None:
 
 
 def test_response_streams_from_its_headers_and_a_websocket_is_not_in_flight() -> None:
-    request = MeasuredRequest(meter := LoadMeter(), "call")
+    request = MeasuredRequest(meter := LoadMeter(), "call", "GET", "/")
     assert [each.stream_s for each in meter.in_flight()] == [None]
     request.respond("")
     assert meter.in_flight()[0].stream_s is not None

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from waypost._cli.options import Word, duration, is_given
-from waypost._cli.proxy import announcement, proxy_options, serving
+from waypost._cli.proxy import access_log_variables, announcement, proxy_options, serving
 from waypost._cli.run.register import instance_options, settings_of
 from waypost._cli.run.supervisor import die_of, fork_supervisor
 from waypost._client.settings.extras import require_proxy
@@ -160,10 +160,13 @@ def run(
             "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
             "--stop-signal."
         )
+    os.environ |= access_log_variables(options)  # This covers the proxy and the program.
     env = _environment(options, no_patch)
     if name is None and not upstream:
         return _replace(command, env)
-    for_proxy = {key: options.pop(key) for key in ("allow_host", "upstream_ca")} | options
+    for_proxy = {
+        key: options.pop(key) for key in ("allow_host", "upstream_ca", "access_log")
+    } | options
     settings = None if name is None else settings_of(name, options)
     upstreams = _open_upstreams(upstream, env)
     sockets = [each for opened in upstreams for each in opened.sockets]

@@ -43,6 +43,7 @@ from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
 from waypost._os.threads import OsLock
 from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY
+from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
 from waypost._protocol.reports.tally import FAILED, OVERDUE, UNTIMED, CallResult, bucket_for
 from waypost._protocol.reports.traffic import PATIENCE_S, bucket_of
@@ -406,12 +407,18 @@ class LiveService:
             traffic.schedule()
 
     def count(
-        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None, status: str
+        self,
+        started: "StartedCall",
+        outcome: Outcome | None,
+        elapsed_ns: int | None,
+        status: str,
+        request: tuple[str, str] | None = None,
     ) -> None:
         """Count an attempt for the next traffic report. A finalizer may call this method.
 
         ``elapsed_ns`` is None if the duration says nothing about the instance. ``status`` is one of
-        ``STATUSES``, or "" if the attempt has succeeded or was no longer needed.
+        ``STATUSES``, or "" if the attempt has succeeded or was no longer needed. ``request`` has
+        the method and the target, if they are known.
         """
         traffic, instance = self.traffic, started.instance
         if traffic is None:
@@ -428,8 +435,11 @@ class LiveService:
                         tally.calls[name, "answered"] += 1
             if SITE_KEY not in instance.meta:
                 key = name, instance.id, instance.version, self.is_marked, status, bucket
+                route = route_of(*request) if bucket == FAILED and request and request[1] else ""
                 if started in tally.streams:
-                    tally.end_stream(started, key, monotonic_ns())
+                    tally.end_stream(started, key, monotonic_ns(), route)
+                elif route:
+                    tally.count_failure(key, route)
                 else:
                     with counter_lock:
                         tally.attempts[key] += 1
@@ -491,6 +501,7 @@ class LiveService:
         *,
         is_timed: bool = True,
         has_response: bool = False,
+        request: tuple[str, str] | None = None,
     ) -> int:
         """Count a call, pass its outcome to the pool, and return its duration in nanoseconds.
 
@@ -501,7 +512,7 @@ class LiveService:
         if endpoint.is_out and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(partial(self.live_view.suspects.skip, endpoint.record))
-        self.count(started, outcome, elapsed_ns if is_timed else None, status)
+        self.count(started, outcome, elapsed_ns if is_timed else None, status, request)
         return elapsed_ns
 
     def learn(

@@ -4,6 +4,7 @@ import os
 from typing import Final
 
 TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
+ACCESS_LOG_VARIABLE: Final = "WAYPOST_ACCESS_LOG"
 OVERRIDE_VARIABLE: Final = "WAYPOST_OVERRIDE"
 VERSION_VARIABLE: Final = "WAYPOST_VERSION"
 ZONE_VARIABLE: Final = "WAYPOST_ZONE"
@@ -18,6 +19,7 @@ NO_NAMESPACE: Final = "/"
 """The value that selects no namespace where an empty text means "not set"."""
 VARIABLES: Final = (
     TRAFFIC_VARIABLE,
+    ACCESS_LOG_VARIABLE,
     OVERRIDE_VARIABLE,
     VERSION_VARIABLE,
     ZONE_VARIABLE,

@@ -9,7 +9,8 @@ from waypost._protocol.json_views import InstanceView
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.reports.traffic import ERROR_RATE_HIGH, OVERDUE_S, TrafficSource
+from waypost._protocol.reports.levels import Level
+from waypost._protocol.reports.traffic import TrafficSource
 from waypost._protocol.routing.rollouts import VersionShare
 from waypost._protocol.routing.rules import RoutingRule, Split, SplitEvent
 from waypost.model import ChangeKind, Health, InstanceId, Record, Revision
@@ -138,8 +139,11 @@ class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
 
     rate: float
     """The number of attempts per second."""
-    error_rate: float
-    """The share of the attempts that failed, from 0 to 1."""
+    error_rate: float | None
+    """The share of the attempts that failed, from 0 to 1, or None if it is not known.
+
+    TCP connections hide their calls, so they have a rate only if some connections have failed.
+    """
     p50_ms: float | None
     """The median latency of the attempts that did not fail, or None if no source has timed any."""
     p99_ms: float | None
@@ -160,16 +164,15 @@ class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
 
     The value is None if no provider reports, so that an unknown number of calls may be missing.
     """
+    error_level: Level
+    """``normal``, ``impaired`` or ``failing``, by the number and the share of the errors."""
+    hang_level: Level | None
+    """The same for the overdue attempts, or None if there are none or the p99 is as slow."""
 
     @property
     def main_error(self) -> str:
         """The most frequent status of the errors, or "" if there are none."""
         return next(iter(self.statuses), "") if self.errors else ""
-
-    @property
-    def has_hangs(self) -> bool:
-        """Whether attempts are overdue, although the p99 says that calls are quicker."""
-        return self.overdue > 0 and (self.p99_ms or 0) < OVERDUE_S * 1000
 
 
 class TrafficSummary(TrafficFigures, frozen=True, gc=False):
@@ -179,11 +182,6 @@ class TrafficSummary(TrafficFigures, frozen=True, gc=False):
     """The rate in steps of 10 seconds during the last 5 minutes, with None for no reports."""
     is_partial: bool
     """Whether the node or a source has dropped some data to stay within its limits."""
-
-    @property
-    def has_bad_calls(self) -> bool:
-        """Whether calls often fail, or hang."""
-        return self.error_rate >= ERROR_RATE_HIGH or self.has_hangs
 
 
 class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
@@ -227,6 +225,27 @@ class ConsumerTraffic(msgspec.Struct, frozen=True):
     current: TrafficFigures
 
 
+class FailingRoute(msgspec.Struct, frozen=True, kw_only=True):
+    """The failed attempts of one route on one version, until 15 minutes pass without any."""
+
+    service: str
+    route: str
+    """A gRPC method, or an HTTP method and a path with ``*`` for each id. It is untrusted text.
+
+    The entry with "" counts the failures of all other routes, and those without a known route.
+    """
+    version: str
+    failures: int
+    statuses: dict[str, int]
+    """The failures by status, the most frequent first."""
+    instances: list[InstanceId]
+    """Up to three instances on which the route has failed."""
+    has_more_instances: bool
+    first_ms: int
+    """The Unix time at which the first of these failures was reported."""
+    last_ms: int
+
+
 class ServiceTraffic(msgspec.Struct, frozen=True):
     """The current traffic of a service, and its traffic during the last hour."""
 
@@ -247,6 +266,8 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     """The traffic by consumer, or None if the client may not see the service's consumers."""
     providers: TrafficFigures | None = None
     """The current traffic exactly as the providers report it, or None if they report none."""
+    routes: list[FailingRoute] | None = None
+    """The routes that fail most, or None if the client may not see them."""
 
 
 ServiceState = Literal["healthy", "registered", "degraded", "down", "absent"]
@@ -285,6 +306,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The lanes that have instances. Those instances count toward no other field."""
     versions: dict[str, int] = {}
     """The number of instances of each of the five most common versions."""
+    unmeasured: tuple[str, ...] = ()
+    """Those of the versions that a rollout has accepted without measuring them."""
     faulty: tuple[InstanceId, ...] = ()
     """The ids of the instances that ``why`` names. A crashed one is no longer registered."""
 
@@ -355,7 +378,7 @@ class Overview(msgspec.Struct, frozen=True):
     splits: dict[str, Split] = {}
     """The split and the latest rollout of each listed service that has either."""
     with_bad_calls: int | None = None
-    """The number of matching services that fail 1% of their attempts, or hang.
+    """The number of matching services whose attempts are impaired, failing or all rejected.
 
     The value is None if no matching service has reports.
     """
@@ -366,6 +389,8 @@ class Overview(msgspec.Struct, frozen=True):
 
     The list includes ``/`` if a service has no namespace. It is empty if the limit is 0.
     """
+    routes: list[FailingRoute] = []
+    """The routes that fail most now, among the namespace's services that the client may operate."""
 
 
 class BackupSchedule(msgspec.Struct, frozen=True):

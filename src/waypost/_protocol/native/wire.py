@@ -419,6 +419,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "splits",
         "rollouts",
         "traffic",
+        "routes",
         "whoami",
         "states",
         "lanes",

@@ -9,11 +9,12 @@ so the tally omits one of the instance's next successes instead.
 """
 
 from collections import defaultdict
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from typing import Final, Literal
 
 from waypost._os.counter_lock import counter_lock
-from waypost._protocol.reports.statuses import FAILURES
+from waypost._protocol.reports.routes import count_route
+from waypost._protocol.reports.statuses import CONNECT, FAILURES
 from waypost._protocol.reports.traffic import (
     ROWS_PER_REPORT_MAX,
     SERVED_S,
@@ -41,6 +42,7 @@ _RETRACTED_REPORTS: Final = 12
 CallResult = Literal["answered", "failed", "no_instance"]
 _Row = tuple[ServiceName, InstanceId, str, bool]
 AttemptKey = tuple[ServiceName, InstanceId, str, bool, str, int]
+RouteKey = tuple[ServiceName, InstanceId, str, bool, str, str]
 
 
 def bucket_for(status: str, latency_ns: int | None) -> int:
@@ -58,11 +60,13 @@ def is_early(age_ns: float) -> bool:
 class Tally:
     """The attempts and calls since the last report."""
 
-    __slots__ = ("_retracted", "attempts", "calls", "streams", "uncounted")
+    __slots__ = ("_retracted", "attempts", "calls", "routes", "streams", "uncounted")
 
     def __init__(self) -> None:
         self.attempts = defaultdict[AttemptKey, int](int)
         """The attempts by service, instance, version, lane mark, status and latency bucket."""
+        self.routes: dict[RouteKey, int] = {}
+        """Some of the failed attempts, with their route in the place of the bucket."""
         self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)
         self.streams: dict[Hashable, int] = {}
         """The time at which each open stream began, in nanoseconds."""
@@ -75,6 +79,13 @@ class Tally:
         """Count attempts under a key."""
         with counter_lock:
             self.attempts[key] += count
+
+    def count_failure(self, key: AttemptKey, route: str) -> None:
+        """Count a failed attempt with its route, which is "" if the source does not know it."""
+        with counter_lock:
+            self.attempts[key] += 1
+            if route and key[4] != CONNECT:  # A failed connection says nothing about a route.
+                count_route(self.routes, (*key[:5], route), 1)
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
@@ -95,13 +106,17 @@ class Tally:
             if is_served and (success := self.uncounted.pop(stream, None)):
                 self.count(success)
 
-    def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int) -> None:
+    def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int, route: str = "") -> None:
         """Count the end of an open stream, for which ``key`` has the status and the bucket."""
-        age_ns = now_ns - self.streams.pop(stream)
-        if (success := self.uncounted.pop(stream, None)) is not None:
-            self.count(key if is_early(age_ns) else success)
-        elif key[-1] == FAILED and is_early(age_ns):
-            self.revise(key[:4], key[4])
+        is_young = is_early(now_ns - self.streams.pop(stream))
+        success = self.uncounted.pop(stream, None)
+        if key[-1] == FAILED and is_young:
+            with counter_lock:
+                self.count_failure(key, route)
+                if success is None:
+                    self.count((*key[:4], "", RETRACTED))
+        elif success is not None:
+            self.count(key if is_young else success)
 
     def revise(self, row: _Row, failure: str, count: int = 1) -> None:
         """Count failures in place of successes that have already been counted."""
@@ -127,27 +142,45 @@ class Tally:
         self, source: TrafficSource, consumer: str, period_ms: int
     ) -> list[TrafficReport]:
         """Return the counts as reports of an allowed size, and reset them."""
-        rows, calls = list(self._take_rows().items()), list(self._take_calls().items())
+        attempts, routes = self.take_attempts()
+        rows, calls = list(self._rows_of(attempts).items()), list(self._take_calls().items())
+        by_row = defaultdict[_Row, list[tuple[str, str, int]]](list)
+        for each, count in routes.items():
+            by_row[each[:4]].append((each[5], each[4], count))
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
             part = slice(start, start + ROWS_PER_REPORT_MAX)
             report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
-            for (service, instance_id, version, is_marked), counts in rows[part]:
-                row = InstanceCounts(instance_id, version, counts, is_marked)
+            for key, counts in rows[part]:
+                service, instance_id, version, is_marked = key
+                row = InstanceCounts(instance_id, version, counts, is_marked, by_row.get(key, []))
                 report.services.setdefault(service, []).append(row)
             reports.append(report)
         return reports
 
-    def take_attempts(self) -> dict[AttemptKey, int]:
-        """Return the counts of the attempts, and reset them."""
+    def take_attempts(self) -> tuple[dict[AttemptKey, int], dict[RouteKey, int]]:
+        """Return the counts of the attempts and of their routes, and reset them."""
         empty = defaultdict[AttemptKey, int](int)
         with counter_lock:
-            attempts, self.attempts = self.attempts, empty
-        return attempts.copy()
+            attempts, routes, self.attempts, self.routes = self.attempts, self.routes, empty, {}
+        return attempts.copy(), routes
 
-    def _take_rows(self) -> dict[_Row, Counts]:
+    def add_all(
+        self,
+        row: tuple[ServiceName, InstanceId, str],
+        attempts: Iterable[tuple[AttemptKey, int]],
+        routes: Iterable[tuple[RouteKey, int]],
+    ) -> None:
+        """Add another tally's result of ``take_attempts``, as that of an instance and version."""
+        with counter_lock:
+            for key, count in attempts:
+                self.attempts[*row, *key[3:]] += count
+            for route, count in routes:
+                count_route(self.routes, (*row, *route[3:]), count)
+
+    def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[_Row, Counts]:
         rows = defaultdict[_Row, Counts](Counts)
-        for key, count in self._without_retracted(self.take_attempts()).items():
+        for key, count in self._without_retracted(attempts).items():
             counts, (status, bucket) = rows[key[:4]], key[4:]
             if bucket == OVERDUE:
                 counts.overdue += count

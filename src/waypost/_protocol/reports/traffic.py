@@ -2,7 +2,7 @@
 
 Every attempt counts, including retries, so a retry cannot hide a failing instance.
 Whole calls are counted separately, because only a call that fails in the end harms its consumer.
-Reports contain no URLs, headers or payloads.
+Reports contain no queries, headers or payloads, and a path only as the route of a failed attempt.
 
 The histogram has fixed logarithmic buckets, so histograms from different consumers can be added.
 """
@@ -26,8 +26,6 @@ REPORT_S: Final = 5.0
 
 The interval lets a rollout react within seconds, and keeps thousands of consumers cheap.
 """
-ERROR_RATE_HIGH: Final = 0.01
-"""The error rate from which a service is not healthy. Few services aim for less than 99%."""
 OVERDUE_S: Final = 5
 """The time after which an attempt without a response is reported as overdue.
 
@@ -136,6 +134,8 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     counts: Counts
     is_marked: bool = False
     """Whether the calls were marked with a lane, whose instances can make any call fail."""
+    routes: list[tuple[str, str, int]] = []
+    """The route, status and number of some of the errors. See ``routes``."""
 
 
 class CallCounts(msgspec.Struct, array_like=True, gc=False):

@@ -142,6 +142,8 @@ class VersionShare(msgspec.Struct, frozen=True):
     """The percentage of the calls, if all instances have the same weight, zone and speed."""
     why: str
     """The reason for the share."""
+    is_unmeasured: bool = False
+    """Whether a rollout has accepted the version without measuring it."""
 
 
 class RolloutList(msgspec.Struct, frozen=True):

@@ -98,6 +98,8 @@ class RoutingRule(msgspec.Struct, frozen=True):
     """The latest accepted versions, oldest first. They need no canary if they start again."""
     is_remote: bool = False
     """Whether the rule belongs to another site, whose rollout gets no reports from this one."""
+    unmeasured: tuple[str, ...] = ()
+    """The accepted versions whose rollout has ended with the label "not measured"."""
 
     @property
     def active_rollout(self) -> Rollout | None:
@@ -131,7 +133,7 @@ class RoutingRule(msgspec.Struct, frozen=True):
 
     def for_history(self) -> Self:
         """Return the rule without the URLs, which may hold secrets, and without bookkeeping."""
-        rule = replace(self, accepted=())
+        rule = replace(self, accepted=(), unmeasured=())
         if self.rollout is None:
             return rule
         plan = replace(self.rollout.plan, check_url="", notify_url="")

@@ -122,6 +122,8 @@ class _StatusError(Exception):
 class GrpcCall(HttpCall):
     """The attempts of one gRPC call, until the head of a response has arrived."""
 
+    is_grpc = True
+
     def __init__(
         self,
         port: LocalPort,

@@ -136,6 +136,9 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
         if not self._caller.is_http2:
             super().finish()
 
+    def method_and_target(self) -> tuple[str, str]:
+        return "TCP", ""
+
     def has_open_body(self, _response: TunnelEnd, /) -> bool:
         return True
 

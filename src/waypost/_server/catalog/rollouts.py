@@ -87,7 +87,8 @@ def started(
     # Two rollouts must differ in their start time, even within one millisecond.
     started_ms = max(now_ms, rule.rollout.started_ms + 1 if rule.rollout else 0)
     rollout = Rollout(version, plan=plan, since_ms=now_ms, started_ms=started_ms, origin=origin)
-    return replace(_forgetting(rule, [version]), rollout=rollout)
+    unmeasured = tuple(each for each in rule.unmeasured if each != version)
+    return replace(_forgetting(rule, [version]), rollout=rollout, unmeasured=unmeasured)
 
 
 def begun(rule: RoutingRule, running: Running, now_ms: int) -> RoutingRule:
@@ -137,4 +138,8 @@ def in_state(
     )
     if state in ("rolled_back", "aborted"):
         return replace(rule, rejected=(*rule.rejected, version)[-REMEMBERED:])
-    return accepting(rule, [version]) if state == "completed" else rule
+    if state != "completed":
+        return rule
+    rule = accepting(rule, [version])
+    others = [each for each in rule.unmeasured if each != version and each in rule.accepted]
+    return replace(rule, unmeasured=(*others, *[version] * (label == "not measured")))

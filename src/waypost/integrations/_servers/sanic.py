@@ -134,7 +134,9 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
             return
         lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or hook.meter.lane
         kind = kind_of(request.path, request.headers.get, lane)
-        measured = _running[hook, id(request)] = MeasuredRequest(hook.meter, kind)
+        measured = _running[hook, id(request)] = MeasuredRequest(
+            hook.meter, kind, request.method, request.path
+        )
         if request.headers.get("upgrade", "").lower() == "websocket":
             measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
             measured.note_upgrade()

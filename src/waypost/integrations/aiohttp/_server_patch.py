@@ -79,7 +79,9 @@ def measure(app: web.Application, hook: Hook) -> None:
         # The lane lasts as long as the request's task, which writes the body after this function.
         context_lane.set(lane)
         kind = kind_of(request.path, request.headers.get, lane)
-        measured = running[id(request.writer)] = MeasuredRequest(hook.meter, kind)
+        measured = running[id(request.writer)] = MeasuredRequest(
+            hook.meter, kind, request.method, request.path
+        )
         try:
             response: web.StreamResponse = await handler(request)
             _note_response(measured, request, response.status)

@@ -16,6 +16,7 @@ import grpc
 
 from waypost._client.settings.lanes import LaneScope
 from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import EXCEPTION
 from waypost._serving.load_meter import LoadMeter, MeasuredRequest
 from waypost._serving.request_kinds import PROBE_METHODS
@@ -63,32 +64,32 @@ class CallMeter(LoadMeter):
         if getattr(method, "experimental_non_blocking", False):  # Its call outlasts the function.
             return handler
         # gRPC reads options from attributes of the method.
-        measured = functools.wraps(method)(self._wrap(method, kind))
+        measured = functools.wraps(method)(self._wrap(name, method, kind))
         create = getattr(grpc, f"{kind}_rpc_method_handler")
         return create(measured, handler.request_deserializer, handler.response_serializer)
 
-    def _wrap(self, method: Any, kind: str) -> Callable[[Any, Any], Any]:
+    def _wrap(self, name: str, method: Any, kind: str) -> Callable[[Any, Any], Any]:
         """Return a function of the same sort as ``method``, because gRPC inspects it."""
         is_unary = kind == "unary_unary"
 
         async def generate_async(request: Any, context: Any) -> AsyncIterator[Any]:
-            with self._measure(context, is_unary) as scope, scope:
+            with self._measure(name, context, is_unary) as scope, scope:
                 async with aclosing(method(request, context)) as responses:
                     async for response in responses:
                         yield response
 
         async def call_async(request: Any, context: Any) -> Any:
-            with self._measure(context, is_unary) as scope, scope:
+            with self._measure(name, context, is_unary) as scope, scope:
                 return await method(request, context)
 
         def generate(request: Any, context: Any) -> Iterator[Any]:
-            with self._measure(context := _readable(context), is_unary) as scope:
+            with self._measure(name, context := _readable(context), is_unary) as scope:
                 with scope:
                     responses = method(request, context)
                 yield from scope.iterate(responses)
 
         def call(request: Any, context: Any) -> Any:
-            with self._measure(context := _readable(context), is_unary) as scope, scope:
+            with self._measure(name, context := _readable(context), is_unary) as scope, scope:
                 return method(request, context)
 
         if inspect.isasyncgenfunction(method):
@@ -98,11 +99,11 @@ class CallMeter(LoadMeter):
         return generate if kind.endswith("stream") else call
 
     @contextmanager
-    def _measure(self, context: Any, is_unary: bool) -> Generator[LaneScope]:
+    def _measure(self, name: str, context: Any, is_unary: bool) -> Generator[LaneScope]:
         metadata = context.invocation_metadata() or ()
         lane = lane_in(",".join([value for key, value in metadata if key == BAGGAGE_HEADER]))
         lane = lane or self.lane
-        request = MeasuredRequest(self, "marked" if lane else "call", is_load=is_unary)
+        request = MeasuredRequest(self, "marked" if lane else "call", GRPC, name, is_load=is_unary)
         if not is_unary:
             request.respond("", is_timed=False)
         status: str | None = None  # An asyncio server cancels the method when its caller leaves.

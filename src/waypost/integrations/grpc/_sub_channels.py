@@ -198,6 +198,7 @@ def _pushback_in(trailers: Any) -> object:
 
 
 class GrpcCall(BalancedCall[Any]):
+    is_grpc = True
     _unsent_error: Exception | None = None
     _has_given_up = False
     _opened: StartedCall | None = None

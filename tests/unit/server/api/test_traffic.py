@@ -210,7 +210,7 @@ async def test_describe_warns_of_calls_to_a_version_without_a_share() -> None:
 
     for version, share, is_stray in ("1", 100, False), ("1", 0, True), ("2", 0, False):
         lines = describe._report_lines(seen, [VersionShare(version, "rejected", 1, share, "")])
-        assert ("no share, but receive calls: 1." in lines[-1]) == is_stray
+        assert ("no share, but got calls recently: 1." in lines[-1]) == is_stray
 
 
 async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:

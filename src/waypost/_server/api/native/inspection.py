@@ -50,6 +50,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
         case "traffic":
             service = validate_service(request.service)
             return msgspec.json.encode(await diagnostics.service_traffic(service))
+        case "routes":
+            return msgspec.json.encode(await diagnostics.routes())
         case "whoami":
             return msgspec.json.encode(_whoami(features.registry.node))
         case "bundle":

@@ -13,9 +13,9 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.native.diagnostics import Cause
+from waypost._protocol.reports.levels import SAMPLE_MIN
 from waypost._protocol.reports.statuses import CONNECT, NO_INSTANCE
 from waypost._server.features.checks.reachability import Reachability
-from waypost._server.features.traffic.call_health import FAILED_MIN
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively
@@ -25,8 +25,6 @@ ROUND_S: Final = 5.0
 """The time between two rounds of address tests, so that a repair shows soon."""
 _TESTS_PER_ROUND: Final = 25
 """The number of tests in a round, which leaves most connections for the tests that evict."""
-_ALL: Final = 0.99
-"""The share of the attempts that counts as all of them. The counts are rounded."""
 _NOT_FOUND_MIN: Final = 20
 """The number of "not found" responses that shows a fault. A few are normal in a quiet service."""
 _CHECK_ADDRESS: Final = (
@@ -57,17 +55,22 @@ class CallFaults:
     def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
         """Return the fault of a service that has usable instances, and an explanation."""
         now = self._traffic.store.summary(name)
-        only_error = now.main_error if now and now.error_rate >= _ALL else ""
+        # Retries hide many failed attempts, so these count only if none has succeeded.
+        only_error = now.main_error if now and not self._responds(name) else ""
         if only_error == CONNECT:
             return "unreachable", f"Its callers cannot connect. {_CHECK_ADDRESS}"
         if len(self._unreached.get(name, ())) >= usable and not self._responds(name):
             why = "The registry cannot connect, and no successful call is reported."
             return "unreachable", f"{why} {_CHECK_ADDRESS}"
-        if only_error not in ("", NO_INSTANCE) or name in self._traffic.call_health.failing:
+        is_failing = now and now.error_level == "failing" and now.sources != ["tcp"]
+        if (
+            is_failing and only_error not in ("", NO_INSTANCE)
+        ) or name in self._traffic.call_health.failing:
             return "failing", "Many recent calls failed. Check its log and its latest changes."
-        if now and (count := sum(now.statuses.values())) >= max(1, _ALL * now.requests):
+        # Each status is rounded by itself.
+        if now and (count := sum(now.statuses.values())) > max(0, now.requests - len(now.statuses)):
             status = max(now.statuses, key=now.statuses.__getitem__)
-            needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else FAILED_MIN
+            needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else SAMPLE_MIN
             if count - now.errors >= needed:
                 return "rejecting", (
                     f"It rejects every call with {status}. Check its log, the callers' paths and "

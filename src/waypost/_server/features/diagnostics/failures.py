@@ -61,7 +61,7 @@ def explain_fault(instance: Instance, fault: InstanceFault) -> str:
     if fault.kind == "blocked":
         return f"{located(instance)} does not respond to some of its callers."
     status = _STATUS_TEXTS.get(fault.detail, f"status {fault.detail}")
-    share = "many" if fault.kind == "flaky" else "most"
+    share = "some" if fault.kind == "flaky" else "many"
     return f"{located(instance)} fails {share} of its calls ({status})."
 
 

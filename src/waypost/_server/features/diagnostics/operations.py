@@ -10,6 +10,7 @@ import msgspec
 from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._protocol.native import wire
 from waypost._protocol.native.diagnostics import (
+    FailingRoute,
     Failure,
     MemberHealth,
     Overview,
@@ -223,6 +224,7 @@ class Diagnostics:
             with_bad_calls if without_reports < len(services) else None,
             without_reports,
             sorted(namespaces)[:_NAMESPACES_MAX],
+            await self.routes(namespace) if limit else [],
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
@@ -421,7 +423,14 @@ class Diagnostics:
         self._node.admit("list")
         require_request(wire.RESOLVE, "view the traffic of", service)
         shown_as = self._consumer_names() if _may_inspect(service) else None
-        return await service_traffic(self._traffic, service, shown_as)
+        traffic = await service_traffic(self._traffic, service, shown_as)
+        routes = self._traffic.routes_of(service) if _may_inspect(service) else None
+        return msgspec.structs.replace(traffic, routes=routes)
+
+    async def routes(self, namespace: str = "") -> list[FailingRoute]:
+        """Return the routes that fail most, among the services that the principal may inspect."""
+        shows = self._in(namespace)
+        return await in_slices(self._traffic.worst_routes(lambda e: shows(e) and _may_inspect(e)))
 
     async def calls(self, service: str) -> SampledCalls:
         if not _may_inspect(service):

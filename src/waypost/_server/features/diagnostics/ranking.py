@@ -4,23 +4,17 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from waypost._protocol.native.diagnostics import ServiceHealth
-
-ERROR_RATE_SEVERE: Final = 0.05
-"""The share of failed or overdue attempts from which the console shows a service in red."""
+from waypost._protocol.reports.levels import Level
 
 
 def has_bad_calls(service: ServiceHealth) -> bool:
     """Return True if the calls to a service often fail, hang, or are all rejected."""
-    traffic = service.traffic
-    return traffic is not None and (traffic.has_bad_calls or service.cause == "rejecting")
+    return service.cause == "rejecting" or bool(_levels(service) & {"impaired", "failing"})
 
 
-def _is_severe(service: ServiceHealth) -> bool:
+def _levels(service: ServiceHealth) -> set[Level | None]:
     traffic = service.traffic
-    return traffic is not None and (
-        traffic.error_rate >= ERROR_RATE_SEVERE
-        or (traffic.has_hangs and traffic.overdue >= ERROR_RATE_SEVERE * traffic.requests)
-    )
+    return set() if traffic is None else {traffic.error_level, traffic.hang_level}
 
 
 def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
@@ -29,7 +23,7 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     return (
         service.pickable > 0 or service.state == "absent",
         service.cause == "called",  # Any client can invent such a name.
-        not (service.cause or _is_severe(service)),
+        not (service.cause or "failing" in _levels(service)),
         not has_bad_calls(service),
         service.state == "absent",
         service.state != "degraded",

@@ -111,6 +111,9 @@ class ServiceStates:
         declared = catalog.declarations.services.get(name)
         minimum = declared.min_instances if declared else None
         health = replace(instances.health, min_instances=minimum, lanes=catalog.lanes(name))
+        if (rule := catalog.routing(name)) is not None and rule.unmeasured:
+            unmeasured = tuple(each for each in health.versions if each in rule.unmeasured)
+            health = replace(health, unmeasured=unmeasured)
         notes = self._losses.notes(name) | instances.failed
         reason: Reason | None
         state: ServiceState

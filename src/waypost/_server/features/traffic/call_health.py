@@ -17,6 +17,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final, NamedTuple
 
+from waypost._protocol.reports.levels import FAILING_SHARE, SAMPLE_MIN, level_of
 from waypost._protocol.reports.traffic import REPORT_S, CallCounts
 from waypost._server.features.traffic.store import ROWS_MAX, Unreported
 from waypost._server.registry.consumers import CALLED_S
@@ -24,13 +25,6 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName, is_lane
 
-FAILED_MIN: Final = 5
-"""The number of failed calls of one identity that makes a service failing. Fewer are noise."""
-FAILED_SHARE: Final = 0.25
-"""The share of an identity's calls that must fail.
-
-One broken instance of three exceeds it, but the first steps of a rollout do not.
-"""
 _LATEST_S: Final = 2 * REPORT_S
 """The period whose calls always count. It covers two reports of each of an identity's processes."""
 _PERIODS_MAX: Final = 8
@@ -79,11 +73,11 @@ class _Caller:
     def _decide(self, now_s: float) -> None:
         answered = failed = 0
         for period in reversed(self.periods):
-            is_enough = not failed or answered + failed >= FAILED_MIN / FAILED_SHARE
+            is_enough = not failed or answered + failed >= SAMPLE_MIN / FAILING_SHARE
             if is_enough and now_s - period.began_s >= _LATEST_S:
                 break
             answered, failed = answered + period.answered, failed + period.failed
-        self.is_failing = failed >= max(FAILED_MIN, FAILED_SHARE * (answered + failed))
+        self.is_failing = level_of(failed, answered + failed) == "failing"
 
 
 class CallHealth:
@@ -138,7 +132,7 @@ class CallHealth:
                 del self._callers[service]
                 self._known.discard(service)
         for service, (errors, served) in unreported.items():
-            if round(errors) >= max(FAILED_MIN, FAILED_SHARE * served) and not is_lane(service):
+            if level_of(round(errors), served) == "failing" and not is_lane(service):
                 failing.setdefault(service, PROVIDERS)
             yield
         self.failing = dict(sorted(failing.items()))

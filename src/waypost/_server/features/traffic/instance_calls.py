@@ -1,4 +1,4 @@
-"""Find the instances that fail most of their attempts, or are much slower than the others.
+"""Find the instances that fail their attempts, or are much slower than the others.
 
 Callers eject such an instance after a few attempts, and their retries hide the failures. An
 instance is therefore judged by its latest attempts, and not by a window of time. The fault ends
@@ -14,7 +14,9 @@ from math import inf
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from waypost._protocol.reports.levels import FAILURES_MIN, SAMPLE_MIN, level_of
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, RESET, TIMEOUT, UNKNOWN
 from waypost._protocol.reports.traffic import (
     BUCKETS,
@@ -35,13 +37,9 @@ RETAINED_S: Final = 330.0
 _UNCONFIRMED_S: Final = 240.0
 """How long a single attempt without a response counts, which is too short to raise an alert."""
 _EVIDENCE: Final = 3
-"""The number of attempts that shows a fault or a repair. Callers eject after three failures."""
+"""The number of attempts that shows a repair or a latency, and of periods that shows a pattern."""
 _UNANSWERED_MIN: Final = 2
-"""The same number for attempts without a response. Two failed connections cause an ejection."""
-_LATEST: Final = 5
-"""The number of attempts of which most must fail. With fewer, the state would often change."""
-_FLAKY_SHARE: Final = 0.1
-"""The share of failed attempts that is worth a warning. Many services fail a few percent."""
+"""The number of attempts without a response that shows a fault, because two cause an ejection."""
 _OTHERS_MIN: Final = 10
 """The number of attempts on other instances that a comparison needs, and of retained periods."""
 _SILENT_S: Final = 1.5 * REPORT_S
@@ -117,14 +115,17 @@ class _Attempts(msgspec.Struct, gc=False):
                 if len(self.unanswered) > _MACHINES_MAX:
                     del self.unanswered[next(iter(self.unanswered))]
 
-    def mostly_fail(self) -> bool:
+    def is_failing(self) -> bool:
+        """Judge the latest attempts. Those before a repair do not count."""
         answered = failed = 0
         for period in reversed(self.periods):
             is_old = self.periods[-1].began_s - period.began_s > _SILENT_S
-            if (is_old and answered + failed >= _LATEST) or (answered >= _EVIDENCE and not failed):
+            if (is_old and answered + failed >= SAMPLE_MIN) or (
+                answered >= _EVIDENCE and not failed
+            ):
                 break
             answered, failed = answered + period.answered, failed + period.failed
-        return failed >= _EVIDENCE and failed > answered
+        return level_of(failed, answered + failed) == "failing"
 
     def often_fail(self) -> bool:
         # An outage that has ended leaves at most two periods with both successes and failures.
@@ -132,7 +133,7 @@ class _Attempts(msgspec.Struct, gc=False):
         failed = sum(each.failed for each in self.periods)
         total = failed + sum(each.answered for each in self.periods)
         is_ongoing = sum(mixed) >= _EVIDENCE and any(mixed[-_EVIDENCE:])
-        return is_ongoing and failed >= max(_LATEST, _FLAKY_SHARE * total)
+        return is_ongoing and level_of(failed, total) != "normal"
 
     def final_failures(self, total: int, reported_s: float) -> int:
         """Count the failures after which the instance has served no call in any later report.
@@ -177,9 +178,9 @@ class _Side(msgspec.Struct, gc=False):
         faults, quickest = dict[InstanceId, InstanceFault](), dict[InstanceId, int]()
         for instance_id, each in list(self.instances.items()):
             final = each.final_failures(self.total, self.reported_s)
-            needed = _UNANSWERED_MIN if each.status in _UNANSWERED else _EVIDENCE
+            needed = _UNANSWERED_MIN if each.status in _UNANSWERED else FAILURES_MIN
             is_recent = now_s - each.periods[-1].began_s < _UNCONFIRMED_S
-            if final >= needed or each.mostly_fail():
+            if final >= needed or each.is_failing():
                 faults[instance_id] = InstanceFault("failing", each.status)
             elif machines := each.blocked_machines(self.reported_s):
                 faults[instance_id] = InstanceFault("blocked", ", ".join(machines))
@@ -250,6 +251,10 @@ class InstanceCalls:
         side.total += sum(row.counts.requests for row in rows)
         for row in rows:
             counts = row.counts
+            if reporter.source == "tcp" and (resets := counts.statuses.get(RESET)):
+                # Some servers end every connection with a reset, and the proxy cannot tell why.
+                statuses = {key: n for key, n in counts.statuses.items() if key != RESET}
+                counts = replace(counts, errors=max(0, counts.errors - resets), statuses=statuses)
             slowest = max(counts.latency, default=-1)
             if counts.errors or counts.client_errors or counts.overdue or slowest >= _SLOW_BUCKET:
                 self.unusual[name] = now_s
@@ -266,7 +271,7 @@ class InstanceCalls:
             if (attempts := side.instances.get(row.id)) is not None:
                 machine = reporter.machine if is_caller else ""
                 is_connected = reporter.source == "tcp" and counts.requests and not counts.errors
-                if is_connected and attempts.status in (CONNECT, RESET, CANCELED):
+                if is_connected and attempts.status in (CONNECT, CANCELED):
                     attempts.periods.clear()  # After a repair, a pool may connect only once.
                 # An overdue attempt may also be among the errors.
                 attempts.add(counts, max(counts.errors, hung), machine, now_s)

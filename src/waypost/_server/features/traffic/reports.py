@@ -10,9 +10,13 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.native import wire
-from waypost._protocol.reports.statuses import STATUSES
+from waypost._protocol.native.diagnostics import FailingRoute
+from waypost._protocol.reports.levels import FAILURES_MIN
+from waypost._protocol.reports.routes import ROUTE_CHARS_MAX, ROUTES_PER_REPORT_MAX, is_route
+from waypost._protocol.reports.statuses import FAILURES, STATUSES
 from waypost._protocol.reports.traffic import (
     BUCKETS,
     REPORT_S,
@@ -26,6 +30,7 @@ from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
+from waypost._server.features.traffic.failing_routes import FailingRoutes
 from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
 from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
@@ -59,6 +64,10 @@ _REQUESTS_MAX: Final = 10**8
 """The most attempts on one instance in one report. No process is nearly that fast."""
 _RESCAN_S: Final = 0.001
 """The pause per instance between two scans for a service's versions. A scan takes 0.1% of it."""
+_WORST_ROUTES: Final = 10
+"""The number of routes in the list for all services, which then fits on a screen."""
+_ROUTES_PER_SERVICE: Final = 3
+"""The number of one service's routes in that list, which leaves room for the other services."""
 
 OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource], None]
 """A callback that receives an identity, a service, the attempts by instance and their source.
@@ -104,6 +113,7 @@ class Traffic:
         self.store = TrafficStore(self._now_s())
         self.call_health = CallHealth()
         self.instance_calls = InstanceCalls()
+        self._routes = FailingRoutes()
         self.since_ms = wall_ms()
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
@@ -118,6 +128,24 @@ class Traffic:
         """Bring ``call_health`` and ``instance_calls`` up to date."""
         yield from self.instance_calls.expire(self._now_s())
         yield from self.call_health.judge(self._now_s(), exists, self.store.unreported)
+        yield from self._routes.expire(self._now_s())
+
+    def routes_of(self, name: ServiceName) -> list[FailingRoute]:
+        """Return a service's failing routes. The caller must check that the reader may see them."""
+        return self._routes.of(name, self._now_s(), self._unix_ms_at)
+
+    def worst_routes(self, shows: Callable[[str], bool]) -> Steps[list[FailingRoute]]:
+        """Return the routes that fail most now, among the services that ``shows`` accepts."""
+        worst = list[tuple[float, FailingRoute]]()
+        for name in filter(shows, list(self._routes.services)):
+            rule = self._catalog().routing(name)
+            for each in self.routes_of(name)[:_ROUTES_PER_SERVICE]:
+                is_rejected = rule is not None and each.version in rule.rejected
+                if each.route and (each.failures >= FAILURES_MIN or is_rejected):
+                    worst.append((self._routes.rank_of(each, self._now_s()), each))
+            worst = sorted(worst, key=lambda each: -each[0])[:_WORST_ROUTES]
+            yield
+        return [route for _, route in worst]
 
     def _now_s(self) -> float:
         return self._clock() / 1e9 + self._offset_s
@@ -128,8 +156,12 @@ class Traffic:
         return round(max(self.shortest_s, self._slowed_s) * 1000)
 
     def unix_ms(self, slot: int) -> int:
-        """Return the time at which a slot begins, even if the wall clock has been set since."""
-        return (slot * SLOT_S + round(self._wall_ms() / 1000 - self._now_s())) * 1000
+        """Return the time at which a slot begins."""
+        return self._unix_ms_at(slot * SLOT_S)
+
+    def _unix_ms_at(self, at_s: float) -> int:
+        """Convert a time, even if the wall clock has been set since."""
+        return round((at_s + round(self._wall_ms() / 1000 - self._now_s())) * 1000)
 
     def accept(self, principal: Principal | None, report: TrafficReport) -> None:
         """Validate and record a report from any API.
@@ -233,6 +265,9 @@ class Traffic:
             by_version = _by_version(rows)
             for row in rows:
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
+                if row.counts.errors:
+                    size += len(row.routes)
+                    self._routes.add(reporter, name, row, ended_s)
             self.store.add(reporter, name, rows, by_version, period)
             self.instance_calls.add(reporter, name, rows, ended_s)
             for callback in self.on_counts:
@@ -240,7 +275,9 @@ class Traffic:
             size += 2 * len(by_version)
         # A provider cannot know how a call has ended for its consumer.
         for name, calls in report.calls.items() if reporter.source != "provider" else ():
-            self.call_health.add(reporter.identity, name, calls, ended_s)
+            # A tunnel hides its calls, so only those that find no instance are known to fail.
+            seen = replace(calls, failed=calls.no_instance) if reporter.source == "tcp" else calls
+            self.call_health.add(reporter.identity, name, seen, ended_s)
             if calls.no_instance:
                 self.store.add_unrouted(reporter, name, calls.no_instance, period)
                 if name in self.store.services:  # The store limits the names that clients invent.
@@ -307,6 +344,19 @@ def require_report(
         raise denied(effective_identity(principal), f"report the traffic to {service!r}")
 
 
+def _validate_routes(rows: list[InstanceCounts]) -> None:
+    if sum(len(row.routes) for row in rows) > ROUTES_PER_REPORT_MAX or not all(
+        is_route(route) and status in FAILURES and 0 < count <= row.counts.errors
+        for row in rows
+        for route, status, count in row.routes
+    ):
+        raise Invalid(
+            f"The routes are invalid. Send at most {ROUTES_PER_REPORT_MAX}, each with up to "
+            f"{ROUTE_CHARS_MAX} printable ASCII characters, the status of an error and its count.",
+            field="routes",
+        )
+
+
 def validate_report(report: TrafficReport) -> None:
     """Raise ``Invalid`` if a report is too large or its numbers are inconsistent."""
     count = sum(len(rows) or 1 for rows in report.services.values())
@@ -330,6 +380,7 @@ def validate_report(report: TrafficReport) -> None:
             f"most {ROWS_PER_REPORT_MAX} services per frame.",
             field="calls",
         )
+    _validate_routes([row for rows in report.services.values() for row in rows if row.routes])
     for rows in report.services.values():
         for row in rows:
             counts = row.counts

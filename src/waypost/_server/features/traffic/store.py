@@ -59,7 +59,7 @@ NO_VERSION: Final = "\0"
 _OTHER_VERSIONS: Final = "\1"
 """The key of all versions that have no series, which bounds the work of merging a slot."""
 _FIELDS: Final = 4
-_NO_POINT: Final = array("f", [0.0, 0.0, nan, nan])
+_NO_POINT: Final = array("f", [0.0, nan, nan, nan])
 _K = TypeVar("_K")
 
 
@@ -90,7 +90,8 @@ class Series:
         if self._points:
             self._points += _NO_POINT * min(slot - self._end, SLOTS)
         p50_ms, p99_ms = sums.quantile_ms(0.5), sums.quantile_ms(0.99)
-        self._points.extend((sums.requests, sums.errors, p50_ms or nan, p99_ms or nan))
+        errors = sums.errors if sums.has_error_rate else nan
+        self._points.extend((sums.requests, errors, p50_ms or nan, p99_ms or nan))
         del self._points[: -SLOTS * _FIELDS]
         self._end = slot + 1
 
@@ -102,7 +103,9 @@ class Series:
             point = self._points[at : at + _FIELDS] if at >= 0 else None
             requests, errors, p50_ms, p99_ms = point or _NO_POINT
             series.rate.append(rounded(requests / SLOT_S) if requests else None)
-            series.error_rate.append(rounded(errors / requests) if requests else None)
+            series.error_rate.append(
+                rounded(errors / requests) if requests and not isnan(errors) else None
+            )
             series.p50_ms.append(None if isnan(p50_ms) else rounded(p50_ms))
             series.p99_ms.append(None if isnan(p99_ms) else rounded(p99_ms))
         return series

@@ -13,8 +13,15 @@ from operator import add
 from typing import Final, get_args
 
 from waypost._protocol.native.diagnostics import TrafficFigures
+from waypost._protocol.reports.levels import level_of
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, NO_INSTANCE, UNKNOWN
-from waypost._protocol.reports.traffic import BUCKETS, Counts, TrafficSource, upper_bound_s
+from waypost._protocol.reports.traffic import (
+    BUCKETS,
+    OVERDUE_S,
+    Counts,
+    TrafficSource,
+    upper_bound_s,
+)
 
 STATUSES_MAX: Final = 10
 """The number of statuses in a sum from which further failures count as "unknown".
@@ -101,6 +108,16 @@ class Sums:
         return [source for source, bit in _BITS.items() if self.source_bits & bit]
 
     @property
+    def hides_calls(self) -> bool:
+        """Whether the attempts are TCP connections, whose calls and latencies nobody has seen."""
+        return self.source_bits == _BITS["tcp"]
+
+    @property
+    def has_error_rate(self) -> bool:
+        """Whether any errors were seen, or would have been."""
+        return self.requests > 0 and (self.errors > 0 or not self.hides_calls)
+
+    @property
     def unaccounted_share(self) -> float | None:
         """The share of the providers' requests that no consumer accounts for, if they report."""
         return round(self.unaccounted / self.served, 3) if self.served else None
@@ -122,23 +139,28 @@ class Sums:
         return bucket - (below[bucket] - rank) / self.latency[bucket]
 
     def quantile_ms(self, quantile: float) -> float | None:
-        """Return a quantile of the latency, or None if there is no data."""
+        """Return a quantile of the calls' latency, or None if there is no data."""
         bucket = self.quantile_bucket(quantile)
-        return None if bucket is None else rounded(upper_bound_s(bucket) * 1000)
+        return None if bucket is None or self.hides_calls else rounded(upper_bound_s(bucket) * 1000)
 
     def figures(self, seconds: float) -> TrafficFigures:
         """Return the figures for a period of the given length."""
+        requests, errors, overdue = round(self.requests), round(self.errors), round(self.overdue)
+        p99_ms = self.quantile_ms(0.99)
+        has_hangs = overdue and (p99_ms or 0) < OVERDUE_S * 1000
         return TrafficFigures(
             rounded(self.requests / seconds),
-            rounded(self.errors / (self.requests or 1)),
+            rounded(self.errors / self.requests) if self.has_error_rate else None,
             self.quantile_ms(0.5),
-            self.quantile_ms(0.99),
-            round(self.requests),
-            round(self.errors),
-            round(self.overdue),
+            p99_ms,
+            requests,
+            errors,
+            overdue,
             {status: round(count) for status, count in self.by_status().items() if round(count)},
             self.sources,
             self.unaccounted_share,
+            level_of(errors, requests),
+            level_of(overdue, requests + overdue) if has_hangs else None,
         )
 
 

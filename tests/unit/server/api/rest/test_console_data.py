@@ -173,7 +173,7 @@ async def test_only_a_new_version_counts_as_a_deployment(rest: RestHarness) -> N
     [
         ("health", ["down", "hung", "failing", "busy", "slow", "quiet"]),
         ("rate", ["busy", "failing", "slow", "hung", "down", "quiet"]),
-        ("errors", ["failing", "busy", "hung", "slow", "down", "quiet"]),
+        ("errors", ["failing", "busy", "slow", "down", "hung", "quiet"]),
         ("p99", ["slow", "busy", "failing", "down", "hung", "quiet"]),
     ],
 )
@@ -187,7 +187,7 @@ async def test_overview_is_sorted_by_traffic(
     store = rest.features.traffic.store
     for name, counts in (
         ("busy", Counts(900, 0, {20: 900})),
-        ("failing", Counts(100, 2, {10: 98})),
+        ("failing", Counts(100, 10, {10: 90})),
         ("slow", Counts(10, 0, {40: 10})),
         ("hung", Counts(overdue=3)),
     ):

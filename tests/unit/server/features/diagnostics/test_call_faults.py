@@ -34,6 +34,8 @@ async def report(harness: TrafficHarness, service: str, statuses: dict[str, int]
         ({"404": 19}, None),
         ({"404": 20}, "rejecting"),
         ({"400": 90, "": 10}, None),
+        ({"500": 1}, None),
+        ({"500": 2, "": 1}, None),
         ({"500": 9}, "failing"),
         ({"connect": 2}, "unreachable"),
         ({"connect": 2, "": 9}, None),
@@ -44,10 +46,32 @@ async def test_calls_decide_the_state(statuses: dict[str, int], cause: str | Non
         await report(harness, "orders", statuses)
 
         (shown,) = (await harness.get("overview"))["services"]
-        assert (shown["state"], shown["cause"]) == ("degraded" if cause else "healthy", cause)
+        state = "degraded" if cause else "registered" if statuses == {"500": 1} else "healthy"
+        assert (shown["state"], shown["cause"]) == (state, cause)
         assert (shown["pickable"], shown["versions"]) == (1, {"1": 1})
         (listed,) = await harness.server.features.diagnostics.states()
         assert listed.state == shown["state"]
+
+
+@pytest.mark.parametrize(
+    ("status", "state", "error_rate"),
+    [("", "registered", None), ("reset", "registered", 1), ("connect", "degraded", 1)],
+)
+async def test_tunnel_shows_only_its_failed_connections(
+    status: str, state: str, error_rate: float | None
+) -> None:
+    async with traffic_harness() as harness:
+        tally = Tally()
+        tally.add("orders", "o-1", "1", status, 1_000_000, 20)
+        tally.calls["orders", "failed" if status else "answered"] += 20
+        harness.traffic.report("", *tally.take_reports("tcp", "shop", 1))
+        await harness.close_slots()
+        list(harness.traffic.judge_calls(bool))
+
+        (shown,) = (await harness.get("overview"))["services"]
+        series = (await harness.get("traffic/orders"))["series"]
+    assert (shown["state"], shown["traffic"]["error_rate"]) == (state, error_rate)
+    assert (shown["traffic"]["p99_ms"], series["error_rate"][-1]) == (None, error_rate)
 
 
 async def test_working_lane_is_not_listed_as_faulty() -> None:

@@ -60,7 +60,7 @@ async def test_every_node_names_a_failing_instance_until_it_restarts(tmp_path: P
         for server in cluster.up.values():
             (problem,) = server.node.problems.of_service("web", with_private=False)
             assert problem.is_failure
-            assert "Instance b on machine-b fails most of its calls (status 500)" in problem.message
+            assert "Instance b on machine-b fails many of its calls (status 500)" in problem.message
 
         await first.registry.write([Deregister("web", "b")])
         await first.register("web", "b")

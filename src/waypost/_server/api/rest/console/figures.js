@@ -8,15 +8,14 @@ export const rateText = (rate) => (rate >= 1000 ? `${short(rate / 1000)}k` : sho
 export const percentText = (share) => (share > 0 && share < 0.0001 ? "<0.01%" : `${short(share * 100)}%`);
 export const latencyText = (ms) => (ms >= 1000 ? `${short(ms / 1000)} s` : `${short(ms)} ms`);
 
-// A tone is "bad", "warn" or "". The rules match features/diagnostics/ranking.py.
-const [SHARE_HIGH, SHARE_SEVERE, OVERDUE_MS] = [0.01, 0.05, 5000];
-export const errorTone = ({ error_rate }) => (error_rate >= SHARE_SEVERE ? "bad" : error_rate >= SHARE_HIGH ? "warn" : "");
+// A tone is "bad", "warn" or "". The node decides the levels.
+const TONES = { failing: "bad", impaired: "warn" };
+export const errorTone = ({ error_level }) => TONES[error_level] ?? "";
+export const hangTone = ({ hang_level }) => TONES[hang_level] ?? "";
 
-/** Rates the overdue attempts. They are normal for a service whose p99 is that slow. */
-export function hangTone({ overdue, requests, p99_ms }) {
-  if (!overdue || p99_ms >= OVERDUE_MS) return "";
-  return overdue >= SHARE_SEVERE * requests ? "bad" : "warn";
-}
+/** Returns true if the figures count only TCP connections, whose calls cannot be seen. */
+export const hidesCalls = ({ sources }) => sources.join() === "tcp";
+const unseenText = () => t("The calls inside TCP connections cannot be seen.", "无法看到 TCP 连接内部的调用。");
 
 /** Returns the worst tone of the figures, which may be missing. */
 export function trafficTone(figures) {
@@ -36,7 +35,9 @@ export const sourcesText = ({ sources, unaccounted }) =>
 /** Explains which calls the figures cover. */
 export const coverageText = ({ sources, unaccounted }) =>
   t(`Sources: ${sources.join(", ")}. `, `数据来源：${sources.join("、")}。`) +
-  (unaccounted === null
+  (hidesCalls({ sources })
+    ? unseenText()
+    : unaccounted === null
     ? t("No provider reports, so the calls of other consumers are missing.", "提供者没有上报，因此不含其他消费者的调用。")
     : t(
         `Callers that do not report send ${unaccountedText(unaccounted)} of the requests.`,
@@ -56,6 +57,12 @@ export const statusesText = (figures) =>
     .map(([status, count]) => `${status} (${count})`)
     .join(", ");
 
+/** Describes the failures of a route, as in "41 × 503". */
+export const failuresText = (route) =>
+  statusesOf(route)
+    .map(([status, count]) => `${count} × ${status}`)
+    .join(", ") || String(route.failures);
+
 /** The overview can be sorted, and on a phone it omits the rate to make room for the names. */
 export const figureHeadings = (isOverview = false) =>
   [
@@ -66,7 +73,7 @@ export const figureHeadings = (isOverview = false) =>
 
 /** Returns the cells below `figureHeadings`. Missing reports are never shown as zero. */
 export function figureCells(figures) {
-  const none = () => h("span.soft", { title: t("no reports", "没有上报") }, "–");
+  const none = () => h("span.soft", { title: figures && hidesCalls(figures) ? unseenText() : t("no reports", "没有上报") }, "–");
   if (!figures) return [none(), none(), none()];
   const { rate, error_rate, p99_ms, errors, requests } = figures;
   const p99 = p99_ms === null ? none() : latencyText(p99_ms);
@@ -74,8 +81,8 @@ export function figureCells(figures) {
   const title = [counts, statusesText(figures)].filter(Boolean).join("\n");
   return [
     h("span", { title: coverageText(figures) }, rateText(rate)),
-    requests ? h(`span.${errorTone(figures) || (error_rate ? "" : "soft")}`, { title }, percentText(error_rate)) : none(),
-    [p99, hangTone(figures) && h(`small.${hangTone(figures)}`, { title: hangText(figures) }, overdueText(figures))],
+    error_rate !== null ? h(`span.${errorTone(figures) || (error_rate ? "" : "soft")}`, { title }, percentText(error_rate)) : none(),
+    [p99, figures.hang_level && h(`small.${hangTone(figures) || "soft"}`, { title: hangText(figures) }, overdueText(figures))],
   ];
 }
 

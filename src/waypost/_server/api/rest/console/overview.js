@@ -23,6 +23,7 @@ import {
 } from "./parts.js";
 import { sitesCard } from "./site.js";
 import { phaseOf, splitText } from "./split.js";
+import { routeCard } from "./traffic.js";
 import { t } from "./words.js";
 
 export const title = () => t("Overview", "概览");
@@ -59,6 +60,7 @@ export async function show(place) {
       ),
       pager("offset", now.matching),
     ),
+    routeCard(now.routes, true),
     Boolean(now.status.sites) && sitesCard(now.status.sites),
     card(t("Recent changes", "最近的变更"), changeTable(eventsOf(past).slice(0, 8))),
   ];
@@ -104,13 +106,13 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
     with_bad_calls ?? "–",
     without_reports
       ? t(`${without_reports} without reports`, `${without_reports} 个服务没有上报`)
-      : t("1% errors, or hangs", "1% 错误或挂起"),
+      : t("often fail, or hang", "经常失败或挂起"),
     with_bad_calls ? "warn" : without_reports || !matching ? "" : "good",
   ),
 ];
 
 function serviceRow(health, { failures, splits }) {
-  const { service, pickable, instances, traffic, lanes, versions } = health;
+  const { service, pickable, instances, traffic, lanes } = health;
   const own = (byService) => Object.hasOwn(byService, service) && byService[service];
   const noFigures = t("no reports", "没有上报");
   const countTone = toneOf({ ...health, traffic: null });
@@ -127,16 +129,20 @@ function serviceRow(health, { failures, splits }) {
     ),
     ...figureCells(traffic),
     traffic ? sparkline(traffic.sparkline) : h("span.soft", noFigures),
-    versionList(versions),
+    versionList(health),
     [causeNote(health), errorNote(health), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
   ];
 }
 
 const laneCount = (count) => h("span.badge.lane", t(count > 1 ? `${count} lanes` : "1 lane", `${count} 条泳道`));
 
-function versionList(versions) {
+function versionList({ versions, unmeasured }) {
   const counts = Object.entries(versions).sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
-  return counts.map(([name, count]) => (name || "–") + (counts.length > 1 ? ` (${count})` : "")).join(", ");
+  const text = ([name, count]) => {
+    const notes = [counts.length > 1 && count, unmeasured.includes(name) && t("not measured", "未测量")].filter(Boolean);
+    return (name || "–") + (notes.length ? ` (${notes.join(", ")})` : "");
+  };
+  return counts.map(text).join(", ");
 }
 
 function causeNote(health) {

@@ -2,7 +2,7 @@
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
-import { figureCells, figureHeadings, trafficTone } from "./figures.js";
+import { figureCells, figureHeadings, hidesCalls, trafficTone } from "./figures.js";
 import { callsText, pageOfChanges } from "./history.js";
 import {
   addressOf,
@@ -24,7 +24,7 @@ import {
 } from "./parts.js";
 import { spillOverCard } from "./site.js";
 import { rolloutCard, splitCard } from "./split.js";
-import { caveats, charts, consumerCard, rangeChoice, statusCard, trafficTiles } from "./traffic.js";
+import { caveats, charts, consumerCard, rangeChoice, routeCard, statusCard, trafficTiles } from "./traffic.js";
 import { durationText, stateWord, t } from "./words.js";
 
 const WORST_FIRST = ["critical", "suspect", "warning", "starting", "draining", "passing"];
@@ -52,7 +52,7 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
   ]);
   const versions = versionsOf(now, traffic, split);
   const versionTone = (name) => versions.find((each) => each.name === name)?.tone ?? "soft";
-  const [rollout, consumers] = [await rolloutCard(split), consumerCard(traffic)];
+  const [rollout, consumers] = [await rolloutCard(split, traffic.routes ?? []), consumerCard(traffic)];
   return [
     h(
       "div.heading",
@@ -69,7 +69,9 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
     h("div.stack.charted", caveats(traffic), await charts(traffic, releases, Number(minutes), versionTone)),
     spillOver,
     h("div.columns.fitted", splitCard(split, versions), rollout ?? consumers),
-    statusCard(traffic), // It comes and goes, so it must not move the buttons of the rollout.
+    // These two come and go, so they must not move the buttons of the rollout.
+    routeCard(traffic.routes),
+    statusCard(traffic),
     instanceCard(filtered || now, at ? [] : traffic.instances, versionTone),
     now.lanes.length > 0 && laneCard(now.lanes, new Map(Object.entries(now.details.lane_faults))),
     rollout && consumers,
@@ -147,7 +149,7 @@ function healthTile(health, traffic) {
     `${health.pickable} / ${health.instances}`,
     note.join(", "),
     // A service must not look green if its calls fail or are not measured.
-    tone === "good" && (!traffic || trafficTone(traffic)) ? "" : tone,
+    tone === "good" && (!traffic || hidesCalls(traffic) || trafficTone(traffic)) ? "" : tone,
   );
 }
 

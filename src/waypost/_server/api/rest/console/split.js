@@ -1,7 +1,7 @@
 // The cards of a service's versions, its split and its rollout, with their controls.
 
 import { get, inPath, may, send } from "./api.js";
-import { figureCells, figureHeadings, latencyText, percentText, sourcesText } from "./figures.js";
+import { failuresText, figureCells, figureHeadings, hidesCalls, latencyText, percentText, sourcesText } from "./figures.js";
 import { h } from "./dom.js";
 import { badge, button, confirm, table } from "./parts.js";
 import { durationText, t } from "./words.js";
@@ -54,7 +54,10 @@ export function splitCard(split, versions) {
     table(headings, listed.map(row), t("No instances.", "没有实例。")),
     h(
       "div.reasons",
-      listed.map(({ name, verdict, why }) => verdict && h("p", `${versionText(name)} `, badge(verdict), h("span.soft", why))),
+      listed.map(
+        ({ name, verdict, is_unmeasured, why }) =>
+          verdict && h("p", `${versionText(name)} `, badge(verdict), is_unmeasured && badge("not_measured"), h("span.soft", why)),
+      ),
     ),
     hasSplit && h("p", badge("split"), splitText(split)),
     listed.some((each) => split.shares[each.name] > 0 && !each.usable) &&
@@ -159,7 +162,7 @@ export const witnessTexts = ({ decided_by, witnesses }) =>
     .map(([role, names]) => role + names.join(t(", ", "、")));
 
 /** Returns the card of the latest rollout, or null if there is none. */
-export async function rolloutCard({ service, rollout }) {
+export async function rolloutCard({ service, rollout }, routes) {
   if (!rollout) return null;
   // The live status needs a quorum. Without one, the stored rollout still has the state and the step.
   const unavailable = (error) =>
@@ -184,6 +187,11 @@ export async function rolloutCard({ service, rollout }) {
       status.steps.map((share, at) => step(status, share, at)),
     ),
     why && h(`p.verdict.${phase}`, why),
+    phase === "rolled_back" &&
+      routes
+        .filter((each) => each.route && each.version === version)
+        .slice(0, 3)
+        .map((each) => h("p", h("code", each.route), `: ${failuresText(each)}`)),
     waiting && h("p.verdict.soft", waiting),
     warning && h("p.verdict.warn", warning),
     status.new && status.has_begun && comparison(status),
@@ -210,7 +218,7 @@ function comparison({ version, new: fresh, old }) {
   const row = (name, { requests, errors, p50_ms, p90_ms, ...origin }) => [
     name,
     requests,
-    requests ? percentText(errors / requests) : "–",
+    errors || (requests && !hidesCalls(origin)) ? percentText(errors / requests) : "–",
     ...[p50_ms, p90_ms].map((ms) => (ms === null ? "–" : latencyText(ms))),
     h("span.soft", sourcesText(origin)),
   ];

@@ -6,10 +6,12 @@ import { h } from "./dom.js";
 import {
   coverageText,
   errorTone,
+  failuresText,
   figureCells,
   figureHeadings,
   hangText,
   hangTone,
+  hidesCalls,
   isClientError,
   latencyText,
   overdueText,
@@ -18,7 +20,7 @@ import {
   statusesOf,
   statusesText,
 } from "./figures.js";
-import { card, choice, paged, table, tile } from "./parts.js";
+import { card, choice, instanceLink, paged, serviceLink, table, tile } from "./parts.js";
 import { phaseOf, splitText, versionText } from "./split.js";
 import { stateWord, t, timeText } from "./words.js";
 
@@ -43,12 +45,14 @@ export function trafficTiles(current) {
     tile(titles[0], rateText(rate), t("last 30 s, with retries", "最近 30 秒，含重试")),
     tile(
       titles[1],
-      requests ? percentText(error_rate) : "–",
-      t(`${errors} of ${requests} attempts`, `${requests} 次中 ${errors} 次`) +
+      error_rate === null ? "–" : percentText(error_rate),
+      (hidesCalls(current)
+        ? t(`${errors} of ${requests} connections`, `${requests} 个连接中 ${errors} 个`)
+        : t(`${errors} of ${requests} attempts`, `${requests} 次中 ${errors} 次`)) +
         (rejected ? t(`, and ${rejected} rejected`, `，另有 ${rejected} 次被拒绝`) : ""),
       errorTone(current),
     ),
-    hangTone(current)
+    current.hang_level
       ? tile(titles[2], overdueText(current), `p99 ${latency(p99_ms)}`, hangTone(current))
       : tile(titles[2], latency(p99_ms), `p50 ${latency(p50_ms)}`),
   ];
@@ -66,7 +70,7 @@ export function caveats({ is_partial, current }) {
         ),
       ),
     current && h("small", coverageText(current)),
-    current && hangTone(current) && h(`p.verdict.${hangTone(current)}`, hangText(current)),
+    current?.hang_level && h(`p.verdict.${hangTone(current) || "soft"}`, hangText(current)),
     is_partial &&
       h("p.verdict.warn", t("The figures are incomplete, because the node has reached a limit.", "节点已达到上限，数据不完整。")),
   ];
@@ -142,6 +146,28 @@ export function consumerCard({ consumers }) {
   ];
   const headings = [t("Consumer", "消费者"), { text: t("Sources", "数据来源"), kind: "optional" }, ...figureHeadings()];
   return card(t("Consumers", "消费者"), table(headings, listed.map(row)), pager);
+}
+
+/** Returns the card with the routes that fail most, or null if there are none. */
+export function routeCard(routes, withService = false) {
+  if (!routes?.length) return null;
+  const row = (each) => [
+    ...(withService ? [serviceLink(each.service)] : []),
+    each.route ? h("code", each.route) : h("span.soft", t("other routes", "其他路由")),
+    failuresText(each),
+    [each.instances.map((id) => [instanceLink({ service: each.service, id }), " "]), each.has_more_instances && "…"],
+    each.version,
+    `${timeText(each.first_ms)} – ${timeText(each.last_ms)}`,
+  ];
+  const headings = [
+    ...(withService ? [t("Service", "服务")] : []),
+    t("Route", "路由"),
+    t("Failures", "失败次数"),
+    t("Instances", "实例"),
+    { text: t("Version", "版本"), kind: "optional" },
+    { text: t("Time", "时间"), kind: "optional" },
+  ];
+  return h("section.routes", h("h2", t("Failing routes", "失败的路由")), table(headings, routes.map(row)));
 }
 
 const meaningOf = (status) =>

@@ -136,6 +136,7 @@ def versions_of(rule: RoutingRule, fleet: Fleet) -> list[VersionShare]:
             fleet.healthy[version],
             share,
             _why_share(version, share, rule, fleet),
+            version in rule.unmeasured,
         )
         for version, share in shares.items()
     ]
@@ -188,4 +189,8 @@ def figures_of(sums: Sums) -> VersionFigures:
 
 def _quantile_ms(sums: Sums, quantile: float) -> float | None:
     bucket = sums.quantile_bucket(quantile)
-    return None if bucket is None else float(f"{upper_bound_s(ceil(bucket)) * 1000:.2g}")
+    return (
+        None
+        if bucket is None or sums.hides_calls
+        else float(f"{upper_bound_s(ceil(bucket)) * 1000:.2g}")
+    )

@@ -1,0 +1,213 @@
+"""The access log, which has one line for each call.
+
+A call can end in a finalizer, and must never wait for the log's reader. It therefore only queues
+its entry, and a thread passes the entry to the logger. If the queue is full, the entry is dropped,
+and a warning gives the number of dropped lines.
+"""
+
+import atexit
+import logging
+import os
+from _queue import SimpleQueue  # Gevent does not patch this class.
+from _thread import get_native_id
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from time import monotonic, time
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from waypost._client.settings.variables import ACCESS_LOG_VARIABLE, is_on
+from waypost._os.counter_lock import counter_lock
+from waypost._os.safe_logging import SafeLogger, never_raises
+from waypost._os.threads import Flag, start_thread
+from waypost._protocol.reports.routes import path_of
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, NO_INSTANCE
+from waypost.model import Instance
+
+log = SafeLogger("waypost.access")
+logger: Final = log.logger
+"""Only its own level switches the log on, because many programs set the root logger to INFO."""
+
+QUEUED_MAX: Final = 10_000
+"""The number of lines that wait for a slow reader, which take about 10 MB."""
+_PATH_CHARS_MAX: Final = 500
+"""The length of a path, so that a line fits into one write, which other processes cannot split."""
+_EXIT_S: Final = 1.0
+"""How long the end of the process waits for the remaining lines."""
+_STDERR: Final = 2
+
+
+class LoggedAttempt(msgspec.Struct, gc=False):
+    instance: str
+    version: str
+    outcome: str = CANCELED
+
+
+class LoggedCall(msgspec.Struct, gc=False):
+    """One line. Its fields are those of the JSON, and ``str`` formats it for people."""
+
+    time: str
+    service: str
+    method: str
+    path: str
+    lane: str
+    status: str
+    duration_ms: float
+    attempts: list[LoggedAttempt]
+
+    def __str__(self) -> str:
+        attempts = ",".join(
+            f"{each.instance}{each.version and '@'}{_quoted(each.version)}:{each.outcome}"
+            for each in self.attempts
+        )
+        return (
+            f"{self.time} {self.service} {self.method} {self.path or '-'} {self.status} "
+            f"{self.duration_ms:.1f}ms lane={self.lane or '-'} attempts={attempts or '-'}"
+        )
+
+
+class AccessEntry:
+    """Collects the line of one call, until both the call and its response body have ended.
+
+    Attributes:
+        success: The outcome of the current attempt if nothing goes wrong, such as "200".
+    """
+
+    def __init__(self, service: str, lane: str, method: str, target: str) -> None:
+        _writer.start()
+        self._service, self._lane, self._method = service, lane, method
+        self._target = target[:_PATH_CHARS_MAX]
+        self._time_s, self._began_s = time(), monotonic()
+        self._attempts: list[LoggedAttempt] = []
+        self._holders, self._prefers_response = 1, False
+        self.success = "OK"
+
+    def begin(self, instance: Instance) -> None:
+        self._attempts.append(LoggedAttempt(instance.id, instance.version))
+
+    def end(self, status: str) -> None:
+        """End the current attempt with one of ``STATUSES``, or with "" for a success."""
+        self._attempts[-1].outcome = status or self.success
+
+    def forget(self) -> None:
+        self._attempts.pop()
+
+    def hold(self) -> None:
+        """Delay the line until ``close_body`` is called."""
+        self._holders += 1
+
+    def close_body(self, status: str) -> None:
+        self.end(status)
+        self.finish(prefers_response=self._prefers_response)
+
+    def finish(self, *, prefers_response: bool) -> None:
+        """End the call. It may have returned an earlier response after a failed connection."""
+        with counter_lock:
+            self._holders, self._prefers_response = self._holders - 1, prefers_response
+            if not self._holders:
+                _writer.put(partial(self._log, monotonic() - self._began_s))
+
+    def _log(self, duration_s: float) -> None:
+        outcomes = [each.outcome for each in self._attempts]
+        if self._prefers_response:
+            outcomes = [each for each in outcomes if each != CONNECT]
+        began = datetime.fromtimestamp(self._time_s, UTC).isoformat(timespec="milliseconds")
+        call = LoggedCall(
+            time=began.replace("+00:00", "Z"),
+            service=self._service,
+            method=_quoted(self._method[:_PATH_CHARS_MAX]),
+            path=self._target and _quoted(path_of(self._target)),
+            lane=self._lane,
+            status=outcomes[-1] if outcomes else NO_INSTANCE,
+            duration_ms=round(duration_s * 1000, 3),
+            attempts=self._attempts,
+        )
+        log.info("%s", call)
+
+
+def _quoted(text: str) -> str:
+    """Escape spaces and control characters, so that a caller cannot forge a field or a line."""
+    return quote(text, safe="/%!$&'()*+,;=:@", errors="replace")[:_PATH_CHARS_MAX]
+
+
+class _Writer:
+    """The thread that does all work which may block."""
+
+    def __init__(self) -> None:
+        self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._pid = self._dropped = self.thread_id = 0
+
+    def start(self) -> None:
+        """Start the thread of this process, unless it runs. A fork has ended that of the parent."""
+        with counter_lock:
+            if self._pid == os.getpid():
+                return
+            self._queue = SimpleQueue()
+            self._pid, self._dropped = os.getpid(), 0
+        start_thread(self._run, "waypost access log")
+
+    def put(self, work: Callable[[], object]) -> None:
+        """Queue some work. A finalizer may call this method."""
+        if self._queue.qsize() < QUEUED_MAX:
+            self._queue.put(work)
+        else:
+            with counter_lock:
+                self._dropped += 1
+
+    def flush(self) -> None:
+        if self._pid == os.getpid():
+            self._queue.put((is_done := Flag()).set)
+            is_done.wait(_EXIT_S)
+
+    def _run(self) -> None:
+        self.thread_id = get_native_id()
+        while True:
+            work = self._queue.get()
+            if self._dropped and self._queue.qsize() < QUEUED_MAX // 2:
+                with counter_lock:
+                    dropped, self._dropped = self._dropped, 0
+                log.warning("The access log dropped %d lines, because its reader is slow.", dropped)
+            never_raises(work)()
+
+
+class _StderrHandler(logging.Handler):
+    """Writes lines without the lock of ``sys.stderr``, for which the program may be waiting."""
+
+    def __init__(self, *, is_json: bool) -> None:
+        super().__init__()
+        self._is_json = is_json
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._is_json:
+            call = record.args[0] if isinstance(record.args, tuple) and record.args else None
+            fields = call if isinstance(call, LoggedCall) else {"warning": record.getMessage()}
+            line = msgspec.json.encode(fields)
+        else:
+            line = record.getMessage().encode()
+        if get_native_id() == _writer.thread_id:
+            _write(line)
+        else:  # Under gevent, a greenlet of the application runs the handlers.
+            _writer.put(partial(_write, line))
+
+
+def _write(line: bytes) -> None:
+    with suppress(OSError):
+        os.write(_STDERR, line + b"\n")
+
+
+def _configure() -> None:
+    """Send the log to stderr if the environment says so, as ``--access-log`` makes it do."""
+    if (form := os.environ.get(ACCESS_LOG_VARIABLE, "").strip()) and is_on(ACCESS_LOG_VARIABLE):
+        logger.addHandler(_StderrHandler(is_json=form.lower() == "json"))
+        logger.setLevel(logging.INFO)
+        logger.propagate = False
+
+
+_writer: Final = _Writer()
+flush: Final = atexit.register(_writer.flush)
+"""Wait briefly until the queued lines have been written."""
+_configure()

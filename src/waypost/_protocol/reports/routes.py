@@ -1,0 +1,73 @@
+"""The route of a failed attempt: a gRPC method, or an HTTP method and a path without its ids.
+
+No server tells its callers its URL patterns, so ``route_of`` guesses them from the path. A wrong
+guess only merges or splits routes. A segment that is an ordinary word stays, even if it is a name,
+so routes are shown only to operators, and are never stored.
+"""
+
+import re
+from collections.abc import Hashable
+from typing import Final, TypeVar
+
+ROUTE_CHARS_MAX: Final = 200
+"""The length of a route. It fits long gRPC method names."""
+ROUTES_PER_REPORT_MAX: Final = 32
+"""The number of routes in a report, counted once for each instance and status."""
+GRPC: Final = "gRPC"
+"""The method of a gRPC call, whose route is its whole path."""
+_SEGMENTS_MAX: Final = 8
+"""The depth from which a path is cut, because it probably names a file."""
+_SEGMENT_CHARS_MAX: Final = 64
+_ORIGIN: Final = re.compile(r"\A[A-Za-z][\w+.-]*://[^/?#]*")
+_METHOD: Final = re.compile(r"[A-Z][A-Z-]{0,15}")
+_GRPC_METHOD: Final = re.compile(r"/[\w.]+/\w+", re.ASCII)
+_PARTS: Final = re.compile(r"[-_.:$]")
+_WORDS: Final = re.compile(
+    r"v\d{1,2}([a-z]+\d{0,2})?|oauth2|2fa|s3|ec2|h2|k8s|i18n|ipv[46]|sha(1|256)|base64|mp[34]"
+    # These are words in camel case, and abbreviations. Random letters rarely have this form.
+    r"|(?![a-fA-F]{8,}\Z)([a-z]{1,20}|[A-Z]{1,5}|[A-Z][a-z]{2,20})([A-Z][a-z]{2,20}|By|To|Of|Id|In)*"
+    r"([A-Z]{2,4})?|"
+)
+_VERSION: Final = re.compile(r"v\d{1,2}(\.\d{1,2}){1,2}")
+_HOST_NAME: Final = re.compile(r".+\.(com|net|org|io|dev|edu|gov|local|internal|[a-z]+\.[a-z]+)")
+_K = TypeVar("_K", bound=Hashable)
+
+
+def path_of(target: str) -> str:
+    """Return a request's target without its origin and its query, which can both hold secrets."""
+    return _ORIGIN.sub("", target).partition("?")[0].partition("#")[0] or "/"
+
+
+def route_of(method: str, target: str) -> str:
+    """Return the route of a request, such as "POST /orders/*/pay". It is printable ASCII."""
+    path = path_of(target)
+    if method == GRPC:
+        if len(path) <= ROUTE_CHARS_MAX and _GRPC_METHOD.fullmatch(path):
+            return path
+        method = "POST"
+    route = f"{method if _METHOD.fullmatch(method) else '*'} "
+    for depth, segment in enumerate(path.removeprefix("/").split("/", _SEGMENTS_MAX)):
+        shown = segment if _is_words(segment) else "*"
+        if depth == _SEGMENTS_MAX or len(f"{route}/{shown}/**") > ROUTE_CHARS_MAX:
+            return f"{route}/**"
+        route += f"/{shown}"
+    return route
+
+
+def _is_words(segment: str) -> bool:
+    if len(segment) > _SEGMENT_CHARS_MAX or not segment.isascii() or _HOST_NAME.fullmatch(segment):
+        return False
+    return bool(_VERSION.fullmatch(segment)) or all(map(_WORDS.fullmatch, _PARTS.split(segment)))
+
+
+def is_route(text: str) -> bool:
+    """Return True if a reported text is safe to keep and to display."""
+    return 0 < len(text) <= ROUTE_CHARS_MAX and text.isascii() and text.isprintable()
+
+
+def count_route(counts: dict[_K, int], key: _K, count: int) -> None:
+    """Add to a bounded table. A new key replaces the rarest one, so frequent routes stay."""
+    if key not in counts and len(counts) >= ROUTES_PER_REPORT_MAX:
+        before = counts.copy()  # A finalizer may count at any time.
+        counts.pop(min(before, key=before.__getitem__), None)
+    counts[key] = counts.get(key, 0) + count

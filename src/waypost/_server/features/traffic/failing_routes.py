@@ -1,0 +1,145 @@
+"""The routes of each service that fail most, in bounded memory.
+
+Routes are untrusted text that may contain a name. Only ``Diagnostics`` reads them, when a permitted
+principal requests a display. They must not enter a problem, a verdict or a metric, which are
+logged, replicated or sent elsewhere.
+
+The callers and the provider may both report an attempt, so a route shows the side that has counted
+more. Times are in seconds, on a clock that never jumps.
+"""
+
+from collections.abc import Callable
+from math import exp2
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.native.diagnostics import FailingRoute
+from waypost._protocol.reports.statuses import CONNECT, UNKNOWN
+from waypost._protocol.reports.traffic import InstanceCounts
+from waypost._server.features.traffic.store import ROWS_MAX, Reporter
+from waypost._server.runtime.chunking import Steps
+from waypost._server.tenants import SharedLimit
+from waypost.model import InstanceId, ServiceName, is_lane
+
+ROUTES_MAX: Final = 10
+"""The number of routes of a service, counted once for each version. More would not be read."""
+RETAINED_S: Final = 900.0
+"""How long a route is listed after its last failure, which is as long as a rollback is."""
+_HALF_LIFE_S: Final = 30.0
+"""How quickly old failures lose their rank, so that a new fault comes before an old one."""
+_INSTANCES_MAX: Final = 3
+"""The number of instances that a route names. With more, the fault is not that of an instance."""
+_STATUSES_MAX: Final = 4
+"""The number of statuses of a route from which further ones count as "unknown"."""
+_OTHERS: Final = "", ""
+
+
+class _Failures(msgspec.Struct, gc=False):
+    """The failures of one route and version, since it was last forgotten."""
+
+    owner: str
+    first_s: float
+    last_s: float
+    sides: tuple[dict[str, int], dict[str, int]]
+    """The counts by status of the callers, followed by those of the providers."""
+    instances: list[InstanceId] = []
+    """The instances that have failed, with the latest one last."""
+    weight: float = 0.0
+
+    def rank(self, now_s: float) -> float:
+        return self.weight * exp2(min(0, self.last_s - now_s) / _HALF_LIFE_S)
+
+    def add(self, is_provider: bool, status: str, count: int, now_s: float) -> None:
+        statuses = self.sides[is_provider]
+        if status not in statuses and len(statuses) >= _STATUSES_MAX:
+            status = UNKNOWN
+        statuses[status] = statuses.get(status, 0) + count
+        self.weight, self.last_s = self.rank(now_s) + count, max(self.last_s, now_s)
+
+    @property
+    def statuses(self) -> dict[str, int]:
+        larger = max(self.sides, key=lambda side: sum(side.values()))
+        return dict(sorted(larger.items(), key=lambda each: -each[1]))
+
+
+_Routes = dict[tuple[str, str], _Failures]
+
+
+class FailingRoutes:
+    """The failing routes of all services."""
+
+    def __init__(self) -> None:
+        self.services: dict[ServiceName, _Routes] = {}
+        self._limit = SharedLimit(ROWS_MAX)
+
+    def add(self, reporter: Reporter, name: ServiceName, row: InstanceCounts, now_s: float) -> None:
+        """Add the failed attempts of a validated report."""
+        if reporter.source == "tcp" or (row.is_marked and not is_lane(name)):
+            return
+        routes, is_provider = self.services.setdefault(name, {}), reporter.source == "provider"
+        others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
+        for route, status, count in row.routes:
+            key = route, row.version
+            if failures := self._failures(routes, key, reporter.identity, now_s):
+                others -= count
+                failures.add(is_provider, status, count, now_s)
+                if row.id:
+                    earlier = [each for each in failures.instances if each != row.id]
+                    failures.instances = [*earlier[-_INSTANCES_MAX:], row.id]
+        if others > 0 and (failures := self._failures(routes, _OTHERS, reporter.identity, now_s)):
+            failures.add(is_provider, UNKNOWN, others, now_s)
+
+    def _failures(
+        self, routes: _Routes, key: tuple[str, str], identity: str, now_s: float
+    ) -> _Failures | None:
+        """Return a route's entry. A new one replaces the rarest, which joins the other routes."""
+        if key in routes:
+            return routes[key]
+        named = routes.keys() - {_OTHERS}
+        if key != _OTHERS and len(named) >= ROUTES_MAX:
+            rarest = routes.pop(min(named, key=lambda each: routes[each].rank(now_s)))
+            self._limit.add(rarest.owner, -1)
+            if others := self._failures(routes, _OTHERS, identity, now_s):
+                for is_provider, side in zip((False, True), rarest.sides, strict=True):
+                    others.add(is_provider, UNKNOWN, sum(side.values()), now_s)
+        if not self._limit.take(identity):
+            return None
+        return routes.setdefault(key, _Failures(identity, now_s, now_s, ({}, {})))
+
+    def of(
+        self, name: ServiceName, now_s: float, unix_ms: Callable[[float], int]
+    ) -> list[FailingRoute]:
+        """Return a service's routes, beginning with the one that fails most now."""
+        routes = self.services.get(name, {})
+        if routes.keys() <= {_OTHERS}:  # The service's sources report no routes.
+            return []
+        return [
+            FailingRoute(
+                service=name,
+                route=route,
+                version=version,
+                failures=sum(each.statuses.values()),
+                statuses=each.statuses if route else {},
+                instances=sorted(each.instances[-_INSTANCES_MAX:]),
+                has_more_instances=len(each.instances) > _INSTANCES_MAX,
+                first_ms=unix_ms(each.first_s),
+                last_ms=unix_ms(each.last_s),
+            )
+            for (route, version), each in sorted(
+                routes.items(), key=lambda item: (item[0] == _OTHERS, -item[1].rank(now_s))
+            )
+        ]
+
+    def rank_of(self, route: FailingRoute, now_s: float) -> float:
+        """Return about the number of recent failures of a result of ``of``."""
+        return self.services[route.service][route.route, route.version].rank(now_s)
+
+    def expire(self, now_s: float) -> Steps[None]:
+        """Forget the routes that have not failed for ``RETAINED_S``."""
+        for name, routes in list(self.services.items()):
+            for key in [key for key, each in routes.items() if now_s - each.last_s > RETAINED_S]:
+                self._limit.add(routes.pop(key).owner, -1)
+            if not routes:
+                self.services.pop(name, None)
+            yield

@@ -1,0 +1,119 @@
+"""The failing routes that a node keeps, and the readers that may see them."""
+
+import msgspec
+import pytest
+
+from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
+from tests.unit.server.api.tokens import enforce, token_for
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.reports.tally import FAILED, Tally
+from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, TrafficSource
+from waypost._server.features.diagnostics.bundle import node_bundle
+from waypost._server.features.traffic.failing_routes import RETAINED_S, ROUTES_MAX
+from waypost._server.features.traffic.reports import validate_report
+from waypost.errors import Invalid
+
+pytestmark = pytest.mark.slow
+
+PAY = "POST /users/alice/pay"
+
+
+def fail(
+    harness: TrafficHarness,
+    route: str,
+    count: int,
+    status: str = "503",
+    source: TrafficSource = "proxy",
+) -> None:
+    tally = Tally()
+    for _ in range(count):
+        tally.count_failure(("orders", "o-1", "1", False, status, FAILED), route)
+    tally.calls["orders", "failed"] += count
+    harness.traffic.accept(None, *tally.take_reports(source, "shop", 1))
+
+
+def shown(harness: TrafficHarness) -> list[tuple[str, int]]:
+    return [(each.route, each.failures) for each in harness.traffic.routes_of("orders")]
+
+
+async def test_attempt_that_both_sides_report_counts_once() -> None:
+    async with traffic_harness() as harness:
+        fail(harness, PAY, 4, "500")
+        fail(harness, PAY, 4, "exception", "provider")
+        fail(harness, "GET /", 9, "connect")
+
+        (route,) = (await harness.get("traffic/orders"))["routes"]
+        assert (route["route"], route["statuses"]) == (PAY, {"500": 4})
+        assert (route["instances"], route["version"]) == (["o-1"], "1")
+        assert (await harness.get("overview"))["routes"] == [route]
+
+
+async def test_rare_routes_count_as_others() -> None:
+    async with traffic_harness() as harness:
+        fail(harness, PAY, 5)
+        for number in range(100):
+            fail(harness, f"GET /{number}", 1)
+
+        routes = shown(harness)
+        assert (routes[0], routes[-1]) == ((PAY, 5), ("", 101 - ROUTES_MAX))
+        assert len(routes) == ROUTES_MAX + 1
+
+
+async def test_new_fault_comes_first_and_an_old_one_expires() -> None:
+    async with traffic_harness() as harness:
+        fail(harness, "GET /old", 1000)
+        harness.traffic._offset_s += RETAINED_S - 10
+        fail(harness, PAY, 3)
+        assert shown(harness) == [(PAY, 3), ("GET /old", 1000)]
+
+        harness.traffic._offset_s += 20
+        list(harness.traffic.judge_calls(bool))
+        assert shown(harness) == [(PAY, 3)]
+
+
+@pytest.mark.parametrize(
+    ("grants", "may_see"),
+    [
+        (Grants(resolve=("*",), register=("orders",)), False),
+        (Grants(resolve=("*",), operate=("billing",)), False),
+        (Grants(resolve=("orders",), operate=("orders",)), True),
+        (Grants(viewer=True), True),
+    ],
+)
+async def test_only_operators_and_viewers_see_routes(grants: Grants, may_see: bool) -> None:
+    async with traffic_harness() as harness:
+        fail(harness, PAY, 9)
+        await enforce(harness.server, {"reader": grants})
+
+        for path in "traffic/orders", "overview":
+            assert ("alice" in str(await harness.get(path, token=token_for("reader")))) is may_see
+
+
+async def test_route_reaches_no_problem_metric_or_bundle() -> None:
+    async with traffic_harness() as harness:
+        fail(harness, PAY, 9)
+        await harness.close_slots()
+        list(harness.traffic.judge_calls(bool))
+        server, features = harness.server, harness.server.features
+
+        problems = str(server.node.problems.current())
+        metrics = (await server.request("/metrics", 200)).text
+        bundle = msgspec.json.encode(await node_bundle(features.registry, features.config))
+    assert "CallsFailing" in problems
+    assert "alice" not in f"{problems}{metrics}{bundle}"
+
+
+@pytest.mark.parametrize(
+    "routes",
+    [
+        [("GET /\x1b", "503", 1)],
+        [("x" * 201, "503", 1)],
+        [(PAY, "404", 1)],
+        [(PAY, "503", 2)],
+        [(PAY, "503", 1)] * 33,
+    ],
+)
+def test_invalid_route_is_refused(routes: list[tuple[str, str, int]]) -> None:
+    row = InstanceCounts("o-1", "1", Counts(1, 1), routes=routes)
+    with pytest.raises(Invalid, match="routes are invalid"):
+        validate_report(TrafficReport("shop", 1, {"orders": [row]}))
