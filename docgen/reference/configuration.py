@@ -8,6 +8,7 @@ from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
 from waypost._cli.serve.config import FILE
 from waypost._client.settings.variables import (
+    ACCESS_LOG_VARIABLE,
     HOST_VARIABLE,
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
@@ -66,6 +67,13 @@ VARIABLES = {
     REGISTER_VARIABLE: (
         "On",
         "`0`, `false`, `no` or `off` keeps hooks, clients and commands from registering.",
+    ),
+    ACCESS_LOG_VARIABLE: (
+        "Off",
+        (
+            "`text` or `json` writes the [access log](../how-to/monitor.md#follow-one-call) of the "
+            "process to stderr. `--access-log` sets it."
+        ),
     ),
     TRAFFIC_VARIABLE: (
         "On",

@@ -15,6 +15,8 @@ from time import time
 
 _STARTING_S = 1.0
 """How long imports go unchecked, so that a program's start costs no additional system calls."""
+_COARSE_S = 2.0
+"""How far a file system may round a modification time up."""
 
 
 class RestartNeededError(ImportError):
@@ -53,14 +55,18 @@ class Installation:
     def _has_changed(self, module: str) -> bool:
         if self._stamp is None:  # A frozen or zipped program has no files to compare.
             return False
+        if self._commit and self._read_commit() != self._commit:
+            return True
         if self._stamp_of("__init__.py") != self._stamp:
             # An installer replaces every file, which is harmless if it installs the same commit.
-            return not self._commit or self._read_commit() != self._commit
+            return not self._commit
         # Git and rsync replace only the files that differ. Their times mean nothing if the files
-        # were already newer than this machine's clock.
+        # are newer than this machine's clock.
         path = os.path.join(*module.split(".")[1:])
         stamp = self._stamp_of(f"{path}.py") or self._stamp_of(path, "__init__.py")
-        return stamp is not None and self._stamp[0] <= self._loaded_at < stamp[0]
+        return (
+            stamp is not None and self._stamp[0] <= self._loaded_at < stamp[0] <= time() + _COARSE_S
+        )
 
     def _stamp_of(self, *path: str) -> tuple[float, int] | None:
         """Return a file's modification time and size, or None if the file is missing."""

@@ -1,15 +1,15 @@
 """The access log, which has one line for each call.
 
 A call can end in a finalizer, and must never wait for the log's reader. It therefore only queues
-its entry, and a thread passes the entry to the logger. If the queue is full, the entry is dropped,
+its entry, and a thread writes it. If the queue is full, the entry is dropped,
 and a warning gives the number of dropped lines.
 """
 
 import atexit
 import logging
 import os
+import sys
 from _queue import SimpleQueue  # Gevent does not patch this class.
-from _thread import get_native_id
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -31,6 +31,10 @@ from waypost.model import Instance
 log = SafeLogger("waypost.access")
 logger: Final = log.logger
 """Only its own level switches the log on, because many programs set the root logger to INFO."""
+FORM: Final = (
+    os.environ.get(ACCESS_LOG_VARIABLE, "").strip().lower() if is_on(ACCESS_LOG_VARIABLE) else ""
+)
+"""The form of the lines on stderr, "text" or "json", or "" if only the logger gets them."""
 
 QUEUED_MAX: Final = 10_000
 """The number of lines that wait for a slow reader, which take about 10 MB."""
@@ -46,6 +50,10 @@ class LoggedAttempt(msgspec.Struct, gc=False):
     version: str
     outcome: str = CANCELED
 
+    def __str__(self) -> str:
+        version = f"@{_quoted(self.version)}" if self.version else ""
+        return f"{self.instance}{version}:{self.outcome}"
+
 
 class LoggedCall(msgspec.Struct, gc=False):
     """One line. Its fields are those of the JSON, and ``str`` formats it for people."""
@@ -60,10 +68,7 @@ class LoggedCall(msgspec.Struct, gc=False):
     attempts: list[LoggedAttempt]
 
     def __str__(self) -> str:
-        attempts = ",".join(
-            f"{each.instance}{each.version and '@'}{_quoted(each.version)}:{each.outcome}"
-            for each in self.attempts
-        )
+        attempts = ",".join(map(str, self.attempts))
         return (
             f"{self.time} {self.service} {self.method} {self.path or '-'} {self.status} "
             f"{self.duration_ms:.1f}ms lane={self.lane or '-'} attempts={attempts or '-'}"
@@ -126,7 +131,7 @@ class AccessEntry:
             duration_ms=round(duration_s * 1000, 3),
             attempts=self._attempts,
         )
-        log.info("%s", call)
+        _emit(logging.INFO, call)
 
 
 def _quoted(text: str) -> str:
@@ -139,7 +144,7 @@ class _Writer:
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        self._pid = self._dropped = self.thread_id = 0
+        self._pid = self._dropped = 0
 
     def start(self) -> None:
         """Start the thread of this process, unless it runs. A fork has ended that of the parent."""
@@ -149,6 +154,8 @@ class _Writer:
             self._queue = SimpleQueue()
             self._pid, self._dropped = os.getpid(), 0
         start_thread(self._run, "waypost access log")
+        if multiprocessing := sys.modules.get("multiprocessing.util"):  # Its children skip atexit.
+            multiprocessing.Finalize(None, self.flush, exitpriority=0)
 
     def put(self, work: Callable[[], object]) -> None:
         """Queue some work. A finalizer may call this method."""
@@ -164,50 +171,35 @@ class _Writer:
             is_done.wait(_EXIT_S)
 
     def _run(self) -> None:
-        self.thread_id = get_native_id()
         while True:
             work = self._queue.get()
             if self._dropped and self._queue.qsize() < QUEUED_MAX // 2:
                 with counter_lock:
                     dropped, self._dropped = self._dropped, 0
-                log.warning("The access log dropped %d lines, because its reader is slow.", dropped)
+                text = f"The access log dropped {dropped} lines, because its reader is slow."
+                _emit(logging.WARNING, text)
             never_raises(work)()
 
 
-class _StderrHandler(logging.Handler):
-    """Writes lines without the lock of ``sys.stderr``, for which the program may be waiting."""
-
-    def __init__(self, *, is_json: bool) -> None:
-        super().__init__()
-        self._is_json = is_json
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if self._is_json:
-            call = record.args[0] if isinstance(record.args, tuple) and record.args else None
-            fields = call if isinstance(call, LoggedCall) else {"warning": record.getMessage()}
-            line = msgspec.json.encode(fields)
-        else:
-            line = record.getMessage().encode()
-        if get_native_id() == _writer.thread_id:
-            _write(line)
-        else:  # Under gevent, a greenlet of the application runs the handlers.
-            _writer.put(partial(_write, line))
-
-
 def _write(line: bytes) -> None:
+    """Write to stderr without a lock, for which the program or its exit could be waiting."""
     with suppress(OSError):
         os.write(_STDERR, line + b"\n")
 
 
-def _configure() -> None:
-    """Send the log to stderr if the environment says so, as ``--access-log`` makes it do."""
-    if (form := os.environ.get(ACCESS_LOG_VARIABLE, "").strip()) and is_on(ACCESS_LOG_VARIABLE):
-        logger.addHandler(_StderrHandler(is_json=form.lower() == "json"))
-        logger.setLevel(logging.INFO)
-        logger.propagate = False
+def _emit(level: int, line: LoggedCall | str) -> None:
+    # This is no handler, because ``dictConfig`` can disable one, and gevent would delay it.
+    if FORM == "json":
+        _write(msgspec.json.encode({"warning": line} if isinstance(line, str) else line))
+    elif FORM:
+        _write(str(line).encode())
+    if not FORM or logger.handlers:
+        log.log(level, "%s", line)
 
 
+if FORM:
+    logger.setLevel(logging.INFO)
+    logger.propagate = False
 _writer: Final = _Writer()
 flush: Final = atexit.register(_writer.flush)
 """Wait briefly until the queued lines have been written."""
-_configure()

@@ -49,7 +49,14 @@ from waypost._protocol.calls.call_settings import CALLER_KEY
 from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.reports.routes import GRPC
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
+from waypost._protocol.reports.statuses import (
+    CANCELED,
+    CONNECT,
+    FAILURES,
+    RESET,
+    TIMEOUT,
+    status_of_http,
+)
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import Instance
@@ -125,7 +132,7 @@ class BalancedCall(ABC, Generic[_R]):
             self._report = CallReport(
                 service.name, settings=dict(settings.values), sources=dict(settings.sources)
             )
-        if 0 < access_log.logger.level <= INFO:
+        if access_log.FORM or 0 < access_log.logger.level <= INFO:
             self._entry = self._access_entry()
 
     def _access_entry(self) -> access_log.AccessEntry:
@@ -336,7 +343,7 @@ class BalancedCall(ABC, Generic[_R]):
 
         ``status`` is for the traffic report, and ``error`` for the report of the call.
         """
-        service, request = started.service, self.method_and_target() if status else None
+        service, request = started.service, self.method_and_target() if status in FAILURES else None
         if self.key is not None and status in RATE_LIMITS:  # An ejection would move the key.
             started.stop()
             service.count(started, outcome, None, status, request)

@@ -1,7 +1,8 @@
 """The ``waypost status`` command."""
 
+import asyncio
 from contextlib import suppress
-from typing import cast
+from typing import Final, cast
 
 import click
 import msgspec
@@ -14,6 +15,9 @@ from waypost._client.registry import core_of
 from waypost._protocol.native.diagnostics import FailingRoute
 from waypost._protocol.native.wire import Inspect, NodeStatus, SiteStatus
 from waypost.errors import WaypostError
+
+_ROUTES_S: Final = 2.0
+"""How long the command waits for the failing routes, which a working node sends at once."""
 
 
 @click.command(short_help="Show the problems of the registry and its services.")
@@ -31,8 +35,10 @@ async def status(registry: "waypost.Registry", details: bool) -> int:
     """
     node = await registry.status()
     routes = list[FailingRoute]()
-    with suppress(WaypostError):  # The problems matter most when a node can serve little else.
-        body = await core_of(registry).inspect(Inspect("routes"))
+    # The problems matter most when a node can serve little else.
+    with suppress(WaypostError, TimeoutError):
+        async with asyncio.timeout(_ROUTES_S):
+            body = await core_of(registry).inspect(Inspect("routes"))
         routes = msgspec.json.decode(body, type=list[FailingRoute])
     if output.is_for_people():
         _print_problems(node, routes)

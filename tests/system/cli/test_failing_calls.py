@@ -83,6 +83,24 @@ def test_option_logs_proxied_calls_and_calls_by_name(
             assert re.fullmatch(form, line)
 
 
+@pytest.mark.parametrize(
+    "program",
+    [
+        "call(); logging.config.dictConfig({'version': 1}); call()",
+        "[multiprocessing.get_context('fork').Process(target=call).start() for _ in 'ab']",
+        "import gevent.monkey; gevent.monkey.patch_all(ssl=False); call(); call()",
+    ],
+    ids=["dictConfig", "multiprocessing", "gevent"],
+)
+def test_program_loses_no_line(cli: Cli, port: int, program: str) -> None:
+    prelude = "import logging.config, multiprocessing, urllib.request\n"
+    prelude += "call = lambda: urllib.request.urlopen('http://shop.waypost/').read()\n"
+    arguments = "run", "--access-log", "--", sys.executable, "-c", prelude + program
+    with cli.start(*arguments, server=f"static:shop=127.0.0.1:{port}") as process:
+        result = process.wait()
+    assert (result.code, result.err.count("shop GET / 200")) == (0, 2), result
+
+
 def test_tcp_connection_is_logged_when_it_ends(cli: Cli) -> None:
     port = free_port()
     with socket.create_server(("127.0.0.1", 0)) as sink:

@@ -139,8 +139,18 @@ def test_hanging_service_does_not_look_healthy(
         _watched = registry.service("orders")
         page.route(re.compile(r"/v1/(overview\?limit=50|graph|traffic/)"), add_figures)
         for fault, tone, text in (
-            ({"overdue": 1}, "warn", "1 overdue"),
-            ({"overdue": 7, "requests": 0, "p50_ms": None, "p99_ms": None}, "bad", "7 overdue"),
+            ({"overdue": 40, "hang_level": "impaired"}, "warn", "40 overdue"),
+            (
+                {
+                    "overdue": 7,
+                    "hang_level": "failing",
+                    "requests": 0,
+                    "p50_ms": None,
+                    "p99_ms": None,
+                },
+                "bad",
+                "7 overdue",
+            ),
         ):
             figures |= fine | {"overdue": 0, "sparkline": []} | fault
             page.goto(f"{url}#/overview")

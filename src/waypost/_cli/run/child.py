@@ -90,7 +90,8 @@ class _SupervisedProgram:
         status = self.ended.result()
         # Servers such as uvicorn raise the stop signal again after a clean shutdown. As PID 1, they
         # would survive that and exit with 0.
-        if os.getpid() == 1 and -status == self._stop_signals != signal.SIGKILL:
+        has_obeyed = status == -self._stop_signals and status != -signal.SIGKILL
+        if has_obeyed and os.getpid() == 1:
             return 0
         return 128 - status if status < 0 else status
 

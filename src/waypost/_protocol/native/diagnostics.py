@@ -167,7 +167,7 @@ class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
     error_level: Level
     """``normal``, ``impaired`` or ``failing``, by the number and the share of the errors."""
     hang_level: Level | None
-    """The same for the overdue attempts, or None if there are none or the p99 is as slow."""
+    """The level of the overdue attempts, or None if there are none or the p99 exceeds 5 s."""
 
     @property
     def main_error(self) -> str:

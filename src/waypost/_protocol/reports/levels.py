@@ -14,8 +14,11 @@ SAMPLE_MIN: Final = 5
 """The number of failures that shows a fault, although most calls succeed."""
 FAILING_SHARE: Final = 0.25
 """One broken instance of three exceeds this share, but the first steps of a rollout do not."""
-_IMPAIRED_SHARE: Final = 0.1
-"""Many services fail a few percent of their calls while nothing is wrong."""
+_IMPAIRED_SHARE: Final = 0.05
+"""Many services fail a percent or two of their calls while nothing is wrong.
+
+By chance, a few hundred of those calls can reach this share, so ``SAMPLE_MIN`` is added to it.
+"""
 
 
 def level_of(failed: float, total: float) -> Level:
@@ -24,4 +27,4 @@ def level_of(failed: float, total: float) -> Level:
         return "failing"
     if failed >= FAILURES_MIN and failed > total / 2:
         return "failing"
-    return "impaired" if failed >= max(SAMPLE_MIN, _IMPAIRED_SHARE * total) else "normal"
+    return "impaired" if failed >= _IMPAIRED_SHARE * total + SAMPLE_MIN else "normal"

@@ -25,11 +25,15 @@ _PARTS: Final = re.compile(r"[-_.:$]")
 _WORDS: Final = re.compile(
     r"v\d{1,2}([a-z]+\d{0,2})?|oauth2|2fa|s3|ec2|h2|k8s|i18n|ipv[46]|sha(1|256)|base64|mp[34]"
     # These are words in camel case, and abbreviations. Random letters rarely have this form.
-    r"|(?![a-fA-F]{8,}\Z)([a-z]{1,20}|[A-Z]{1,5}|[A-Z][a-z]{2,20})([A-Z][a-z]{2,20}|By|To|Of|Id|In)*"
+    r"|(?![a-fA-F]{8,}\Z)([a-z]{1,20}|[A-Z]{1,5}|[A-Z][a-z]{2,20})"
+    r"((API|CSV|HTML|HTTP|ID|JSON|PDF|SMS|URL|XML)?([A-Z][a-z]{2,20}|As|At|By|Id|In|Me|Of|On|To|Up))*"
     r"([A-Z]{2,4})?|"
 )
 _VERSION: Final = re.compile(r"v\d{1,2}(\.\d{1,2}){1,2}")
-_HOST_NAME: Final = re.compile(r".+\.(com|net|org|io|dev|edu|gov|local|internal|[a-z]+\.[a-z]+)")
+_ADDRESS: Final = re.compile(
+    r".+\.(com|net|org|io|dev|edu|gov|local|internal|au|br|ca|cn|de|eu|fr|jp|nl|se|uk)|.*:.*:.*"
+)
+"""A host name under a common domain, or an IPv6 or MAC address. Others have digits or an @."""
 _K = TypeVar("_K", bound=Hashable)
 
 
@@ -47,7 +51,8 @@ def route_of(method: str, target: str) -> str:
         method = "POST"
     route = f"{method if _METHOD.fullmatch(method) else '*'} "
     for depth, segment in enumerate(path.removeprefix("/").split("/", _SEGMENTS_MAX)):
-        shown = segment if _is_words(segment) else "*"
+        name = segment.partition(";")[0]  # Java servers append a session id.
+        shown = name if _is_words(name) else "*"
         if depth == _SEGMENTS_MAX or len(f"{route}/{shown}/**") > ROUTE_CHARS_MAX:
             return f"{route}/**"
         route += f"/{shown}"
@@ -55,7 +60,7 @@ def route_of(method: str, target: str) -> str:
 
 
 def _is_words(segment: str) -> bool:
-    if len(segment) > _SEGMENT_CHARS_MAX or not segment.isascii() or _HOST_NAME.fullmatch(segment):
+    if len(segment) > _SEGMENT_CHARS_MAX or not segment.isascii() or _ADDRESS.fullmatch(segment):
         return False
     return bool(_VERSION.fullmatch(segment)) or all(map(_WORDS.fullmatch, _PARTS.split(segment)))
 
@@ -65,9 +70,24 @@ def is_route(text: str) -> bool:
     return 0 < len(text) <= ROUTE_CHARS_MAX and text.isascii() and text.isprintable()
 
 
-def count_route(counts: dict[_K, int], key: _K, count: int) -> None:
-    """Add to a bounded table. A new key replaces the rarest one, so frequent routes stay."""
-    if key not in counts and len(counts) >= ROUTES_PER_REPORT_MAX:
-        before = counts.copy()  # A finalizer may count at any time.
-        counts.pop(min(before, key=before.__getitem__), None)
-    counts[key] = counts.get(key, 0) + count
+class RouteCounts(dict[_K, int]):
+    """A bounded table of counts, from which the frequent keys are never displaced.
+
+    A new key replaces the one with the lowest rank, and inherits that rank but not its count.
+
+    Source: Metwally et al., "Efficient Computation of Frequent and Top-k Elements in Data Streams"
+    (ICDT 2005), which calls this algorithm Space-Saving.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._ranks: dict[_K, int] = {}
+
+    def add(self, key: _K, count: int) -> None:
+        rank = self._ranks.get(key, 0)
+        if not rank and len(self._ranks) >= ROUTES_PER_REPORT_MAX:
+            ranks = self._ranks.copy()  # A finalizer may count at any time.
+            lowest = min(ranks, key=ranks.__getitem__)
+            rank = self._ranks.pop(lowest, 0)
+            self.pop(lowest, None)
+        self._ranks[key], self[key] = rank + count, self.get(key, 0) + count

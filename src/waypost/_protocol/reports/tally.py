@@ -13,7 +13,7 @@ from collections.abc import Hashable, Iterable
 from typing import Final, Literal
 
 from waypost._os.counter_lock import counter_lock
-from waypost._protocol.reports.routes import count_route
+from waypost._protocol.reports.routes import RouteCounts
 from waypost._protocol.reports.statuses import CONNECT, FAILURES
 from waypost._protocol.reports.traffic import (
     ROWS_PER_REPORT_MAX,
@@ -65,7 +65,7 @@ class Tally:
     def __init__(self) -> None:
         self.attempts = defaultdict[AttemptKey, int](int)
         """The attempts by service, instance, version, lane mark, status and latency bucket."""
-        self.routes: dict[RouteKey, int] = {}
+        self.routes = RouteCounts[RouteKey]()
         """Some of the failed attempts, with their route in the place of the bucket."""
         self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)
         self.streams: dict[Hashable, int] = {}
@@ -85,7 +85,7 @@ class Tally:
         with counter_lock:
             self.attempts[key] += 1
             if route and key[4] != CONNECT:  # A failed connection says nothing about a route.
-                count_route(self.routes, (*key[:5], route), 1)
+                self.routes.add((*key[:5], route), 1)
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
@@ -160,9 +160,9 @@ class Tally:
 
     def take_attempts(self) -> tuple[dict[AttemptKey, int], dict[RouteKey, int]]:
         """Return the counts of the attempts and of their routes, and reset them."""
-        empty = defaultdict[AttemptKey, int](int)
+        empty = defaultdict[AttemptKey, int](int), RouteCounts[RouteKey]()
         with counter_lock:
-            attempts, routes, self.attempts, self.routes = self.attempts, self.routes, empty, {}
+            (attempts, routes), (self.attempts, self.routes) = (self.attempts, self.routes), empty
         return attempts.copy(), routes
 
     def add_all(
@@ -176,7 +176,7 @@ class Tally:
             for key, count in attempts:
                 self.attempts[*row, *key[3:]] += count
             for route, count in routes:
-                count_route(self.routes, (*row, *route[3:]), count)
+                self.routes.add((*row, *route[3:]), count)
 
     def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[_Row, Counts]:
         rows = defaultdict[_Row, Counts](Counts)

@@ -143,7 +143,7 @@ class VersionShare(msgspec.Struct, frozen=True):
     why: str
     """The reason for the share."""
     is_unmeasured: bool = False
-    """Whether a rollout has accepted the version without measuring it."""
+    """Whether the version was accepted, although its canary was not measured or was skipped."""
 
 
 class RolloutList(msgspec.Struct, frozen=True):

@@ -99,7 +99,7 @@ class RoutingRule(msgspec.Struct, frozen=True):
     is_remote: bool = False
     """Whether the rule belongs to another site, whose rollout gets no reports from this one."""
     unmeasured: tuple[str, ...] = ()
-    """The accepted versions whose rollout has ended with the label "not measured"."""
+    """The accepted versions whose canary was not measured, or was skipped although automatic."""
 
     @property
     def active_rollout(self) -> Rollout | None:

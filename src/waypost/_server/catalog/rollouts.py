@@ -43,7 +43,9 @@ def after_registration(
         return [begun(rule, running, now_ms)]
     # A version can run for so long that the rule has forgotten it.
     if not (declared.automatic and running) or rule.shares or version in running:
-        return [accepting(rule, [version])]
+        rule = accepting(rule, [version])
+        has_skipped = declared.automatic and version not in running
+        return [_unmeasured(rule, version) if has_skipped else rule]
     if rollout is not None:
         rule = overtaken(rule, version, running, now_ms)
         return [rule, *after_registration(rule, version, running, declared, now_ms)]
@@ -70,6 +72,12 @@ def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
     """Return the rule in which some versions are the latest accepted ones."""
     rule = _forgetting(rule, versions)
     return replace(rule, accepted=(*rule.accepted, *filter(None, versions))[-REMEMBERED:])
+
+
+def _unmeasured(rule: RoutingRule, version: str) -> RoutingRule:
+    """Return the rule in which an accepted version has the label "not measured"."""
+    others = (each for each in rule.unmeasured if each != version and each in rule.accepted)
+    return replace(rule, unmeasured=(*others, version))
 
 
 def _forgetting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
@@ -141,5 +149,4 @@ def in_state(
     if state != "completed":
         return rule
     rule = accepting(rule, [version])
-    others = [each for each in rule.unmeasured if each != version and each in rule.accepted]
-    return replace(rule, unmeasured=(*others, *[version] * (label == "not measured")))
+    return _unmeasured(rule, version) if label == "not measured" else rule

@@ -8,7 +8,7 @@ from waypost._protocol.reports.levels import level_of
 from waypost._protocol.reports.routes import (
     GRPC,
     ROUTES_PER_REPORT_MAX,
-    count_route,
+    RouteCounts,
     is_route,
     route_of,
 )
@@ -20,6 +20,7 @@ from waypost._protocol.reports.routes import (
         *("orders", "v1", "v2beta1", "v1.2", "oauth2", "order-items", "user_profile", "getById"),
         *("index.html", ".well-known", "chat.postMessage", "books:batchGet", "API", "Default.aspx"),
         *("shop.v1.OrderService", "$metadata", "_search", "getURL", "feed", ""),
+        *("signUp", "getAPIKey", "GetXMLData", "shop.orders.list"),
     ],
 )
 def test_word_stays(segment: str) -> None:
@@ -32,7 +33,7 @@ def test_word_stays(segment: str) -> None:
         *("7", "u1", "order-12", "550e8400-e29b-41d4-a716-446655440000", "deadbeefcafe"),
         *("OLJCESPC7Z", "OLJCESPCAZ", "cus_NffrFeUfNVHib", "aGVsbGxgdGhlcmU", "x" * 21),
         *("ann@example.org", "example.org", "shop.example.se", "192.0.2.1", "2001:db8::1"),
-        *("2027-01-03", "a%20b", "é", "a;id=b"),
+        *("2027-01-03", "a%20b", "é", "aa:bb:cc:dd:ee:ff"),
     ],
 )  # fmt: skip
 def test_id_or_address_is_replaced(segment: str) -> None:
@@ -45,6 +46,7 @@ def test_id_or_address_is_replaced(segment: str) -> None:
         ("GET", "/search?token=secret#top", "GET /search"),
         ("GET", "http://ann:secret@orders.waypost?a=b", "GET /"),
         ("GET", "/a/b/c/d/e/f/g/h/i/j", "GET /a/b/c/d/e/f/g/h/**"),
+        ("GET", "/orders;jsessionid=secret", "GET /orders"),
         ("odd\n", "/", "* /"),
         (GRPC, "/shop.v1.Orders2/Get3", "/shop.v1.Orders2/Get3"),
         (GRPC, "/orders/7/x?a", "POST /orders/*/x"),
@@ -61,11 +63,13 @@ def test_node_accepts_every_route(method: str, target: str) -> None:
     assert is_route(route_of(method, target))
 
 
-def test_frequent_route_outlasts_many_rare_ones() -> None:
-    counts = dict[object, int]()
+def test_frequent_routes_displace_rare_ones() -> None:
+    counts = RouteCounts[object]()
+    for number in range(ROUTES_PER_REPORT_MAX):
+        counts.add(number, 2)
     for number in range(1000):
-        count_route(counts, "frequent" if number > 500 and number % 10 == 0 else number, 1)
-    assert (len(counts), counts["frequent"]) == (ROUTES_PER_REPORT_MAX, 49)
+        counts.add(("a", "b", number)[number % 3], 1)
+    assert (len(counts), counts["a"], counts["b"]) == (ROUTES_PER_REPORT_MAX, 334, 333)
 
 
 @pytest.mark.parametrize(
@@ -75,9 +79,9 @@ def test_frequent_route_outlasts_many_rare_ones() -> None:
         (3, 5, "failing"),
         (3, 6, "normal"),
         (5, 20, "failing"),
-        (5, 21, "impaired"),
-        (5, 50, "impaired"),
-        (99, 1000, "normal"),
+        (5, 21, "normal"),
+        (10, 100, "impaired"),
+        (54, 1000, "normal"),
     ],
 )
 def test_level_needs_a_number_and_a_share(failed: int, total: int, level: str) -> None:

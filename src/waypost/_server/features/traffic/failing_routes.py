@@ -73,39 +73,54 @@ class FailingRoutes:
         self.services: dict[ServiceName, _Routes] = {}
         self._limit = SharedLimit(ROWS_MAX)
 
-    def add(self, reporter: Reporter, name: ServiceName, row: InstanceCounts, now_s: float) -> None:
-        """Add the failed attempts of a validated report."""
+    def add(
+        self,
+        reporter: Reporter,
+        name: ServiceName,
+        row: InstanceCounts,
+        rejected: str | None,
+        now_s: float,
+    ) -> None:
+        """Add the failed attempts of a validated report. ``rejected`` is the last such version."""
         if reporter.source == "tcp" or (row.is_marked and not is_lane(name)):
             return
         routes, is_provider = self.services.setdefault(name, {}), reporter.source == "provider"
         others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
         for route, status, count in row.routes:
             key = route, row.version
-            if failures := self._failures(routes, key, reporter.identity, now_s):
+            has_room = key in routes or self._make_room(routes, count, rejected, now_s)
+            if has_room and (failures := self._entry(routes, key, reporter.identity, now_s)):
                 others -= count
                 failures.add(is_provider, status, count, now_s)
                 if row.id:
                     earlier = [each for each in failures.instances if each != row.id]
                     failures.instances = [*earlier[-_INSTANCES_MAX:], row.id]
-        if others > 0 and (failures := self._failures(routes, _OTHERS, reporter.identity, now_s)):
+        if others > 0 and (failures := self._entry(routes, _OTHERS, reporter.identity, now_s)):
             failures.add(is_provider, UNKNOWN, others, now_s)
 
-    def _failures(
+    def _make_room(self, routes: _Routes, count: int, rejected: str | None, now_s: float) -> bool:
+        """Return True if a new route fits, after a rarer one has joined the other routes."""
+        ranks = {key: each.rank(now_s) for key, each in routes.items() if key != _OTHERS}
+        if len(ranks) < ROUTES_MAX:
+            return True
+        # A rejected version gets no more calls, but its worst route explains the rollback.
+        if of_rejected := [key for key in ranks if key[1] == rejected]:
+            del ranks[max(of_rejected, key=ranks.__getitem__)]
+        if ranks[key := min(ranks, key=ranks.__getitem__)] > count:
+            return False
+        rarest = routes.pop(key)
+        self._limit.add(rarest.owner, -1)
+        if others := self._entry(routes, _OTHERS, rarest.owner, now_s):
+            for is_provider, side in zip((False, True), rarest.sides, strict=True):
+                others.add(is_provider, UNKNOWN, sum(side.values()), now_s)
+        return True
+
+    def _entry(
         self, routes: _Routes, key: tuple[str, str], identity: str, now_s: float
     ) -> _Failures | None:
-        """Return a route's entry. A new one replaces the rarest, which joins the other routes."""
-        if key in routes:
-            return routes[key]
-        named = routes.keys() - {_OTHERS}
-        if key != _OTHERS and len(named) >= ROUTES_MAX:
-            rarest = routes.pop(min(named, key=lambda each: routes[each].rank(now_s)))
-            self._limit.add(rarest.owner, -1)
-            if others := self._failures(routes, _OTHERS, identity, now_s):
-                for is_provider, side in zip((False, True), rarest.sides, strict=True):
-                    others.add(is_provider, UNKNOWN, sum(side.values()), now_s)
-        if not self._limit.take(identity):
-            return None
-        return routes.setdefault(key, _Failures(identity, now_s, now_s, ({}, {})))
+        if key not in routes and self._limit.take(identity):
+            routes[key] = _Failures(identity, now_s, now_s, ({}, {}))
+        return routes.get(key)
 
     def of(
         self, name: ServiceName, now_s: float, unix_ms: Callable[[float], int]

@@ -138,14 +138,18 @@ class Traffic:
         """Return the routes that fail most now, among the services that ``shows`` accepts."""
         worst = list[tuple[float, FailingRoute]]()
         for name in filter(shows, list(self._routes.services)):
-            rule = self._catalog().routing(name)
-            for each in self.routes_of(name)[:_ROUTES_PER_SERVICE]:
-                is_rejected = rule is not None and each.version in rule.rejected
-                if each.route and (each.failures >= FAILURES_MIN or is_rejected):
-                    worst.append((self._routes.rank_of(each, self._now_s()), each))
+            routes = [each for each in self.routes_of(name) if each.route]
+            rejected = [each for each in routes if each.version == self._last_rejected(name)][:1]
+            others = [e for e in routes if e.failures >= FAILURES_MIN and e not in rejected]
+            listed = [*rejected, *others][:_ROUTES_PER_SERVICE]
+            worst += [(self._routes.rank_of(each, self._now_s()), each) for each in listed]
             worst = sorted(worst, key=lambda each: -each[0])[:_WORST_ROUTES]
             yield
         return [route for _, route in worst]
+
+    def _last_rejected(self, name: ServiceName) -> str | None:
+        rule = self._catalog().routing(name)
+        return rule.rejected[-1] if rule is not None and rule.rejected else None
 
     def _now_s(self) -> float:
         return self._clock() / 1e9 + self._offset_s
@@ -267,7 +271,7 @@ class Traffic:
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
                 if row.counts.errors:
                     size += len(row.routes)
-                    self._routes.add(reporter, name, row, ended_s)
+                    self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
             self.store.add(reporter, name, rows, by_version, period)
             self.instance_calls.add(reporter, name, rows, ended_s)
             for callback in self.on_counts:

@@ -8,6 +8,7 @@ from tests.unit.server.api.tokens import enforce, token_for
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.reports.tally import FAILED, Tally
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, TrafficSource
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.traffic.failing_routes import RETAINED_S, ROUTES_MAX
 from waypost._server.features.traffic.reports import validate_report
@@ -57,6 +58,19 @@ async def test_rare_routes_count_as_others() -> None:
         routes = shown(harness)
         assert (routes[0], routes[-1]) == ((PAY, 5), ("", 101 - ROUTES_MAX))
         assert len(routes) == ROUTES_MAX + 1
+
+
+async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
+    async with traffic_harness() as harness:
+        fail(harness, PAY, 2)
+        harness.server.node.catalog.routing_rules["orders"] = RoutingRule(rejected=("1",))
+        await harness.server.register("orders", "o-2", version="2", host="127.1.0.2")
+        harness.traffic._offset_s += RETAINED_S / 2
+        for number in range(2 * ROUTES_MAX):
+            row = InstanceCounts("o-2", "2", Counts(9, 9), routes=[(f"GET /{number}", "500", 9)])
+            harness.traffic.accept(None, TrafficReport("shop", 1, {"orders": [row]}))
+
+        assert PAY in [each["route"] for each in (await harness.get("overview"))["routes"]]
 
 
 async def test_new_fault_comes_first_and_an_old_one_expires() -> None:

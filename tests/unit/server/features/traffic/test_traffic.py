@@ -48,6 +48,9 @@ class TrafficHarness:
         records = {each.id: Record(each, "passing", 0, "", False, "", 1) for each in instances}
         return None if name == "unknown" else records
 
+    def routing(self, _name: str) -> None:
+        return None
+
     def service_revision(self, name: str) -> int | None:
         return None if name == "unknown" else len(self.versions)
 

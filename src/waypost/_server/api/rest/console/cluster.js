@@ -7,7 +7,6 @@ import { badge, card, PAGE_SIZE, pager, problemList, table, tile } from "./parts
 import { sitesCard } from "./site.js";
 import { bytesText, durationText, msText, t } from "./words.js";
 
-
 export const title = () => t("Cluster", "集群");
 
 export async function show({ offset }, overview) {

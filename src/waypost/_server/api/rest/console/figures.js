@@ -15,6 +15,7 @@ export const hangTone = ({ hang_level }) => TONES[hang_level] ?? "";
 
 /** Returns true if the figures count only TCP connections, whose calls cannot be seen. */
 export const hidesCalls = ({ sources }) => sources.join() === "tcp";
+export const hasSuccesses = (figures) => figures && figures.requests > figures.errors && !hidesCalls(figures);
 const unseenText = () => t("The calls inside TCP connections cannot be seen.", "无法看到 TCP 连接内部的调用。");
 
 /** Returns the worst tone of the figures, which may be missing. */

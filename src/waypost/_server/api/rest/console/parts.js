@@ -2,7 +2,7 @@
 
 import { amendPlace, link, place, refresh, splitLane } from "./api.js";
 import { h, update } from "./dom.js";
-import { hidesCalls, trafficTone } from "./figures.js";
+import { hasSuccesses, trafficTone } from "./figures.js";
 import { stateWord, t, timeText } from "./words.js";
 
 export const PAGE_SIZE = 50;
@@ -44,9 +44,9 @@ export function causeText({ state, cause, pickable, min_instances: minimum }) {
   if (pickable < minimum) return t(`Below its minimum of ${minimum}.`, `低于声明的最少实例数 ${minimum}。`);
   return state === "degraded" ? t("an instance has failed", "有实例故障") : "";
 }
-/** Like `toneOf`, but only reported calls can make a service green. */
+/** Like `toneOf`, but only successful calls can make a service green. */
 export const serviceTone = (health) =>
-  toneOf(health) === "good" && (!health.traffic || hidesCalls(health.traffic)) ? "soft.unmeasured" : toneOf(health);
+  toneOf(health) === "good" && !hasSuccesses(health.traffic) ? "soft.unmeasured" : toneOf(health);
 export const addressOf = ({ host, port }) => (host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
 export const serviceLink = (name) => h("a", { href: link("service", { service: splitLane(name)[0] }) }, name);
 export const instanceLink = ({ service, id }) => h("a.id", { href: link("instance", { service, id }), title: id }, id);

@@ -2,7 +2,7 @@
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
-import { figureCells, figureHeadings, hidesCalls, trafficTone } from "./figures.js";
+import { figureCells, figureHeadings, hasSuccesses, trafficTone } from "./figures.js";
 import { callsText, pageOfChanges } from "./history.js";
 import {
   addressOf,
@@ -149,7 +149,7 @@ function healthTile(health, traffic) {
     `${health.pickable} / ${health.instances}`,
     note.join(", "),
     // A service must not look green if its calls fail or are not measured.
-    tone === "good" && (!traffic || hidesCalls(traffic) || trafficTone(traffic)) ? "" : tone,
+    tone === "good" && (!hasSuccesses(traffic) || trafficTone(traffic)) ? "" : tone,
   );
 }
 
