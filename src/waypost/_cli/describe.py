@@ -278,7 +278,10 @@ def _rejected_routes(shown: _Description) -> list[str]:
 def _route_lines(traffic: ServiceTraffic) -> list[str]:
     if traffic.routes is None:
         return [_HIDDEN["routes"]] if traffic.current and traffic.current.errors else []
-    return list(map(output.route_text, traffic.routes))
+    routes = traffic.routes
+    if len(routes) > _ROWS_MAX and not routes[-1].route:  # The other routes may be the majority.
+        routes = [*routes[: _ROWS_MAX - 1], routes[-1], *routes[_ROWS_MAX - 1 : -1]]
+    return list(map(output.route_text, routes))
 
 
 def _version_text(shown: VersionShare) -> str:
@@ -331,7 +334,9 @@ def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:
 
 def _figures_text(figures: TrafficFigures) -> str:
     is_tunnel = figures.sources == ["tcp"]
-    errors = "errors: -" if figures.error_rate is None else f"{figures.error_rate:.1%} errors"
+    errors = "errors: -"
+    if (rate := figures.error_rate) is not None:
+        errors = "<0.1% errors" if 0 < rate < 0.001 else f"{rate:.1%} errors"
     parts = [
         f"{figures.rate:,.1f} {'connections' if is_tunnel else 'req'}/s",
         f"{errors} ({figures.main_error})" if figures.main_error else errors,

@@ -113,7 +113,8 @@ def test_tcp_connection_is_logged_when_it_ends(cli: Cli) -> None:
     assert float(re.search(r"OK ([\d.]+)ms", process.err)[1]) > 200
 
 
-def test_reader_that_stops_delays_no_call(port: int) -> None:
+@pytest.mark.parametrize("returns", [True, False])
+def test_reader_that_stops_delays_no_call_and_no_exit(port: int, returns: bool) -> None:
     local = free_port()
     small_queue = "from waypost._calls import access_log; access_log.QUEUED_MAX = 10"
     program = f"{small_queue}; import runpy; runpy.run_module('waypost', run_name='__main__')"
@@ -131,6 +132,8 @@ def test_reader_that_stops_delays_no_call(port: int) -> None:
                 caller.request("GET", "/" + "a" * 400, headers={"Host": host})
                 caller.getresponse().read()
             caller.close()
-            assert any(b"dropped" in line for line in process.stderr)
+            assert not returns or any(b"dropped" in line for line in process.stderr)
+            process.terminate()
+            assert process.wait(TIMEOUT_S) == 0
         finally:
             process.kill()

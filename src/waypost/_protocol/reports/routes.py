@@ -18,7 +18,8 @@ GRPC: Final = "gRPC"
 _SEGMENTS_MAX: Final = 8
 """The depth from which a path is cut, because it probably names a file."""
 _SEGMENT_CHARS_MAX: Final = 64
-_ORIGIN: Final = re.compile(r"\A[A-Za-z][\w+.-]*://[^/?#]*")
+_NOT_PATH: Final = re.compile(r"\A[A-Za-z][\w+.-]*://[^/?#]*|;[^/?#]*|[?#].*", re.DOTALL)
+"""The origin, the query, and a segment's parameters, where Java servers put a session id."""
 _METHOD: Final = re.compile(r"[A-Z][A-Z-]{0,15}")
 _GRPC_METHOD: Final = re.compile(r"/[\w.]+/\w+", re.ASCII)
 _PARTS: Final = re.compile(r"[-_.:$]")
@@ -38,8 +39,8 @@ _K = TypeVar("_K", bound=Hashable)
 
 
 def path_of(target: str) -> str:
-    """Return a request's target without its origin and its query, which can both hold secrets."""
-    return _ORIGIN.sub("", target).partition("?")[0].partition("#")[0] or "/"
+    """Return a request's target without the parts that can hold secrets."""
+    return _NOT_PATH.sub("", target) or "/"
 
 
 def route_of(method: str, target: str) -> str:
@@ -51,8 +52,7 @@ def route_of(method: str, target: str) -> str:
         method = "POST"
     route = f"{method if _METHOD.fullmatch(method) else '*'} "
     for depth, segment in enumerate(path.removeprefix("/").split("/", _SEGMENTS_MAX)):
-        name = segment.partition(";")[0]  # Java servers append a session id.
-        shown = name if _is_words(name) else "*"
+        shown = segment if _is_words(segment) else "*"
         if depth == _SEGMENTS_MAX or len(f"{route}/{shown}/**") > ROUTE_CHARS_MAX:
             return f"{route}/**"
         route += f"/{shown}"

@@ -32,6 +32,8 @@ _INSTANCES_MAX: Final = 3
 """The number of instances that a route names. With more, the fault is not that of an instance."""
 _STATUSES_MAX: Final = 4
 """The number of statuses of a route from which further ones count as "unknown"."""
+_SIBLINGS_MIN: Final = 3
+"""The number of similar routes from which the segment that differs is probably a name."""
 _OTHERS: Final = "", ""
 
 
@@ -51,11 +53,23 @@ class _Failures(msgspec.Struct, gc=False):
         return self.weight * exp2(min(0, self.last_s - now_s) / _HALF_LIFE_S)
 
     def add(self, is_provider: bool, status: str, count: int, now_s: float) -> None:
-        statuses = self.sides[is_provider]
-        if status not in statuses and len(statuses) >= _STATUSES_MAX:
-            status = UNKNOWN
-        statuses[status] = statuses.get(status, 0) + count
+        _count(self.sides[is_provider], status, count)
         self.weight, self.last_s = self.rank(now_s) + count, max(self.last_s, now_s)
+
+    def note_instance(self, instance_id: InstanceId) -> None:
+        if instance_id:
+            earlier = [each for each in self.instances if each != instance_id]
+            self.instances = [*earlier[-_INSTANCES_MAX:], instance_id]
+
+    def merge(self, other: "_Failures") -> None:
+        for own, side in zip(self.sides, other.sides, strict=True):
+            for status, count in side.items():
+                _count(own, status, count)
+        for each in other.instances:
+            self.note_instance(each)
+        last_s = max(self.last_s, other.last_s)
+        self.weight = self.rank(last_s) + other.rank(last_s)
+        self.first_s, self.last_s = min(self.first_s, other.first_s), last_s
 
     @property
     def statuses(self) -> dict[str, int]:
@@ -64,6 +78,28 @@ class _Failures(msgspec.Struct, gc=False):
 
 
 _Routes = dict[tuple[str, str], _Failures]
+
+
+def _count(statuses: dict[str, int], status: str, count: int) -> None:
+    if status not in statuses and len(statuses) >= _STATUSES_MAX:
+        status = UNKNOWN
+    statuses[status] = statuses.get(status, 0) + count
+
+
+def _pattern_for(key: tuple[str, str], routes: _Routes, *, may_add: bool) -> tuple[str, str]:
+    """Return the key with ``*`` for a segment in which many routes differ, or else ``_OTHERS``.
+
+    A reporter cannot tell a slug, as in /blog/first-post, from a word.
+    """
+    segments, version = key[0].split("/"), key[1]
+    others = [route.split("/") for route, its_version in routes if its_version == version]
+    for at in range(len(segments) - 1, 0, -1) if segments[0] else ():  # gRPC has no method.
+        before, after = segments[:at], segments[at + 1 :]
+        siblings = sum(len(e) > at and e[:at] == before and e[at + 1 :] == after for e in others)
+        pattern = "/".join([*before, "*", *after]), version
+        if pattern != key and (pattern in routes or (may_add and siblings >= _SIBLINGS_MIN)):
+            return pattern
+    return _OTHERS
 
 
 class FailingRoutes:
@@ -87,33 +123,28 @@ class FailingRoutes:
         routes, is_provider = self.services.setdefault(name, {}), reporter.source == "provider"
         others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
         for route, status, count in row.routes:
-            key = route, row.version
-            has_room = key in routes or self._make_room(routes, count, rejected, now_s)
-            if has_room and (failures := self._entry(routes, key, reporter.identity, now_s)):
+            if failures := self._entry(routes, (route, row.version), reporter.identity, now_s):
                 others -= count
                 failures.add(is_provider, status, count, now_s)
-                if row.id:
-                    earlier = [each for each in failures.instances if each != row.id]
-                    failures.instances = [*earlier[-_INSTANCES_MAX:], row.id]
+                failures.note_instance(row.id)
+                self._trim(routes, rejected, now_s)
         if others > 0 and (failures := self._entry(routes, _OTHERS, reporter.identity, now_s)):
             failures.add(is_provider, UNKNOWN, others, now_s)
 
-    def _make_room(self, routes: _Routes, count: int, rejected: str | None, now_s: float) -> bool:
-        """Return True if a new route fits, after a rarer one has joined the other routes."""
-        ranks = {key: each.rank(now_s) for key, each in routes.items() if key != _OTHERS}
-        if len(ranks) < ROUTES_MAX:
-            return True
-        # A rejected version gets no more calls, but its worst route explains the rollback.
-        if of_rejected := [key for key in ranks if key[1] == rejected]:
-            del ranks[max(of_rejected, key=ranks.__getitem__)]
-        if ranks[key := min(ranks, key=ranks.__getitem__)] > count:
-            return False
-        rarest = routes.pop(key)
-        self._limit.add(rarest.owner, -1)
-        if others := self._entry(routes, _OTHERS, rarest.owner, now_s):
-            for is_provider, side in zip((False, True), rarest.sides, strict=True):
-                others.add(is_provider, UNKNOWN, sum(side.values()), now_s)
-        return True
+    def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
+        """Move the rarest routes to a pattern for their siblings, or else to the other routes."""
+        exempt = {_OTHERS}
+        while len(routes) - (_OTHERS in routes) > ROUTES_MAX:
+            ranks = {key: each.rank(now_s) for key, each in routes.items() if key not in exempt}
+            # A rejected version gets no more calls, but its worst route explains the rollback.
+            if of_rejected := [key for key in ranks if key[1] == rejected]:
+                del ranks[max(of_rejected, key=ranks.__getitem__)]
+            rarest = routes.pop(key := min(ranks, key=ranks.__getitem__))
+            self._limit.add(rarest.owner, -1)
+            # One new pattern at a time ensures that the loop ends.
+            exempt.add(into := _pattern_for(key, routes, may_add=len(exempt) == 1))
+            if failures := self._entry(routes, into, rarest.owner, rarest.first_s):
+                failures.merge(rarest)
 
     def _entry(
         self, routes: _Routes, key: tuple[str, str], identity: str, now_s: float

@@ -56,6 +56,8 @@ _ROWS_PER_FRAME: Final = 15
 """The number of rows that take as long to process as an empty report."""
 _BUCKETS_PER_ROW: Final = 12
 """The number of buckets that take as long to process as an empty row."""
+_ROWS_PER_ROUTE: Final = 3
+"""The number of rows that take as long to process as a route that displaces another."""
 _RELAYED_ROWS_MAX: Final = 2_000
 """The number of rows at which reports are relayed at once, which keeps the messages small."""
 _LATE_S: Final = 2.0
@@ -64,7 +66,7 @@ _REQUESTS_MAX: Final = 10**8
 """The most attempts on one instance in one report. No process is nearly that fast."""
 _RESCAN_S: Final = 0.001
 """The pause per instance between two scans for a service's versions. A scan takes 0.1% of it."""
-_WORST_ROUTES: Final = 10
+_WORST_ROUTES: Final = 20
 """The number of routes in the list for all services, which then fits on a screen."""
 _ROUTES_PER_SERVICE: Final = 3
 """The number of one service's routes in that list, which leaves room for the other services."""
@@ -136,16 +138,17 @@ class Traffic:
 
     def worst_routes(self, shows: Callable[[str], bool]) -> Steps[list[FailingRoute]]:
         """Return the routes that fail most now, among the services that ``shows`` accepts."""
-        worst = list[tuple[float, FailingRoute]]()
+        worst = list[tuple[int, float, FailingRoute]]()
         for name in filter(shows, list(self._routes.services)):
             routes = [each for each in self.routes_of(name) if each.route]
             rejected = [each for each in routes if each.version == self._last_rejected(name)][:1]
             others = [e for e in routes if e.failures >= FAILURES_MIN and e not in rejected]
-            listed = [*rejected, *others][:_ROUTES_PER_SERVICE]
-            worst += [(self._routes.rank_of(each, self._now_s()), each) for each in listed]
-            worst = sorted(worst, key=lambda each: -each[0])[:_WORST_ROUTES]
+            for place, each in enumerate([*rejected, *others][:_ROUTES_PER_SERVICE]):
+                worst.append((place, -self._routes.rank_of(each, self._now_s()), each))
+            # Each service gets its first route before any gets a second one.
+            worst = sorted(worst, key=lambda each: each[:2])[:_WORST_ROUTES]
             yield
-        return [route for _, route in worst]
+        return [route for *_, route in sorted(worst, key=lambda each: each[1])]
 
     def _last_rejected(self, name: ServiceName) -> str | None:
         rule = self._catalog().routing(name)
@@ -270,7 +273,7 @@ class Traffic:
             for row in rows:
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
                 if row.counts.errors:
-                    size += len(row.routes)
+                    size += _ROWS_PER_ROUTE * len(row.routes)
                     self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
             self.store.add(reporter, name, rows, by_version, period)
             self.instance_calls.add(reporter, name, rows, ended_s)

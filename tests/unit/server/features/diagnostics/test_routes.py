@@ -53,11 +53,21 @@ async def test_rare_routes_count_as_others() -> None:
     async with traffic_harness() as harness:
         fail(harness, PAY, 5)
         for number in range(100):
-            fail(harness, f"GET /{number}", 1)
+            fail(harness, f"GET /{number}/{number}", 1)
 
         routes = shown(harness)
         assert (routes[0], routes[-1]) == ((PAY, 5), ("", 101 - ROUTES_MAX))
         assert len(routes) == ROUTES_MAX + 1
+
+
+async def test_slugs_are_merged_without_hiding_a_frequent_sibling() -> None:
+    async with traffic_harness() as harness:
+        for number in range(100):
+            fail(harness, f"POST /blog/post-{number}/like", 1)
+            harness.traffic._offset_s += 0.1
+        fail(harness, "POST /blog/feed/like", 5)
+
+        assert shown(harness)[:2] == [("POST /blog/*/like", 92), ("POST /blog/feed/like", 5)]
 
 
 async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
