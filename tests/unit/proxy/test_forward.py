@@ -38,7 +38,7 @@ class Proxy:
         self.ports: list[int] = []
         self.statuses: list[str] = []
         """The statuses of the attempts that have ended, with "" for no failure."""
-        monkeypatch.setattr(LiveService, "count", lambda *each: self.statuses.append(each[-1]))
+        monkeypatch.setattr(LiveService, "count", lambda *each: self.statuses.append(each[4]))
         monkeypatch.setattr(Dialer, "dial", self._connect)
 
     async def _connect(self, to: Any, _make: Any) -> Any:
