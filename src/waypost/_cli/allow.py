@@ -48,6 +48,7 @@ _MODES: Final = {
     "enforced": "enforced (every client needs a token)",
 }
 _GRANT_OPTIONS: Final = {
+    "calls": ("SERVICE", "Allow calling this service, which includes resolving it."),
     "register": (
         "SERVICE",
         "Allow registering this service. A pattern such as 'test-*' matches by prefix.",
@@ -81,7 +82,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
         grants = Grants(
             namespace="" if namespace == NO_NAMESPACE else namespace.lower(), **patterns
         )
-        for field in "register", "lanes", "resolve", "operate", "agent", "nomad":
+        for field in "calls", "register", "lanes", "resolve", "operate", "agent", "nomad":
             _refuse_lists(field, patterns[field])
         return command(grants=grants, **options)
 
@@ -141,14 +142,12 @@ class _Delivery(msgspec.Struct, frozen=True):
 
 @click.command(short_help="Create an identity and print its token.")
 @click.argument("name")
-@click.option(
-    "--calls",
-    multiple=True,
-    metavar="SERVICE",
-    help="A service that the service NAME calls. Short for --register NAME --resolve SERVICE. "
-    "With --add, it only allows resolving SERVICE.",
-)
 @grant_options
+@click.option(
+    "--no-register",
+    is_flag=True,
+    help="Do not allow registering the service NAME, as for a job or a gateway.",
+)
 @click.option(
     "--viewer",
     is_flag=True,
@@ -177,8 +176,8 @@ class _Delivery(msgspec.Struct, frozen=True):
 @json_option
 def allow(
     name: str,
-    calls: tuple[str, ...],
     grants: Grants,
+    no_register: bool,
     viewer: bool,
     admin: bool,
     expires: float | None,
@@ -193,13 +192,13 @@ def allow(
     """Create the identity NAME and print its connection string, for use in $WAYPOST.
 
     \b
-        waypost allow orders --calls prices       # a service that calls another
-        waypost allow prices --register prices    # a service that calls none
-        waypost allow report --resolve orders     # a program that only calls
-        waypost allow orders --add --calls stock  # later, without a restart
+        waypost allow orders --calls prices                # a service that calls another
+        waypost allow prices --register prices             # a service that calls none
+        waypost allow report --calls orders --no-register  # a program that only calls
+        waypost allow orders --add --calls stock           # later, without a restart
 
-    The identity gets only the permissions that you list. If you list none, it can register the
-    service NAME and resolve every service of its namespace.
+    The identity gets the permissions that you list. With --calls, it can also register the service
+    NAME. If you list none, it can register NAME and resolve every service of its namespace.
 
     The token is shown only once. Running the command again with the same options changes nothing.
     It exits with 4 if the file for --output is missing, because a generated token cannot be
@@ -211,17 +210,16 @@ def allow(
     validate_identity_name(name)
     if expires is not None and not round(expires * 1000):
         raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
-    _refuse_lists("calls", calls)
-    grants = _combined(grants, Grants(resolve=calls, admin=admin, viewer=viewer))
+    grants = _combined(grants, Grants(admin=admin, viewer=viewer))
     if add:
         if grants == Grants():
             raise click.UsageError("--add needs a permission. Pass one, such as --calls SERVICE.")
         return run(_add(server, name, grants), f"change the identity {name}", server)
-    if calls:
-        grants = _combined(grants, Grants(register=(name,)))
+    own = () if no_register or name in WITHOUT_TOKEN else (name,)
+    if grants.calls:
+        grants = _combined(grants, Grants(register=own))
     elif grants == Grants(namespace=grants.namespace):
-        register = () if name in WITHOUT_TOKEN else (name,)
-        grants = msgspec.structs.replace(grants, register=register, resolve=("*",))
+        grants = msgspec.structs.replace(grants, register=own, resolve=("*",))
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
     sha256 = sha256_of(token) if token else b""
     request = AccessRequest(

@@ -43,8 +43,9 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "allow": (
         Excludes(
             " ".join(f"NAME={name}" for name in WITHOUT_TOKEN),
-            "--calls --token-file --output --token-only --expires",
+            "--token-file --output --token-only --expires",
         ),
+        Excludes("--no-register", "--register --add"),
         Excludes(
             "--add", "--replace --namespace --expires --anyway --token-file --output --token-only"
         ),

@@ -107,11 +107,12 @@ def add(
 ) -> int | None:
     """Add the trust rule NAME, and print the connection string for its workloads.
 
-    Without --resolve, the workloads get --resolve '*', unless --agent is the only grant. The
-    command warns if the node cannot load the issuer's keys, but still adds the rule.
+    Without --calls or --resolve, the workloads get --resolve '*', unless --agent is the only grant.
+    The command warns if the node cannot load the issuer's keys, but still adds the rule.
     """
-    if not (grants.agent and grants == Grants(agent=grants.agent, namespace=grants.namespace)):
-        grants = msgspec.structs.replace(grants, resolve=grants.resolve or ("*",))
+    is_agent = grants.agent and grants == Grants(agent=grants.agent, namespace=grants.namespace)
+    if not (is_agent or grants.lookups):
+        grants = msgspec.structs.replace(grants, resolve=("*",))
     required = {("sub", glob) for glob in subjects} | set(claims)
     rule = TrustRule(
         name,

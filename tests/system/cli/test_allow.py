@@ -99,7 +99,16 @@ def test_calls_grants_the_own_name_and_only_the_named_services(cli: Cli, admin: 
     cli.run("allow", "orders", "--calls", "prices", server=admin)
 
     grants = cli.run("list", "identities", server=admin).json["identities"][1]["grants"]
-    assert (grants["register"], grants["resolve"]) == (["orders"], ["prices"])
+    assert (grants["register"], grants["calls"], grants["resolve"]) == (["orders"], ["prices"], [])
+
+
+def test_job_calls_and_resolves_but_registers_nothing(cli: Cli, admin: str) -> None:
+    allowed = cli.run("allow", "job", "--calls", "prices", "--no-register", server=admin)
+    job = allowed.out.strip().removeprefix("WAYPOST=")
+
+    assert "lacks permission" not in cli.run("resolve", "prices", server=job).err
+    assert "lacks permission" in cli.run("resolve", "stock", server=job).err
+    assert "lacks permission" in cli.run("register", "job", "--port=1", "--ttl=0", server=job).err
 
 
 def test_add_keeps_the_other_grants_the_namespace_and_the_expiry(cli: Cli, admin: str) -> None:
@@ -111,7 +120,11 @@ def test_add_keeps_the_other_grants_the_namespace_and_the_expiry(cli: Cli, admin
 
     assert events == ["allowed", "unchanged"]
     (_, job) = cli.run("list", "identities", server=admin).json["identities"]
-    assert (job["grants"]["register"], job["grants"]["resolve"]) == ([], ["/a", "test/b"])
+    assert [job["grants"][key] for key in ("register", "resolve", "calls")] == [
+        [],
+        ["/a"],
+        ["test/b"],
+    ]
     assert job["ends_in_ms"] > 0
 
 

@@ -44,14 +44,14 @@ ready: --version --instance --timeout
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 ui: --port
-allow: --calls --add --anyway --lanes --namespace
+allow: --calls --no-register --add --anyway --lanes --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
     --expires --replace --token-file --output --token-only
 rotate: --anyway --old --token-file --output --token-only
 revoke: --yes
 trust add: --issuer --audience --claim --subject --lowercase-name --register --resolve --operate
     --keys --keys-read --agent --nomad --lifetime --jwks-url --jwks-file --issuer-ca-file
-    --issuer-token-file --anyway --replace --lanes --namespace
+    --issuer-token-file --anyway --replace --lanes --namespace --calls
 secure: --enforce --back --anyway
 audit: --since --seen --compare
 cluster init: --etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user

@@ -232,6 +232,7 @@ class _GrantsTable(_Table, frozen=True, kw_only=True):
         _Names, _about("The services that it may register. A final * matches any text.")
     ] = ()
     lanes: Annotated[_Names, _about("The services that it may register, but only in a lane.")] = ()
+    calls: Annotated[_Names, _about("The services that it may call and look up.")] = ()
     resolve: Annotated[_Names, _about("The services that it may look up.")] = ()
     operate: Annotated[
         _Names,

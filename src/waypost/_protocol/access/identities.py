@@ -82,6 +82,13 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The services whose instances the identity may register, but only in a lane."""
     namespace: str = ""
     """The default namespace, which also applies to the services and keys in these grants."""
+    calls: tuple[str, ...] = ()
+    """The services that the identity may call, and therefore also look up."""
+
+    @property
+    def lookups(self) -> tuple[str, ...]:
+        """The services that ``resolve`` or ``calls`` allows the identity to look up."""
+        return self.resolve + self.calls
 
 
 class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -223,6 +230,7 @@ def grants_text(grants: Grants) -> str:
     by_permission = {
         "register": grants.register,
         "register lanes of": grants.lanes,
+        "call": grants.calls,
         "resolve": grants.resolve,
         "operate": grants.operate,
         "use the keys": grants.keys,
@@ -269,7 +277,7 @@ def validate_grants(grants: Grants) -> Grants:
     Raises:
         Invalid: There are too many patterns, or a pattern is malformed.
     """
-    names = (grants.register, grants.resolve, grants.operate, grants.keys, grants.keys_read)
+    names = (grants.register, grants.lookups, grants.operate, grants.keys, grants.keys_read)
     if sum(map(len, (*names, grants.agent, grants.nomad, grants.lanes))) > PATTERNS_MAX:
         raise Invalid(
             f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
@@ -289,6 +297,7 @@ def validate_grants(grants: Grants) -> Grants:
         register=_canonical(grants.register, of_service),
         lanes=_canonical(grants.lanes, of_service),
         resolve=_canonical(grants.resolve, of_service),
+        calls=_canonical(grants.calls, of_service),
         operate=_canonical(grants.operate, of_service),
         keys=_canonical(grants.keys, _of_key),
         keys_read=_canonical(grants.keys_read, _of_key),

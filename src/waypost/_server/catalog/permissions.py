@@ -270,17 +270,17 @@ def _may_change(grants: Grants, service: ServiceName) -> bool:
 
 def _may_see(grants: Grants, service: ServiceName) -> bool:
     """Return True if the grants allow reading a service. An empty name means all services."""
-    return grants.viewer or _may_call(grants, service)
+    return grants.viewer or _may_report(grants, service)
 
 
 def may_see_namespace(grants: Grants, namespace: str) -> bool:
     """Return True if a pattern allows reading every service of a namespace."""
-    return covers_namespace(grants.resolve + grants.register + grants.operate, namespace)
+    return covers_namespace(grants.lookups + grants.register + grants.operate, namespace)
 
 
 def sees_one_namespace(grants: Grants) -> bool:
     """Return True if the grants show every service of their own namespace, and no other."""
-    patterns = grants.resolve + grants.register + grants.operate + grants.lanes
+    patterns = grants.lookups + grants.register + grants.operate + grants.lanes
     return (
         not (grants.admin or grants.viewer)
         and may_see_namespace(grants, grants.namespace)
@@ -288,9 +288,9 @@ def sees_one_namespace(grants: Grants) -> bool:
     )
 
 
-def _may_call(grants: Grants, service: ServiceName) -> bool:
+def _may_report(grants: Grants, service: ServiceName) -> bool:
     """Return True if the grants allow reporting calls, which can roll a release back."""
-    return covers_service(grants.resolve, service) or _may_change(grants, service)
+    return covers_service(grants.lookups, service) or _may_change(grants, service)
 
 
 def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
@@ -415,7 +415,7 @@ def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck)
     """
     grants = identity.grants
     is_open = operation.verb == "get" and not isinstance(operation, OnCheck)
-    return EVERYTHING in (grants.resolve if is_open else grants.operate)
+    return EVERYTHING in (grants.lookups if is_open else grants.operate)
 
 
 # Keys
@@ -516,8 +516,8 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
     wire.READY: _may_see,
-    wire.TRAFFIC: _may_call,
-    wire.ATTEMPTS: _may_call,
+    wire.TRAFFIC: _may_report,
+    wire.ATTEMPTS: _may_report,
     # The resolve grant does not cover checks, because their targets and output may hold passwords.
     wire.CHECKS: _may_see_checks,
     wire.DRAIN: _may_change,

@@ -117,9 +117,9 @@ def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) ->
         f"{own}/{each.removeprefix(f'{dns.namespace}/')}"
         if namespace_of(each) == dns.namespace
         else each
-        for each in dns.resolve
+        for each in dns.lookups
     ]
-    patterns += [each for each in server.resolve if namespace_of(each) != server.namespace]
+    patterns += [each for each in server.lookups if namespace_of(each) != server.namespace]
     patterns += [] if is_enforced else [f"{own}/*"]
     grants = Grants(resolve=tuple(patterns), namespace=namespace)
     return DnsScope(namespace, Identity(DNS, grants, 0))
