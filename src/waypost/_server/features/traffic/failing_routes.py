@@ -133,7 +133,7 @@ class FailingRoutes:
 
     def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
         """Move the rarest routes to a pattern for their siblings, or else to the other routes."""
-        exempt = {_OTHERS}
+        exempt: set[tuple[str, str]] = {_OTHERS}
         while len(routes) - (_OTHERS in routes) > ROUTES_MAX:
             ranks = {key: each.rank(now_s) for key, each in routes.items() if key not in exempt}
             # A rejected version gets no more calls, but its worst route explains the rollback.
