@@ -29,6 +29,7 @@ from waypost._server.features.access.configuration import ConfigurationOperation
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
+from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
@@ -144,6 +145,7 @@ def build_features(
     ExpiredPorts(registry, reachability)
     issuers = TrustedIssuers(node)
     identities = IdentityOperations(registry, peers, issuers)
+    protection = ServiceProtection(registry)
 
     routing, load_rounds = RoutingOperations(registry), LoadRounds(peers, lambda: node.catalog)
     traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, peers)
@@ -158,14 +160,8 @@ def build_features(
     survey = RolloutSurvey(node, controller)
 
     RefusedLogins(registry, issuers)
-    missing = MissingServices(node, registry.unfiltered, traffic)
-    states = ServiceStates(node, missing, traffic, CallFaults(node, reachability, traffic))
-    monitor = Monitor(node, missing, traffic, survey, states)
-    disk = DiskSpace(node)
-    reports = NodeReports(node, peers, disk, backup_schedule)
-    registry.metrics.add(disk.metrics)
-    registry.metrics.add(monitor.agents.metrics)
-    registry.metrics.add(lambda: metrics_of(registry))
+    faults = CallFaults(node, reachability, traffic)
+    diagnostics = _build_diagnostics(registry, traffic, survey, faults, protection, backup_schedule)
     return Features(
         registry=registry,
         config=config,
@@ -175,8 +171,9 @@ def build_features(
         reachability=reachability,
         identities=identities,
         configuration=ConfigurationOperations(
-            registry, identities, issuers, webhooks, controller.callers_of
+            registry, identities, protection, issuers, webhooks, controller.callers_of
         ),
+        protection=protection,
         logins=Logins(registry),
         workload_logins=WorkloadLogins(registry, issuers),
         former_owners=FormerOwners(node),
@@ -186,11 +183,38 @@ def build_features(
         addresses=addresses,
         attempts=AttemptReports(traffic, addresses),
         load_rounds=load_rounds,
-        diagnostics=Diagnostics(
-            registry, reports, traffic, survey, missing, states, monitor.services
-        ),
+        diagnostics=diagnostics,
         keys=KeyOperations(registry),
         overrides=OverrideOperations(registry),
+    )
+
+
+def _build_diagnostics(
+    registry: NodeRegistry,
+    traffic: Traffic,
+    survey: RolloutSurvey,
+    faults: CallFaults,
+    protection: ServiceProtection,
+    backup_schedule: Callable[[], BackupSchedule] | None,
+) -> Diagnostics:
+    node = registry.node
+    missing = MissingServices(node, registry.unfiltered, traffic)
+    states = ServiceStates(node, missing, traffic, faults)
+    monitor = Monitor(node, missing, traffic, survey, states)
+    disk = DiskSpace(node)
+    reports = NodeReports(node, node.peers, disk, backup_schedule)
+    registry.metrics.add(disk.metrics)
+    registry.metrics.add(monitor.agents.metrics)
+    registry.metrics.add(lambda: metrics_of(registry))
+    return Diagnostics(
+        registry,
+        reports,
+        traffic,
+        survey,
+        missing,
+        states,
+        monitor.services,
+        protection.state_if_used,
     )
 
 

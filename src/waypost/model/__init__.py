@@ -140,6 +140,8 @@ If an instance has this key, only the total size of its metadata is limited.
 """
 NACOS_ALIAS_KEY = "nacos.alias"
 """The ``meta`` key for a second service name under which Nacos clients find the instance."""
+MTLS_KEY = "waypost-mtls"
+"""The ``meta`` key of an instance that ``waypost run --mtls`` serves with mutual TLS."""
 SITE_KEY = "waypost-site"
 """The ``meta`` key that holds the site name of an instance from another site."""
 AS_OF_KEY = "waypost-site-as-of"

@@ -19,6 +19,7 @@ from tests.support.processes import Process
 from tests.system.docs.runner import blocks_of
 from waypost import errors, model
 from waypost._protocol import health_checks
+from waypost._protocol.access import mutual_tls
 from waypost._protocol.native import (
     admin_wire,
     agent_wire,
@@ -44,6 +45,7 @@ MESSAGES = (
     agent_wire,
     provider_wire,
     configuration,
+    mutual_tls,
     readiness,
     rollouts,
     traffic,
@@ -57,12 +59,13 @@ STRUCTS = {
 INTERNAL = {
     model.WatchEvent,  # The client derives it from changes and rules.
     *(rollouts.RolloutList, rollouts.VersionShare),  # The HTTP reference describes this JSON.
+    *(mutual_tls.Protection, mutual_tls.SeenCaller),
     # Only nodes write these, so they never appear in a client's frame.
     commands.PurgeRevoked,
     commands.RemoveMachine,
     *(commands.ReapCheck, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
-    commands.MarkRestored,
+    *(commands.MarkRestored, commands.SetMutualTls),
     *(commands.LogBatch, commands.Origin, commands.ActFor, commands.LogOut),
     *(commands.Quota, *get_args(commands.IdentityCommand), *get_args(commands.TrustCommand)),
     # The key commands that the other APIs use.

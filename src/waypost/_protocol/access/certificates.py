@@ -77,6 +77,8 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
 Strict verifiers, such as the ``ssl`` module of Python 3.13, reject CA certificates that lack this
 extension.
 """
+_SIGNS_HANDSHAKES: Final = x509.KeyUsage(True, *[False] * 8)
+"""The key usage "digital signature" alone, which SPIFFE requires of a leaf certificate."""
 
 
 def derive(secret: bytes, label: bytes, length: int) -> bytes:
@@ -95,6 +97,11 @@ def registry_key(secret: bytes) -> SigningKey:
 def clients_key(secret: bytes) -> SigningKey:
     """Derive the key that signs the cluster's client certificates."""
     return _derived_key(secret, b"waypost clients")
+
+
+def services_key(secret: bytes) -> SigningKey:
+    """Derive the key that signs the certificates with which services authenticate each other."""
+    return _derived_key(secret, b"waypost services")
 
 
 def _derived_key(secret: bytes, label: bytes) -> SigningKey:
@@ -175,6 +182,35 @@ def client_certificate(
         .add_extension(x509.BasicConstraints(False, None), True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False)
         .sign(clients, hashes.SHA256())
+    )
+
+
+def service_certificate(
+    spiffe_id: str,
+    stamp: str,
+    server_name: str,
+    key: ec.EllipticCurvePublicKey,
+    services: SigningKey,
+    begins: datetime.datetime,
+    ends: datetime.datetime,
+) -> x509.Certificate:
+    """Issue an X.509-SVID (SPIFFE). Without ``server_name``, it is valid only for a caller.
+
+    The subject has only the identity's stamp. Some verifiers take a common name for a host name.
+    """
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.SERIAL_NUMBER, stamp)])
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(spiffe_id)]
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    if server_name:
+        names.append(x509.DNSName(server_name))
+        uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
+    return (
+        _certificate(subject, key, services, begins=begins, ends=ends)
+        .add_extension(x509.BasicConstraints(False, None), True)
+        .add_extension(_SIGNS_HANDSHAKES, True)
+        .add_extension(x509.ExtendedKeyUsage(uses), False)
+        .add_extension(x509.SubjectAlternativeName(names), False)
+        .sign(services, hashes.SHA256())
     )
 
 

@@ -138,6 +138,8 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether a workload has lost its trust rule, and exists only until its resources are gone."""
     lifetime_ms: int = 0
     """The lifetime that an admin has set, or 0. A rotation applies it to the new token."""
+    stamp: str = ""
+    """The value in the identity's certificates for mutual TLS. A new value ends all of them."""
 
 
 class Whoami(msgspec.Struct, frozen=True, gc=False):

@@ -61,6 +61,8 @@ class CallSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The `Host` and the TLS name for all instances, instead of the name in the caller's URL."""
     keep_connections: bool | None = None
     """Whether the proxy keeps long-lived connections after a failover or an interruption."""
+    mtls: bool | None = None
+    """Whether callers avoid the instances without mutual TLS. Only the registry sets this field."""
 
 
 NO_CALL_SETTINGS: Final = CallSettings()
@@ -68,6 +70,8 @@ NO_CALL_SETTINGS: Final = CallSettings()
 
 def validate_call_settings(calls: CallSettings) -> None:
     """Raise ``Invalid`` if a setting is malformed, out of range or without an effect."""
+    if calls.mtls is not None:
+        raise Invalid("This is not a call setting. Move it to [services.NAME].", field="mtls")
     if calls.key is not None:
         validate_key(calls.key)
         if calls.policy != "affinity":

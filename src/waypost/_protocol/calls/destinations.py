@@ -10,7 +10,7 @@ setting ``server_name``, which only an operator or the caller chooses, replaces 
 """
 
 import re
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -42,6 +42,7 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
         authority: The ``Host`` header, or the ``:authority`` of gRPC.
         is_renamed: Whether ``name`` differs from the called name. If not, the ``Host`` that a
             client library has derived from the URL is also correct.
+        mutual_tls: The ``MutualTls`` context that replaces the caller's TLS settings, or None.
     """
 
     host: str
@@ -50,6 +51,12 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
     name: str
     authority: str
     is_renamed: bool
+    mutual_tls: Any = None
+
+    @property
+    def has_own_tls(self) -> bool:
+        """Whether the program itself serves TLS, instead of an inbound proxy."""
+        return self.uses_tls and self.mutual_tls is None
 
 
 def destination_of(

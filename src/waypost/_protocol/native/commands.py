@@ -130,6 +130,13 @@ class SetRouting(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False)
     cas: Revision | None = None
 
 
+class SetMutualTls(msgspec.Struct, frozen=True, array_like=True, tag=72, gc=False):
+    """Start or end the enforcement of mutual TLS. The command returns 1, or 0 for no change."""
+
+    service: ServiceName
+    is_enforced: bool
+
+
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """Open a session on a node, or move an existing session to that node.
 
@@ -741,6 +748,7 @@ Command = (
     | RaiseVersion
     | MarkRestored
     | Apply
+    | SetMutualTls
     | ActFor
 )
 SINCE_VERSION: Final[dict[type[Command], int]] = {}

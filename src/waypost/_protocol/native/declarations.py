@@ -16,6 +16,7 @@ WEBHOOKS: Final = ("check_url", "notify_url")
 
 EntryKind = Literal["services", "namespaces", "identities", "trust"]
 """A table of the configuration file."""
+MtlsMode = Literal["enforced", "optional"]
 EntryKey = tuple[EntryKind, str]
 EntryAction = Literal["add", "change", "take", "remove", "keep", "stale"]
 """The effect of a configuration on an entry.
@@ -37,6 +38,8 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a new version that starts beside another one is a canary."""
     calls: CallSettings | None = None
     """The settings for all callers of the service, or None if it has none."""
+    mtls: MtlsMode | None = None
+    """The wanted enforcement of mutual TLS, or None to leave it. The catalog stores it apart."""
     source: str = ""
     """The name of the declaration's ``EntrySource``, for display."""
     variables: dict[str, str] = {}

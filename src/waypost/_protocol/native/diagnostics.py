@@ -4,6 +4,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.access.mutual_tls import Protection
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.native.declarations import DeclaredService
@@ -329,6 +330,8 @@ class ServiceDetails(msgspec.Struct, frozen=True):
     """The running versions, each with its share of the calls."""
     lane_faults: dict[str, str]
     """An explanation for each lane whose usable instances do not serve their calls."""
+    mtls: Protection | None = None
+    """The state of mutual TLS, or None if the service does not use it."""
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):

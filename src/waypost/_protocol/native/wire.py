@@ -132,6 +132,21 @@ READY: Final = 96
 
 The body is a ``ReadyRequest``. The response is a ``PIECE`` frame with the ``ReadyStatus``.
 """
+SIGN: Final = 97
+"""The frame kind that requests a certificate for mutual TLS between services.
+
+The body is a ``SignRequest``. The response is a ``PIECE`` frame with the ``Signed`` certificate.
+"""
+ADMISSION: Final = 98
+"""The frame kind with which an inbound proxy polls for the callers that it may admit.
+
+The body is an ``InboundReport``. The response is a ``PIECE`` frame with an ``Admission`` or nil.
+"""
+PROTECTION: Final = 99
+"""The frame kind that shows or changes whether a service enforces mutual TLS.
+
+The body is a ``ProtectionRequest``. The response is a ``PIECE`` frame with the ``Protection``.
+"""
 
 # Frames sent by either side
 PING: Final = 16

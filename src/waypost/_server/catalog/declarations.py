@@ -22,8 +22,7 @@ from waypost._protocol.access.identities import (
     Identity,
 )
 from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.native.commands import Apply, Outcome, PurgeRevoked, Refused
+from waypost._protocol.native.commands import Apply, Outcome, PurgeRevoked, Refused, SetMutualTls
 from waypost._protocol.native.declarations import (
     DeclaredNamespace,
     DeclaredService,
@@ -34,15 +33,14 @@ from waypost._protocol.native.declarations import (
     EntrySource,
     key_text,
 )
-from waypost._server.catalog import identities, trust_rules
-from waypost._server.catalog.lanes import announce
+from waypost._server.catalog import enforcement, identities, trust_rules
+from waypost._server.catalog.lanes import announce, announcing_call_settings
 from waypost._server.catalog.permissions import may_declare
 from waypost._server.catalog.routing import note_declared
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Share
-from waypost._server.catalog.tables.routing import RuleChange
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import lane_name, namespace_of
+from waypost.model import namespace_of
 
 DECLARATIONS_MAX: Final = 4_096
 """The maximum number of services and namespaces in an open registry, which has no quotas."""
@@ -96,12 +94,18 @@ def stored_keys(catalog: Catalog) -> list[EntryKey]:
     return keys
 
 
-def stored_entry(catalog: Catalog, key: EntryKey) -> Entry | None:
-    """Return the value of an entry in the form that a configuration has, or None."""
+def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry | None:
+    """Return the value of an entry in the form that a configuration has, or None.
+
+    A service has the key ``mtls`` only if the ``wanted`` entry has it too.
+    """
     kind, name = key
     match kind:
         case "services":
             service = catalog.declarations.services.get(name)
+            if service and isinstance(wanted, DeclaredService) and wanted.mtls is not None:
+                mtls = "enforced" if name in catalog.enforced else "optional"
+                service = replace(service, mtls=mtls)
             return service and service.as_written
         case "namespaces":
             return catalog.declarations.namespaces.get(name)
@@ -121,7 +125,7 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
         if not may_declare(applicant.grants, key):
             return _refused(key, Refused(Denied.code, _needed_grant(key)))
         written = entry.as_written if isinstance(entry, DeclaredService) else entry
-        source, before = sources.get(key), stored_entry(catalog, key)
+        source, before = sources.get(key), stored_entry(catalog, key, entry)
         if command.takes_over and source is not None and not applicant.may_take(source):
             return _refused(key, _conflict(command, source, applicant))
         is_own = source is not None and source.name == command.source and applicant.acts_for(source)
@@ -194,6 +198,9 @@ def _refusal_of_result(
                 refused = Refused(Invalid.code, message)
         if refused is not None:
             return _refused(change.key, refused)
+    enforced = (name for name, each in command.services.items() if each.mtls == "enforced")
+    if len({*catalog.enforced, *enforced}) > enforcement.ENFORCED_MAX:
+        return enforcement.TOO_MANY
     if demoted:
         promoted = (
             replace(access.by_name[name], grants=grants)
@@ -256,8 +263,10 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
     name, table = change.name, catalog.declarations
     match entry:
         case DeclaredService():
-            _note_calls(catalog, name, entry.calls or NO_CALL_SETTINGS)
-            table.services[name] = replace(entry, source=source.name)
+            with announcing_call_settings(catalog, name):
+                table.services[name] = replace(entry, source=source.name, mtls=None)
+            if entry.mtls is not None:
+                enforcement.set_mutual_tls(catalog, SetMutualTls(name, entry.mtls == "enforced"))
         case DeclaredNamespace():
             table.namespaces[name] = entry
         case Grants() if change.action != "take":
@@ -268,28 +277,21 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
             pass
 
 
-def _note_calls(catalog: Catalog, service: str, calls: CallSettings) -> None:
-    """Record the call settings that are about to be stored, and notify the watchers of lanes."""
-    if calls == catalog.call_settings(service):
-        return
-    time_ms, author = catalog.applied.entry.wall_ms or catalog.now_ms, catalog.services.author
-    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, None, calls))
-    for lane in catalog.services.lanes.get(service, ()):
-        announce(catalog, lane_name(service, lane))
-
-
 def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
     """Create an identity without a token, or change its grants and keep its tokens."""
-    before = catalog.identities.by_name.get(name) or Identity(name, grants, 0)
-    catalog.identities.put(replace(before, grants=grants, generation=catalog.next_serial()))
+    generation = catalog.next_serial()
+    before = catalog.identities.by_name.get(name) or Identity(
+        name, grants, 0, stamp=catalog.stamp()
+    )
+    catalog.identities.put(replace(before, grants=grants, generation=generation))
 
 
 def _remove(catalog: Catalog, key: EntryKey) -> None:
     kind, name = key
     match kind:
         case "services":
-            _note_calls(catalog, name, NO_CALL_SETTINGS)
-            del catalog.declarations.services[name]
+            with announcing_call_settings(catalog, name):
+                del catalog.declarations.services[name]
         case "namespaces":
             del catalog.declarations.namespaces[name]
         case "identities" if name in IMPLIED:  # Deleting it would restore its default grants.

@@ -135,8 +135,10 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
             for each in credentials
         )
         expired = tuple(ending_by(each, until_ms) for each in expired)
+    generation = catalog.next_serial()
+    stamp = before.stamp if before and is_known else catalog.stamp()
     identity = Identity(
-        name, command.grants, catalog.next_serial(), credentials, expired, lifetime_ms=lifetime_ms
+        name, command.grants, generation, credentials, expired, lifetime_ms=lifetime_ms, stamp=stamp
     )
     if last_admin(table, {name}, [identity]):
         return only_admin(name)
@@ -166,7 +168,12 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
     credentials = (*older[-(CREDENTIALS_MAX - 1) :], Credential(command.sha256, until_ms))
     generation = catalog.next_serial()
-    table.put(replace(before, generation=generation, credentials=credentials, expired=expired))
+    stamp = before.stamp if older else catalog.stamp()  # The certificates end with all old tokens.
+    table.put(
+        replace(
+            before, generation=generation, credentials=credentials, expired=expired, stamp=stamp
+        )
+    )
     access_changed(catalog)
     return 0
 
@@ -285,7 +292,8 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.
     generation = before.generation if before and older else catalog.next_serial()
     credentials = (*older, token)
-    table.put(Identity(name, command.grants, generation, credentials, expired))
+    stamp = before.stamp if before else catalog.stamp()
+    table.put(Identity(name, command.grants, generation, credentials, expired, stamp=stamp))
     table.revision = catalog.revision
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
     author = ActFor(name, generation, catalog.services.author.protocol, command.address)

@@ -30,6 +30,7 @@ from waypost._server.catalog.checks import (
     known_states,
     set_checked,
 )
+from waypost._server.catalog.enforcement import refusal_of_plaintext
 from waypost._server.catalog.lanes import refusal_of_lane
 from waypost._server.catalog.routing import note_version
 from waypost._server.catalog.rows import unpack
@@ -66,6 +67,8 @@ def register(catalog: Catalog, command: Register) -> Outcome:
 def _register(catalog: Catalog, command: Register) -> Outcome:
     given = command.instance
     if LANE_MARK in given.service and (refused := refusal_of_lane(catalog, given.service)):
+        return refused
+    if catalog.enforced and (refused := refusal_of_plaintext(catalog, given)):
         return refused
     service = catalog.services.by_name.get(given.service)
     if service is None:

@@ -58,6 +58,7 @@ from waypost._protocol.native.commands import (
     RemoveMachine,
     ReportCheck,
     SetHealth,
+    SetMutualTls,
     SetRouting,
     Transact,
 )
@@ -190,7 +191,11 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
     if not re.fullmatch(r"\w[\w./-]*", name):
         return denied(identity, what)
     is_outside = identity.grants.namespace and "/" not in name
-    return denied(identity, what, f"--resolve /{name}" if is_outside else f"--resolve {name}")
+    argument = f"/{name}" if is_outside else name
+    error = denied(identity, what, f"--resolve {argument}")
+    if identity.name in WITHOUT_TOKEN:
+        return error
+    return OperationDenied(what, f"{error.message} To also permit calls, use --calls {argument}.")
 
 
 def denied_command(identity: Identity, command: Command) -> OperationDenied:
@@ -221,6 +226,7 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     SetHealth: "change the health of {}",
     Override: "override the weight, state or metadata of {}",
     SetRouting: "change the split or the rollout of {}",
+    SetMutualTls: "start or end the enforcement of mutual TLS for {}",
     Apply: "apply this configuration",
     Attach: "open or renew this session",
     Detach: "end this session",
@@ -455,6 +461,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
     SetHealth: lambda who, command: _may_change(who.grants, command.service),
     Override: _may_override,
     SetRouting: lambda who, command: covers_service(who.grants.operate, command.service),
+    SetMutualTls: lambda who, command: covers_service(who.grants.operate, command.service),
     Apply: _may_apply,
     Attach: lambda who, command: _may_use_session(who, command.session),
     Detach: _may_end_session,
@@ -497,6 +504,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.WRITE: _always,
     wire.ROLLOUT: _always,
     wire.CONFIGURE: _always,
+    wire.PROTECTION: _always,
     wire.ATTACH: _always,
     wire.DETACH: _always,
     # These requests need no grant, because they only concern the connection and its open watches.
@@ -509,6 +517,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.PONG: _always,
     wire.STATUS: _always,
     wire.CERTIFICATE: _always,
+    wire.SIGN: _always,
     # These requests are always allowed, because the responses include only the services that the
     # identity may see.
     wire.LIST: _always,
@@ -523,6 +532,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.DRAIN: _may_change,
     wire.VERIFY: _may_change,
     wire.LOAD: _may_change,
+    wire.ADMISSION: may_register,
     # These requests name an agent's machine instead of a service.
     wire.AGENT_REPORT: _may_run_agent,
     wire.AGENT_RESULTS: _may_run_agent,

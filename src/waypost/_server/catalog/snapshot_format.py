@@ -38,6 +38,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     39 Namespaces [39, [[namespace, declaration], ...]]
     45 Sources  [45, [[[kind, name], source], ...]]
     47 Crashes  [47, [[service, [id, why, cluster time, owner]], ...]]
+    48 Enforced [48, [[service that enforces mutual TLS, revision], ...]]
 
 The frames appear in this order:
 
@@ -240,6 +241,10 @@ class _Crashes(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
     rows: list[tuple[ServiceName, Crash]]
 
 
+class _Enforced(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
+    rows: list[tuple[ServiceName, Revision]]
+
+
 class _Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
     rows: list[tuple[str, int]]
 
@@ -319,6 +324,7 @@ _TableFrame = (
     | _Namespaces
     | _Sources
     | _Crashes
+    | _Enforced
     | _Restored
 )
 _PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any, Any]], int]]] = {
@@ -331,6 +337,7 @@ _PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any,
     _Namespaces: (lambda catalog: catalog.declarations.namespaces, _ROWS_PER_FRAME),
     _Sources: (lambda catalog: catalog.declarations.sources, _ROWS_PER_FRAME),
     _Crashes: (lambda catalog: catalog.crashes, _ROWS_PER_FRAME),
+    _Enforced: (lambda catalog: catalog.enforced, _ROWS_PER_FRAME),
 }
 """The dict and the rows per frame of each table without an index, in the order of a snapshot."""
 

@@ -153,6 +153,8 @@ class Catalog:
         """The services whose last instance has crashed, oldest first."""
         self.rule_history = RuleHistory()
         self.declarations = DeclarationTable()
+        self.enforced: dict[ServiceName, Revision] = {}
+        """The services that enforce mutual TLS, each with the revision of that change."""
         self.keys = KeyTable()
         self.lock_sessions = LockSessionTable()
         self.events = EventLog()
@@ -168,6 +170,13 @@ class Catalog:
         """Allocate a unique number for a new instance incarnation or session attachment."""
         self.serial = serial = max(self.serial + 1, self.revision)
         return serial
+
+    def stamp(self) -> str:
+        """Return a new ``Identity.stamp``, after a call of ``next_serial``.
+
+        The serial number alone could repeat after a restore.
+        """
+        return f"{self.now_ms}.{self.serial}"
 
     # Reading
 
@@ -226,7 +235,9 @@ class Catalog:
 
     def call_settings(self, name: ServiceName) -> CallSettings:
         """Return the call settings of a service, which also apply to its lanes."""
-        return self.declarations.of(split_lane(name)[0]).calls or NO_CALL_SETTINGS
+        service = split_lane(name)[0]
+        calls = self.declarations.of(service).calls or NO_CALL_SETTINGS
+        return msgspec.structs.replace(calls, mtls=True) if service in self.enforced else calls
 
     def rule_of(self, name: ServiceName) -> RoutingRule:
         """Return a service's routing rule, or an empty rule with revision 0 if it has none."""
@@ -359,7 +370,7 @@ class Catalog:
         copy.services, copy.sessions = self.services.overlaid(), self.sessions
         copy.identities, copy.trust = self.identities, self.trust
         copy.checks, copy.nodes = self.checks.overlaid(), self.nodes.overlaid()
-        copy.declarations = self.declarations
+        copy.declarations, copy.enforced = self.declarations, self.enforced
         copy.overrides = self.overrides.overlaid()
         return copy
 

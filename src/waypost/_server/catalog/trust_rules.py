@@ -189,7 +189,10 @@ def _under_new_rule(
         valid, expired = reviewed(valid), reviewed(expired)
         if not (valid or expired):
             return _revoked(catalog, identity)
-    changed = Identity(identity.name, grants, catalog.next_serial(), valid, expired)
+    generation = catalog.next_serial()
+    # A subject that the rule no longer accepts may have a certificate, even without a stored token.
+    stamp = catalog.stamp() if may_widen(rule, before) else identity.stamp
+    changed = Identity(identity.name, grants, generation, valid, expired, stamp=stamp)
     has_ended = any(each.until_ms <= catalog.now_ms for each in valid)
     return with_expiry(catalog, changed) if has_ended else changed
 

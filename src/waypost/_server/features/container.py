@@ -6,6 +6,7 @@ from waypost._server.features.access.configuration import ConfigurationOperation
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
+from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.checks.agent_sessions import AgentOperations
 from waypost._server.features.checks.operations import CheckOperations
@@ -37,6 +38,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
 
     identities: IdentityOperations
     configuration: ConfigurationOperations
+    protection: ServiceProtection
     logins: Logins
     workload_logins: WorkloadLogins
     former_owners: FormerOwners

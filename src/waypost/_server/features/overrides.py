@@ -41,6 +41,7 @@ from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid
 from waypost.model import (
     AS_OF_KEY,
+    MTLS_KEY,
     NACOS_NAME_KEY,
     NO_PORT,
     NOTES_KEY,
@@ -53,7 +54,7 @@ from waypost.model import (
 
 LISTED_BYTES_MAX: Final = 1 << 20
 """The maximum size of a list. It fits about 8,000 overrides without metadata."""
-_RESERVED_KEYS: Final = frozenset((AS_OF_KEY, NACOS_NAME_KEY, NOTES_KEY, SITE_KEY))
+_RESERVED_KEYS: Final = frozenset((AS_OF_KEY, MTLS_KEY, NACOS_NAME_KEY, NOTES_KEY, SITE_KEY))
 """The metadata keys that hold the registry's own data, which an operator may not override."""
 
 

@@ -53,6 +53,11 @@ class ClusterSecret:
         """
 
     @cached_property
+    def services_key(self) -> certificates.SigningKey:
+        """The key that signs the certificates for mutual TLS, which the registry never accepts."""
+        return certificates.services_key(self.text.encode())
+
+    @cached_property
     def certificate(self) -> bytes:
         """The PEM-encoded CA certificate that third-party clients use to verify the registry."""
         return certificates.registry_certificate(self.registry_key).public_bytes(Encoding.PEM)

@@ -25,6 +25,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
+from waypost._net.tls import load_chain
 from waypost._protocol.access.certificates import (
     generate_key,
     key_hash,
@@ -33,7 +34,7 @@ from waypost._protocol.access.certificates import (
     registry_of_node,
 )
 from waypost._server.pki.cluster_secret import ClusterSecret, read_cluster_secret
-from waypost._server.pki.private_files import create_private, load_chain, replace_private
+from waypost._server.pki.private_files import create_private, replace_private
 from waypost.errors import CorruptData, Invalid
 
 log = logging.getLogger("waypost.server")

@@ -2,10 +2,6 @@
 
 import os
 import secrets
-import ssl
-import tempfile
-from collections.abc import Generator
-from contextlib import contextmanager
 from pathlib import Path
 
 from waypost._consensus.storage.files import open_file, sync_file, sync_to_disk, write_at
@@ -27,28 +23,6 @@ def replace_private(path: Path, content: bytes) -> None:
     """Atomically write a file and sync it to disk, replacing any existing file."""
     _write_temporary(path, content).replace(path)
     sync_to_disk(path.parent)
-
-
-def load_chain(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
-    """Load a PEM-encoded key and certificate chain into a TLS context.
-
-    Python's ``ssl`` module can only load keys from a file. An in-memory file is used where
-    possible, so that the key is not written to disk.
-    """
-    with _temporary_file() as path:
-        path.write_bytes(key + b"\n" + chain)
-        context.load_cert_chain(path, password="")  # Keep OpenSSL from prompting for a password.
-
-
-@contextmanager
-def _temporary_file() -> Generator[Path]:
-    if hasattr(os, "memfd_create"):
-        with os.fdopen(os.memfd_create("waypost"), "wb") as file:
-            yield Path(f"/proc/self/fd/{file.fileno()}")
-    else:
-        # On Windows, OpenSSL could not open a NamedTemporaryFile while it is open here.
-        with tempfile.TemporaryDirectory() as folder:
-            yield Path(folder, "key.pem")
 
 
 def _write_temporary(path: Path, content: bytes) -> Path:

@@ -17,6 +17,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from waypost._net.tls import load_chain
 from waypost._protocol.access.certificates import (
     generate_key,
     key_pem,
@@ -25,7 +26,6 @@ from waypost._protocol.access.certificates import (
 )
 from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.pki.private_files import load_chain
 from waypost.errors import Invalid
 
 log = logging.getLogger("waypost.server")

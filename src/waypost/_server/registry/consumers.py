@@ -7,7 +7,7 @@ while a user is viewing the sampled calls.
 from collections import Counter
 from collections.abc import Callable, Container
 from time import monotonic
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -36,6 +36,9 @@ SAMPLE_BYTES_MAX: Final = 65_536
 _decode_choice: Final = msgspec.msgpack.Decoder(Choice).decode
 
 
+MtlsVerdict = Literal["", "verified", "no grant", "refused"]
+
+
 class Dependency(msgspec.Struct, frozen=True):
     """The number of processes of one consumer that watch a service."""
 
@@ -44,6 +47,9 @@ class Dependency(msgspec.Struct, frozen=True):
     processes: int
     traffic: TrafficFigures | None = None
     """The consumer's current traffic to the service, or None if it reports none."""
+    mtls: MtlsVerdict = ""
+    """``verified`` if every instance has mutual TLS and the consumer has the grant. Without the
+    grant, an enforced service has ``refused`` it."""
 
 
 class SampledCall(msgspec.Struct, frozen=True):

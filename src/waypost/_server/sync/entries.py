@@ -17,6 +17,7 @@ from waypost._net.host_port import join_host_port, parse_host_port
 from waypost._protocol.facts import facts_of, with_facts
 from waypost.errors import Invalid
 from waypost.model import (
+    MTLS_KEY,
     NOTES_KEY,
     Health,
     Instance,
@@ -100,6 +101,7 @@ def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
     if len(copy_id) > ID_CHARS_MAX or _NOT_IN_ID.search(copy_id):
         copy_id = f"{_NOT_IN_ID.sub('x', copy_id)[:100]}-{digest(copy_id)}"
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
+    meta.pop(MTLS_KEY, None)  # The other registry's certificates mean nothing in this one.
     # Remove the ``NOTES_KEY`` metadata. It contains the id and node of the source instance, which
     # would be wrong for the synced instance.
     meta.pop(NOTES_KEY, None)

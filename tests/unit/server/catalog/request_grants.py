@@ -14,6 +14,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.DRAIN: {"register orders", "operate orders"},
     wire.VERIFY: {"register orders", "operate orders"},
     wire.LOAD: {"register orders", "operate orders"},
+    wire.ADMISSION: {"register orders"},
     **{k: {"agent orders"} for k in (wire.AGENT_RESULTS, wire.AGENT_ENTRIES, wire.AGENT_ACCOUNT)},
     **{kind: {"agent orders"} for kind in (wire.AGENT_REPORT, wire.AGENT_DNS, wire.AGENT_TUNNEL)},
     wire.CLUSTER: set(),
@@ -23,6 +24,8 @@ REQUESTS: dict[int, set[str]] = {
     wire.ACCESS_LOG: set(),
     wire.LOGIN: {ANYTHING},
     wire.CONFIGURE: {ANYTHING},
+    wire.SIGN: {ANYTHING},
+    wire.PROTECTION: {ANYTHING},
     # These requests are filtered, concern only the connection, or are authorized per command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
     **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH, wire.ROLLOUT)},

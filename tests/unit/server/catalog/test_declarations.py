@@ -30,7 +30,7 @@ RULE = TrustRule("a", "https://a.invalid", "a", (("sub", "*"),), Grants())
 
 def state_of(catalog: Catalog) -> object:
     keys = declarations.stored_keys(catalog)
-    entries = {key: declarations.stored_entry(catalog, key) for key in keys}
+    entries = {key: declarations.stored_entry(catalog, key, None) for key in keys}
     return entries, dict(catalog.declarations.sources)
 
 

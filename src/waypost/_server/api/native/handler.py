@@ -22,6 +22,13 @@ from msgspec.structs import replace
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.certificates import client_certificate, requested_key
 from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.access.mutual_tls import (
+    MESSAGE_BYTES_MAX,
+    decode_inbound_report,
+    decode_protection_request,
+    decode_sign_request,
+    validate_callers,
+)
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check, validate_node_name
 from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
@@ -45,6 +52,7 @@ from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.inspection import checked_of, inspect
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
+from waypost._server.features.access.service_certificates import sign
 from waypost._server.features.checks.agent_sessions import RUN_AGENT
 from waypost._server.features.container import Features
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
@@ -118,6 +126,7 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.DRAIN,
     wire.VERIFY,
     wire.LOAD,
+    wire.ADMISSION,
     wire.TRAFFIC,
     wire.ATTEMPTS,
     *_AGENT_REQUESTS,
@@ -145,6 +154,7 @@ class RequestHandler:
         "_principal",
         "_reads",
         "_registry",
+        "_signed_stamp",
         "_tasks",
         "_watches",
         "client",
@@ -177,6 +187,8 @@ class RequestHandler:
         self._backup = Backup(registry)
         self._audit_chunks: Iterator[bytes] = iter(())
         self._principal: Principal | None = None
+        self._signed_stamp: str | None = None
+        """The stamp in the latest certificate for mutual TLS that this connection has requested."""
         """The authenticated principal, or None if the client is anonymous and authentication is not
         enforced.
         """
@@ -249,6 +261,10 @@ class RequestHandler:
             if principal.identity.grants.admin != (principal.usage is None):
                 raise Unavailable(
                     "The limits for this client have changed. Reconnect to apply them."
+                )
+            if self._signed_stamp not in (None, principal.identity.stamp):
+                raise Unavailable(
+                    "The certificate of this client was revoked. Reconnect to renew it."
                 )
             if self.session.id:
                 principal.require([Detach(self.session.id)])
@@ -352,6 +368,8 @@ class RequestHandler:
                 self._traffic(frame_id, body)
             case wire.ATTEMPTS:
                 self._attempts(frame_id, body)
+            case wire.SIGN | wire.ADMISSION | wire.PROTECTION:
+                self._about_mutual_tls(kind, frame_id, body)
             case _ if kind in _AGENT_REQUESTS:
                 self._for_agent(kind, frame_id, body)
             case _:
@@ -390,6 +408,29 @@ class RequestHandler:
                     "or see design/protocol.md.",
                     field="kind",
                 )
+
+    def _about_mutual_tls(self, kind: int, frame_id: int, body: bytes) -> None:
+        if len(body) > MESSAGE_BYTES_MAX:
+            raise Invalid(
+                f"The request has {len(body)} bytes. Send at most {MESSAGE_BYTES_MAX}.",
+                field="body",
+            )
+        protection = self._features.protection
+        work: Callable[[], Coroutine[Any, Any, object]]
+        if kind == wire.SIGN:
+            self._signed_stamp = self._principal.identity.stamp if self._principal else None
+            work = partial(sign, self._node, _bounded(decode_sign_request(body)))
+        elif kind == wire.ADMISSION:
+            report = _bounded(decode_inbound_report(body))
+            report = replace(report, service=validate_service(report.service))
+            validate_callers(report.callers)
+            self._require(kind, "serve", report.service)
+            work = partial(protection.poll, report)
+        else:
+            request = _bounded(decode_protection_request(body))
+            request = replace(request, service=validate_service(request.service))
+            work = partial(protection.handle, request)
+        self._respond_later(frame_id, wire.PIECE, work, len(body))
 
     def _checks(self, frame_id: int, service: str) -> None:
         self._require(wire.CHECKS, "list the checks of", service)

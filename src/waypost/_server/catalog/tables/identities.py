@@ -6,6 +6,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Final
 
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import OPERATOR, Identity
 from waypost._protocol.access.trust_rules import TrustRule, rule_name_of
 from waypost._protocol.native.commands import (
@@ -86,6 +87,7 @@ class IdentityTable:
         "by_expired_hash",
         "by_name",
         "by_token_hash",
+        "callers_version",
         "expired_by_rule",
         "has_admin",
         "identities_by_rule",
@@ -124,6 +126,8 @@ class IdentityTable:
         """The cluster time at which the next credential expires, or 0 if none will expire."""
         self.next_forget_ms = 0
         """The cluster time at which the next expired token is forgotten, or 0 if there is none."""
+        self.callers_version = object()
+        """A value that is replaced when the ``calls_of`` an identity or its stamp change."""
         self.logouts: dict[str, tuple[ConsoleSession, ...]] = {}
         """The console sessions that each identity has ended, oldest first."""
 
@@ -141,7 +145,13 @@ class IdentityTable:
 
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""
+        before, version = self.by_name.get(identity.name), self.callers_version
         self.drop(identity.name)
+        is_same = before and (before.stamp, calls_of(before)) == (
+            identity.stamp,
+            calls_of(identity),
+        )
+        self.callers_version = version if is_same else object()
         self.by_name[identity.name] = identity
         if identity.is_revoked:
             self.revoked.add(identity.name)
@@ -158,6 +168,7 @@ class IdentityTable:
 
     def drop(self, name: str) -> None:
         if (before := self.by_name.pop(name, None)) is not None:
+            self.callers_version = object()
             self.revoked.discard(name)
             self._ends_ms.pop(name, None)
             self._forgets_ms.pop(name, None)
@@ -234,6 +245,13 @@ class IdentityTable:
         if is_allowed:
             return None
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
+
+
+def calls_of(identity: Identity) -> tuple[str, ...]:
+    """Return the patterns of the services that an identity may call now."""
+    # A workload stays until its identity is deleted, because every token expires in an outage.
+    is_valid = identity.credentials or identity.name in WITHOUT_TOKEN or rule_name_of(identity.name)
+    return identity.grants.calls if is_valid and identity.stamp else ()
 
 
 def retained_ms(name: str) -> int:

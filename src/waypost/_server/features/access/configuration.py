@@ -36,6 +36,8 @@ from waypost._server.catalog.declarations import (
     stored_keys,
 )
 from waypost._server.features.access.identities import IdentityOperations
+from waypost._server.features.access.protection import ServiceProtection
+from waypost._server.features.access.service_certificates import require_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.registry.auth.principals import PRINCIPAL, origin_of
@@ -53,11 +55,12 @@ class ConfigurationOperations:
         self,
         registry: NodeRegistry,
         identities: IdentityOperations,
+        protection: ServiceProtection,
         issuers: TrustedIssuers,
         webhooks: Webhooks,
         callers_of: Callable[[ServiceName], Sequence[str]],
     ) -> None:
-        self._callers_of = callers_of
+        self._callers_of, self._protection = callers_of, protection
         self._registry, self._node = registry, registry.node
         self._identities, self._issuers, self._webhooks = identities, issuers, webhooks
 
@@ -84,12 +87,11 @@ class ConfigurationOperations:
         command = await self._validated(request.configuration, applicant)
         if isinstance(changes := plan(self._node.catalog, command, applicant), Refused):
             raise error_of(changes)
-        result = replace(self._result(changes), warnings=self._evidence_warnings(command))
+        result = replace(self._result(command, changes), warnings=self._evidence_warnings(command))
         writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
             command = await self._admit(command, writes, is_diff=request.action == "diff")
-        in_use = self._identities.in_use
-        if not request.anyway and (refusal := await in_use.refusal_of(command, changes)):
+        if not request.anyway and (refusal := await self._refusal_of(command, changes)):
             if request.action == "apply":
                 raise Rejected(refusal)
             return replace(result, refusal=refusal)
@@ -100,6 +102,17 @@ class ConfigurationOperations:
         if "trust" in kinds:
             await self._identities.purge_revoked()
         return replace(result, warnings=result.warnings + await self._warnings(command, writes))
+
+    async def _refusal_of(self, command: Apply, changes: list[EntryChange]) -> str:
+        """Return the message that lists the clients or callers that would be cut off, or ""."""
+        for name in self._newly_enforced(command):
+            if refusal := await self._protection.refusal_of(name, command.identities):
+                return refusal
+        return await self._identities.in_use.refusal_of(command, changes)
+
+    def _newly_enforced(self, command: Apply) -> list[ServiceName]:
+        wanted = (name for name, each in command.services.items() if each.mtls == "enforced")
+        return [name for name in wanted if name not in self._node.catalog.enforced]
 
     async def _validated(self, configuration: Apply, applicant: Applicant) -> Apply:
         validate_header(configuration)
@@ -132,6 +145,9 @@ class ConfigurationOperations:
         # The client's address allows nothing, as a CI runner's soon belongs to another machine.
         origin = origin_of("", PRINCIPAL.get())
         admitted = {""}
+        for name in self._newly_enforced(command)[:1]:
+            with _about(("services", name)):
+                require_secured(self._node)
         for change in writes:
             with _about(change.key):
                 if change.kind == "trust" and change.action != "take":
@@ -186,18 +202,27 @@ class ConfigurationOperations:
                 # Applying the export with --prune would otherwise remove the entry.
                 or (source is not None and source.namespace == namespace)
             )
-            if is_selected and applicant.may_read(key) and (entry := self._shown(key)):
+            like = DeclaredService(mtls="enforced") if key[1] in catalog.enforced else None
+            if is_selected and applicant.may_read(key) and (entry := self._shown(key, like)):
                 changes.append(EntryChange(*key, "keep", source))
                 entries[key] = entry
+        warnings = [
+            f"The service {name!r} enforces mutual TLS, but is not declared. To keep that in a "
+            'file, declare it with mtls = "enforced".'
+            async for name in cooperatively(list(catalog.enforced))
+            if name not in catalog.declarations.services
+            and namespace in ("", namespace_of(name))
+            and applicant.may_read(("services", name))
+        ]
+        return ConfigurationResult(changes, Apply("").with_entries(entries), warnings)
+
+    def _result(self, command: Apply, changes: list[EntryChange]) -> ConfigurationResult:
+        keys, wanted = (each.key for each in changes if each.action != "keep"), command.entries()
+        entries = {key: entry for key in keys if (entry := self._shown(key, wanted.get(key)))}
         return ConfigurationResult(changes, Apply("").with_entries(entries))
 
-    def _result(self, changes: list[EntryChange]) -> ConfigurationResult:
-        keys = (change.key for change in changes if change.action != "keep")
-        entries = {key: entry for key in keys if (entry := self._shown(key))}
-        return ConfigurationResult(changes, Apply("").with_entries(entries))
-
-    def _shown(self, key: EntryKey) -> Entry | None:
-        entry = stored_entry(self._node.catalog, key)
+    def _shown(self, key: EntryKey, wanted: Entry | None) -> Entry | None:
+        entry = stored_entry(self._node.catalog, key, wanted)
         return entry.without_secrets if isinstance(entry, DeclaredService) else entry
 
 

@@ -47,7 +47,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
-from waypost.errors import Denied, Invalid, Rejected
+from waypost.errors import Denied, Invalid, Rejected, shortened
 
 INVITE_MS: Final = 3_600_000
 """The lifetime of an invite.
@@ -86,7 +86,7 @@ class IdentityOperations:
             case "enforce":
                 await self._enforce(request)
             case "open":
-                await self._step_back()
+                await self._step_back(request)
             case "invite" | "rotate-secret" | "finish-rotation":
                 sent_to = await self._change_trust(request)
             case "trust":
@@ -203,12 +203,18 @@ class IdentityOperations:
             await node.engine.require_private_log()
         await self._commit(command)
 
-    async def _step_back(self) -> None:
+    async def _step_back(self, request: AccessRequest) -> None:
         node = self._node
         if not node.fingerprint:
             await self._commit(SetAccess(False))
             return
         _require_operator("lower the security mode")
+        if node.catalog.enforced and not request.anyway:
+            raise Rejected(
+                f"Mutual TLS is enforced for {shortened(', '.join(node.catalog.enforced), 200)}, "
+                "and any client without a token could then end that. Run 'waypost secure SERVICE "
+                "--back' first, or pass --anyway."
+            )
         if node.catalog.mode == "enforced":
             await self._commit(SetAccess(False), Secure(node.fingerprint))
         else:

@@ -18,7 +18,14 @@ import msgspec
 from msgspec.structs import astuple
 
 from waypost._protocol.access.credentials import ANYONE, DNS, WITHOUT_TOKEN
-from waypost._protocol.access.identities import IMPLIED, OPERATOR, Grants, Identity, may_register
+from waypost._protocol.access.identities import (
+    IMPLIED,
+    OPERATOR,
+    Grants,
+    Identity,
+    covers_service,
+    may_register,
+)
 from waypost._protocol.access.key_names import quoted_key
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.commands import (
@@ -45,6 +52,7 @@ from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected, Unavailable
+from waypost.model import split_lane
 
 RECONNECT_S: Final = 10
 """How long the check waits after a node has restarted or failed.
@@ -184,7 +192,18 @@ class InUseCheck:
             return "uses a token that ends"
         if client.identity not in loss.grants or client.needs is None:
             return ""
-        return _effect(client.identity, client.needs.all(), loss, is_lost)
+        used = client.needs.all()
+        return _effect(client.identity, used, loss, is_lost) or self._lost_call(
+            used, *loss.grants[client.identity]
+        )
+
+    def _lost_call(self, used: list[Need], before: Grants, after: Grants | None) -> str:
+        """Describe an enforced service that a client looks up, and could no longer call."""
+        for service in (split_lane(name)[0] for action, name in used if action == needs.RESOLVE):
+            had, has = (covers_service(each.calls, service) for each in (before, after or Grants()))
+            if had and not has and service in self._node.catalog.enforced:
+                return f"could no longer call {service!r}"
+        return ""
 
     async def _disconnected(self, loss: Loss, node: str, connected: set[str]) -> list[str]:
         """Describe the providers that may return to a node with any of their credentials."""
@@ -289,6 +308,7 @@ def loss_of(before: Catalog, command: Command) -> Loss:
     after.declarations.sources = dict(before.declarations.sources)
     after.declarations.services = dict(before.declarations.services)
     after.declarations.namespaces = dict(before.declarations.namespaces)
+    after.enforced = dict(before.enforced)
     after.services.author = Author("", OPERATOR, "")
     if isinstance(COMMANDS[type(command)](after, command), Refused):
         return Loss()  # The write will report the reason.

@@ -1,13 +1,14 @@
 """Serve diagnostic queries, filtered by the grants of the current principal."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from typing import Final
 
 import msgspec
 
 from waypost._client.settings.variables import NO_NAMESPACE
+from waypost._protocol.access.mutual_tls import Protection
 from waypost._protocol.native import wire
 from waypost._protocol.native.diagnostics import (
     FailingRoute,
@@ -49,7 +50,7 @@ from waypost._server.features.traffic.views import (
 )
 from waypost._server.registry.auth.principals import PRINCIPAL, effective_identity, require_request
 from waypost._server.registry.consensus_trace import ConsensusEvent
-from waypost._server.registry.consumers import Dependency, SampledCall
+from waypost._server.registry.consumers import Dependency, MtlsVerdict, SampledCall
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import (
@@ -122,7 +123,9 @@ class Diagnostics:
         missing: MissingServices,
         states: ServiceStates,
         problems: ServiceProblems,
+        protection_of: Callable[[str], Awaitable[Protection | None]],
     ) -> None:
+        self._protection_of = protection_of
         self._missing, self._states, self._problems = missing, states, problems
         self._registry = registry
         self._node = registry.node
@@ -300,6 +303,7 @@ class Diagnostics:
                 async for lane in cooperatively(health.lanes)
                 if (own := await self._health(lane_name(service, lane))).cause
             },
+            await self._protection_of(service),
         )
 
     async def _health(self, name: str) -> ServiceHealth:
@@ -401,12 +405,33 @@ class Diagnostics:
         names = sorted({name for pair in counts for name in pair if shows(name)})
         services = [await self._health(name) async for name in cooperatively(names)]
         figures: dict[tuple[str, str], TrafficFigures] = {}
+        verdicts: dict[tuple[str, str], MtlsVerdict] = {}
         async for service in cooperatively({service for _, service in counts}):
+            for name, verdict in (await self._mtls_verdicts(service)).items():
+                verdicts[name, service] = verdict
             if window := self._traffic.store.window(service):
                 for row in await consumer_traffic(window, shown_as):
                     figures[row.consumer, service] = row.current
-        edges = [Dependency(*pair, n, figures.get(pair)) for pair, n in sorted(counts.items())]
+        edges = [
+            Dependency(*pair, count, figures.get(pair), verdicts.get(pair, ""))
+            for pair, count in sorted(counts.items())
+        ]
         return Graph(edges, await self._with_traffic(services))
+
+    async def _mtls_verdicts(self, service: str) -> dict[str, MtlsVerdict]:
+        """Return the value of ``Dependency.mtls`` for the consumers that have a certificate."""
+        if (state := await self._protection_of(service)) is None:
+            return {}
+        shown: dict[str, MtlsVerdict] = {
+            "verified": "" if state.unprotected else "verified",
+            "no grant": "refused" if state.is_enforced else "no grant",
+        }
+        verdicts: dict[str, MtlsVerdict] = {
+            e.name: shown[e.verdict] for e in state.callers or () if e.verdict in shown
+        }
+        callers = self._traffic.instance_calls.callers(service)
+        verdicts.update({name: verdicts[each] for name, each in callers if each in verdicts})
+        return verdicts
 
     def _consumer_names(self) -> Callable[[str], str]:
         """Return a function that hides the names of consumers that the principal may not see."""

@@ -381,6 +381,8 @@ def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict
     match entry:
         case DeclaredService(rollout=plan):
             fields |= {"min_instances": entry.min_instances, "lanes": entry.lanes}
+            if entry.mtls is not None:
+                fields["mtls"] = entry.mtls
             if entry.calls is not None:
                 fields["calls"] = msgspec.to_builtins(entry.calls)
             if plan is not None:

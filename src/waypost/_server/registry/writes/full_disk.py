@@ -58,6 +58,7 @@ _ESSENTIAL: Final = (
     commands.RegisterChecked,
     commands.ReportCheck,
     commands.RevokeIdentity,
+    commands.SetMutualTls,
     commands.SetHealth,
 )
 _EVICTING: Final = (

@@ -68,12 +68,14 @@ export async function show({ service = "" }) {
         [
           { text: t("Consumer", "消费者"), kind: "half" },
           { text: t("Service", "调用的服务"), kind: "half" },
+          { text: t("Mutual TLS", "双向 TLS"), kind: "optional" },
           { text: t("Processes", "进程数"), kind: "number.optional" },
           ...figureHeadings(),
         ],
         listed.map((each) => [
           h("a", { href: link("dependencies", { service: each.consumer }) }, each.consumer),
           serviceLink(each.service),
+          h(`span.unbroken.${each.mtls === "refused" ? "bad" : ""}`, mtlsText(each.mtls) ?? "–"),
           each.processes,
           ...figureCells(each.traffic),
         ]),
@@ -95,11 +97,14 @@ function mostUsed(dependencies) {
   return [...counts].sort((a, b) => b[1] - a[1])[0][0];
 }
 
+const mtlsText = (verdict) =>
+  ({ verified: t("verified", "已验证"), "no grant": t("no grant", "未授权"), refused: t("refused", "被拒绝") })[verdict];
+
 function caption(focus, isExact, drawn, around, all) {
   if (!focus)
     return t(
-      "An arrow leads from a consumer to a service, with its requests per second and errors. A dashed arrow has no reports. Select a box to see only its neighbors.",
-      "箭头从消费者指向服务，并标有每秒请求数和错误率；虚线表示没有上报。点击方框可只看它的上下游。",
+      "An arrow leads from a consumer to a service, with its requests per second and errors. A dashed arrow has no reports, and mTLS marks verified calls. Select a box to see only its neighbors.",
+      "箭头从消费者指向服务，并标有每秒请求数和错误率；虚线表示没有上报，mTLS 表示调用已验证。点击方框可只看它的上下游。",
     );
   return [
     !isExact && t(`${all} dependencies are too many to draw. `, `${all} 条依赖过多，无法全部绘制。`),
@@ -130,15 +135,15 @@ function drawing(dependencies, health, focus) {
       isFocus: name === focus,
     };
   };
-  const edge = ({ consumer, service, traffic }) => {
+  const edge = ({ consumer, service, traffic, mtls }) => {
     const errors = traffic?.error_rate > 0 && `${percentText(traffic.error_rate)} ${t("err", "错误")}`;
     const rate = traffic && `${rateText(traffic.rate)}/s`;
     return {
       from: consumer,
       to: service,
-      label: [rate, errors || (traffic && hangTone(traffic) && overdueText(traffic))].filter(Boolean).join(", "),
+      label: [mtls === "verified" ? "mTLS" : mtlsText(mtls), rate, errors || (traffic && hangTone(traffic) && overdueText(traffic))].filter(Boolean).join(", "),
       hint: `${consumer} → ${service}${traffic?.p99_ms ? `, p99 ${latencyText(traffic.p99_ms)}` : ""}`,
-      tone: `${health.get(service).pickable ? trafficTone(traffic) || "soft" : "bad"}.${traffic ? "" : "silent"}`,
+      tone: `${health.get(service).pickable && mtls !== "refused" ? trafficTone(traffic) || "soft" : "bad"}.${traffic ? "" : "silent"}`,
     };
   };
   const names = new Set(dependencies.flatMap((each) => [each.consumer, each.service]));

@@ -43,7 +43,7 @@ export const eventsOf = ({ changes, splits = [], call_settings = [] }) =>
 
 /** Formats call settings with the keys that a file for `waypost apply` uses. */
 export const callsText = (calls) =>
-  Object.entries(calls)
+  Object.entries(calls.mtls ? { ...calls, mtls: "enforced" } : calls)
     .map(([key, value]) => (key.endsWith("_ms") ? `${key.slice(0, -3)} = "${value / 1000}s"` : `${key} = ${JSON.stringify(value)}`))
     .join(", ") || t("defaults", "默认值");
 

@@ -62,6 +62,7 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
       traffic.versions.length > 0 && h("div.row.filters.range", rangeChoice(minutes)),
     ),
     now.details.declared && declarationLine(now.details.declared),
+    now.details.mtls && protectionLine(now.details.mtls),
     explanation(now.details),
     // The problems of rollouts and splits appear in their cards, whose buttons must not move.
     !causeText(now.details.health) && problemList(now.details.problems.filter((each) => each.kind.startsWith("Service")), status),
@@ -80,6 +81,30 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
 }
 
 const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
+
+function protectionLine({ service, is_enforced: isEnforced, unprotected, bypasses, callers }) {
+  const hasBypass = unprotected > 0 || bypasses?.length > 0;
+  const names = (verdict) =>
+    (callers ?? [])
+      .filter((each) => each.verdict === verdict)
+      .map((each) => each.name)
+      .join(", ");
+  const [verified, ungranted, plaintext] = ["verified", "no grant", "plaintext"].map(names);
+  const sentences = [
+    !isEnforced && t("Mutual TLS is not enforced, so anyone can call.", "双向 TLS 未强制，任何人都可以调用。"),
+    isEnforced && !hasBypass && t("Mutual TLS is enforced.", "双向 TLS 已强制。"),
+    isEnforced && hasBypass && t("Mutual TLS is enforced, with a bypass.", "双向 TLS 已强制，但可被绕过。"),
+    unprotected > 0 && t(`Instances without --mtls: ${unprotected}.`, `未使用 --mtls 的实例：${unprotected}。`),
+    bypasses?.length > 0 && t(`Unprotected ports: ${bypasses.join(", ")}.`, `未受保护的端口：${bypasses.join(", ")}。`),
+    verified && t(`Verified callers: ${verified}.`, `已验证的调用方：${verified}。`),
+    plaintext && t(`Callers in plaintext: ${plaintext}.`, `明文调用方：${plaintext}。`),
+  ];
+  const missing = t(
+    `Callers without the grant: ${ungranted}. Run 'waypost secure ${service}' for the fix.`,
+    `未获授权的调用方：${ungranted}。运行 'waypost secure ${service}' 查看修复方法。`,
+  );
+  return h("p", h("small", sentences.filter(Boolean).join(" "), " ", ungranted && h(isEnforced ? "span.bad" : "span", missing)));
+}
 
 function declarationLine({ min_instances, source, automatic, rollout, calls }) {
   const fact = (name, value) => h("span", h("span.soft", `${name} `), value);

@@ -1,0 +1,25 @@
+"""The texts that explain why an enforced service refuses a caller."""
+
+from waypost._protocol.access.identities import OPERATOR
+from waypost._protocol.access.mutual_tls import SeenCaller
+from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._protocol.durations import format_time_left
+from waypost.model import ServiceName, split_lane
+from waypost.model._names import command_argument
+
+
+def how_to_grant(identity: str, service: ServiceName) -> str:
+    """Return an instruction, without a period, that lets an identity call a service."""
+    option = f"--calls {command_argument(split_lane(service)[0])}"
+    if rule := rule_name_of(identity):
+        return f"add {option} to the trust rule {rule}"
+    if identity == OPERATOR:
+        return f"use a token from 'waypost allow NAME {option} --no-register'"
+    return f"run 'waypost allow {identity} --add {option}'"
+
+
+def caller_text(caller: SeenCaller, service: ServiceName) -> str:
+    """Describe a caller on one line."""
+    when = f"{format_time_left(caller.ago_s * 1000)} ago" if caller.ago_s >= 60 else "just now"
+    fix = f" ({how_to_grant(caller.name, service)})" if caller.verdict == "no grant" else ""
+    return f"{caller.name}, {caller.verdict}, {when}{fix}"

@@ -1,0 +1,164 @@
+"""The names and the messages of mutual TLS between services. See ``design/mtls.md``."""
+
+import re
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Final, Literal
+
+import msgspec
+
+from waypost.errors import Invalid
+from waypost.model import MTLS_KEY, SITE_KEY, Instance, InstanceId, ServiceName
+
+LIFETIME_S: Final = 7 * 86_400
+"""How long a certificate lasts. Clients renew it daily, so they survive an outage of six days."""
+RENEW_S: Final = 86_400
+OVERDUE_S: Final = 2 * RENEW_S
+"""The age at which a certificate needs attention. Until then, a failed renewal may be an outage."""
+BACKDATED_S: Final = 3_600
+"""How long before its issue a certificate is valid, which allows for clocks that differ."""
+PURPOSE: Final = b"mutual TLS"
+"""The purpose of a signing request, so that it cannot be used for another kind of certificate."""
+REMEMBERED_S: Final = 86_400
+"""How long an inbound proxy reports a caller after its last connection. It covers a nightly job."""
+MESSAGE_BYTES_MAX: Final = 128 << 10
+"""The maximum size of a request, which fits all callers that an inbound proxy remembers."""
+CHECK_CLOCKS: Final = (
+    "Check the clocks of both machines, and that no other program has the address."
+)
+"""The fix for a failed handshake."""
+
+HTTP1: Final = "http/1.1"
+HTTP2: Final = "h2"
+PROXIED: Final = "waypost"
+"""The ALPN name of the outbound proxy, to which the inbound proxy first sends a status line."""
+ACCEPTED: Final = b"200"
+DENIED: Final = b"403"
+UNAVAILABLE: Final = b"503"
+"""The first word of that line. The reason follows ``DENIED`` and ``UNAVAILABLE``."""
+
+_IDENTITY: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,320}")
+_ADDRESS: Final = re.compile(r"[0-9a-f.:]{0,45}(%[\w.-]{1,16})?", re.ASCII)
+
+
+class SignRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A request for a certificate of the connection's identity."""
+
+    request: bytes
+    """A signing request (RFC 2986) in DER encoding, for ``PURPOSE``."""
+    service: ServiceName = ""
+    """The full name that the client serves, or "" if it only calls."""
+
+
+class Signed(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The response to a ``SignRequest``. The certificates are in PEM encoding."""
+
+    chain: bytes
+    roots: bytes
+    identity: str
+    stamp: str
+
+
+class SeenCaller(msgspec.Struct, frozen=True, gc=False):
+    """A caller that the instances of a service have seen during the past day."""
+
+    name: str
+    """The identity, or the address of a plaintext caller."""
+    verdict: Literal["verified", "no grant", "plaintext"]
+    """``verified`` if the caller has a certificate and the grant. Enforcement refuses others."""
+    ago_s: int
+    """The time since the caller's latest connection has ended, or 0 if one is open."""
+
+
+class InboundReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The request with which an inbound proxy polls for its ``Admission``."""
+
+    service: ServiceName
+    known: bytes
+    """The ``digest`` of the admission that the proxy has."""
+    id: InstanceId = ""
+    """The instance, or "" until it is registered."""
+    callers: tuple[SeenCaller, ...] = ()
+    bypasses: tuple[int, ...] = ()
+    """The ports on which other machines can reach the program itself."""
+    certificate_age_s: int = 0
+
+
+class Admission(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The callers that may connect to a service."""
+
+    is_enforced: bool
+    stamps: dict[str, str]
+    """The stamp of each identity whose ``calls`` grant covers the service."""
+    fingerprints: tuple[str, str]
+    """The fingerprints of both cluster secrets. After a change, a renewal brings other roots."""
+
+    @property
+    def digest(self) -> bytes:
+        return sha256(msgspec.msgpack.encode(self, order="sorted")).digest()
+
+
+class ProtectionRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A request to show or change whether a service is enforced. The response is ``Protection``."""
+
+    service: ServiceName
+    is_enforced: bool | None = None
+    anyway: bool = False
+    """Whether to proceed even if the change would cut off callers."""
+
+
+class Protection(msgspec.Struct, frozen=True, gc=False):
+    """The state of mutual TLS for a service and its lanes."""
+
+    service: ServiceName
+    is_enforced: bool
+    """Whether the instances refuse the callers that lack a certificate or the grant."""
+    protected: int
+    """The number of instances that run with ``--mtls``."""
+    unprotected: int
+    """The number of other instances."""
+    bypasses: list[int] | None
+    """The ports on which other machines can reach a program without TLS, or None if hidden."""
+    callers: list[SeenCaller] | None
+    """The callers, the verified ones last, or None if the client may not see them."""
+
+
+decode_sign_request: Final = msgspec.msgpack.Decoder(SignRequest).decode
+decode_signed: Final = msgspec.msgpack.Decoder(Signed).decode
+decode_inbound_report: Final = msgspec.msgpack.Decoder(InboundReport).decode
+decode_admission: Final = msgspec.msgpack.Decoder(Admission | None).decode
+decode_protection_request: Final = msgspec.msgpack.Decoder(ProtectionRequest).decode
+decode_protection: Final = msgspec.msgpack.Decoder(Protection).decode
+
+
+def validate_callers(callers: Sequence[SeenCaller]) -> None:
+    """Raise ``Invalid`` for a malformed name, because operators see it as a part of a command."""
+    for each in callers:
+        if not (_ADDRESS if each.verdict == "plaintext" else _IDENTITY).fullmatch(each.name):
+            raise Invalid(
+                "A caller has a malformed name. Send an identity or an IP address.", field="callers"
+            )
+
+
+def server_name_of(service: ServiceName) -> str:
+    """Return the DNS name in a provider's certificate, for a full name with its lane.
+
+    The name is a hash, because not every service name is a DNS name, and because Python and gRPC
+    cannot match a URI during the handshake.
+    """
+    return f"{sha256(service.encode()).hexdigest()[:32]}.waypost"
+
+
+def spiffe_id_of(cluster: str, identity: str) -> str:
+    """Return an identity's SPIFFE ID. A workload's ``NAME@RULE`` has the path ``RULE/NAME``."""
+    return f"spiffe://{cluster}/{'/'.join(reversed(identity.split('@')))}"
+
+
+def identity_in(spiffe_id: str) -> str:
+    """Reverse ``spiffe_id_of``. The cluster id is ignored, because a restore changes it."""
+    return "@".join(reversed(spiffe_id.split("/")[3:]))
+
+
+def has_mutual_tls(instance: Instance) -> bool:
+    """Return True if an inbound proxy with this registry's certificates serves an instance."""
+    return MTLS_KEY in instance.meta and SITE_KEY not in instance.meta

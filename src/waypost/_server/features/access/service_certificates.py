@@ -1,0 +1,78 @@
+"""Sign the certificates with which services authenticate each other.
+
+Any node can sign, without a write or a quorum, because the CA is derived from the cluster secret.
+"""
+
+import datetime
+from typing import Final
+
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from waypost._protocol.access import mutual_tls
+from waypost._protocol.access.certificates import (
+    registry_certificate,
+    requested_key,
+    service_certificate,
+)
+from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.access.identities import Grants, Identity, may_register
+from waypost._protocol.access.mutual_tls import Signed, SignRequest
+from waypost._server.catalog.permissions import denied
+from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.node import Node
+from waypost.errors import Rejected, Unavailable
+from waypost.model import validate_service
+
+_NO_STAMP: Final = "0"
+"""The stamp of an identity that the catalog does not store, and that therefore has no grant."""
+
+
+def require_secured(node: Node) -> None:
+    """Raise ``Rejected`` unless the registry has a cluster secret and enforces its grants."""
+    if node.catalog.mode != "enforced" or not node.fingerprint:
+        raise Rejected(
+            "Mutual TLS needs a secured registry. Run 'waypost secure' and then 'waypost secure "
+            "--enforce'."
+        )
+
+
+async def sign(node: Node, request: SignRequest) -> Signed:
+    """Return a certificate for the current principal.
+
+    Raises:
+        Rejected: The registry has no cluster secret, or does not enforce its grants.
+        Denied: The principal may not register the requested service.
+        Invalid: The request is malformed.
+        Unavailable: The node has not received the current cluster secret yet.
+    """
+    principal, keys = PRINCIPAL.get(), node.keys
+    service = request.service and validate_service(request.service)
+    # Running programs must survive 'waypost secure --back'. The mixed mode also checks grants.
+    if keys.present is None or (service and node.catalog.mode == "open"):
+        require_secured(node)
+    if keys.present is None or node.catalog.trust.fingerprint not in ("", keys.fingerprint):
+        raise Unavailable("This node has an outdated cluster secret. Try another node.")
+    identity = Identity(ANYONE, Grants(), 0) if principal is None else principal.identity
+    if service and not (identity.grants.admin or may_register(identity.grants, service)):
+        raise denied(identity, f"serve {service!r}")
+    signer, stamp = keys.present.services_key, identity.stamp or _NO_STAMP
+    now = datetime.datetime.fromtimestamp(node.wall_ms() / 1000, datetime.UTC)
+    chain = [
+        service_certificate(
+            mutual_tls.spiffe_id_of(node.cluster, identity.name),
+            stamp,
+            service and mutual_tls.server_name_of(service),
+            requested_key(request.request, mutual_tls.PURPOSE),
+            signer,
+            now - datetime.timedelta(seconds=mutual_tls.BACKDATED_S),
+            now + datetime.timedelta(seconds=mutual_tls.LIFETIME_S),
+        )
+    ]
+    roots = [registry_certificate(signer)]
+    if keys.previous is not None:  # Some clients have not renewed since the rotation.
+        chain.append(registry_certificate(signer, keys.previous.services_key))
+        roots.append(registry_certificate(keys.previous.services_key))
+    chain_pem, roots_pem = (
+        b"".join(e.public_bytes(Encoding.PEM) for e in each) for each in (chain, roots)
+    )
+    return Signed(chain_pem, roots_pem, identity.name, stamp)
