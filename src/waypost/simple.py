@@ -42,6 +42,7 @@ from waypost._calls.balancer import (
 from waypost._calls.call import timeout_of_call
 from waypost._calls.failover import Step
 from waypost._calls.loops import SyncCall
+from waypost._calls.mutual_tls import MutualTls, context_for
 from waypost._calls.request import HeaderItems, baggage_in, with_baggage
 from waypost._client.blocking import (
     BlockingRegistration,
@@ -477,6 +478,41 @@ class _Http:
     def __init__(self) -> None:
         self._clients: _Clients | None = None
         self._lock = threading.Lock()
+        self._secured: dict[tuple[str, bool], tuple[MutualTls, httpx2.Client]] = {}
+
+    def secured_client(self, context: MutualTls, *, keep_alive: bool) -> "httpx2.Client":
+        """Return a client for the providers of one service that have mutual TLS."""
+        import httpx2
+
+        class Transport(httpx2.HTTPTransport):
+            """Adds TLS to a request for the provider, but not to a redirect to another server."""
+
+            def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+                if request.extensions.get(_PROVIDER) == _origin(str(url := request.url)):
+                    request = httpx2.Request(
+                        request.method,
+                        url.copy_with(scheme="https", port=url.port or 80),
+                        headers=request.headers,
+                        stream=request.stream,
+                        extensions=request.extensions,
+                    )
+                return super().handle_request(request)
+
+        cookies, key = self._made().keep_alive.cookies.jar, (context.server_name, keep_alive)
+        with self._lock:
+            if key not in self._secured or self._secured[key][0] is not context:
+                limits = httpx2.Limits(max_keepalive_connections=20 if keep_alive else 0)
+                self._secured[key] = (
+                    context,
+                    httpx2.Client(
+                        cookies=cookies,
+                        verify=DeferredContext(httpx2.create_ssl_context),
+                        mounts={"http://": Transport(verify=context, limits=limits)},
+                        trust_env=False,
+                        event_hooks={"request": [_detach_redirect]},
+                    ),
+                )
+            return self._secured[key][1]
 
     def client(self, *, keep_alive: bool) -> "httpx2.Client":
         """Return a thread-safe client that connects to providers directly, without a proxy."""
@@ -496,7 +532,8 @@ class _Http:
         """Close all connections. Closing twice has no effect."""
         with self._lock:
             clients, self._clients = self._clients, None
-        for client in clients or ():
+            secured_clients, self._secured = self._secured.values(), {}
+        for client in (*(clients or ()), *(client for _, client in secured_clients)):
             client.close()
 
     def _made(self) -> _Clients:
@@ -607,9 +644,12 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             base = url_of(endpoint.instance)
             url = base.rstrip("/") + self._suffix if self._suffix else base
         keep_alive = self._may_reuse and self.is_idempotent and len(self.tried) == 1
-        client = self._http.client(keep_alive=keep_alive)
-        self._has_sent = False
         options, instance = self._options.copy(), endpoint.instance
+        if context := context_for(instance, self.route.service):
+            client = self._http.secured_client(context, keep_alive=keep_alive)
+        else:
+            client = self._http.client(keep_alive=keep_alive)
+        self._has_sent = False
         options["headers"] = headers = self._library.Headers(self._headers)
         headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
         if server_name := self.settings.server_name:

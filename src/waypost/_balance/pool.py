@@ -148,6 +148,7 @@ class ServicePool:
         excluded: int = 0,
         rule: RoutingRule | None = None,
         can_report: bool = True,
+        why_fewer: str = "",
     ) -> None:
         """Replace the instances of the pool, and keep the statistics of those that remain.
 
@@ -158,6 +159,8 @@ class ServicePool:
                 It is only used to explain why the pool is empty.
             rule: The service's routing rule, which splits the calls between versions.
             can_report: Whether the rule's rollout learns the outcomes of this pool's calls.
+            why_fewer: The reason why ``records`` lacks some instances, which then explains an
+                empty pool.
         """
         records = sorted(records, key=lambda record: record.instance.id)
         known = {record.instance.id: self._endpoint_of(record) for record in records}
@@ -189,7 +192,7 @@ class ServicePool:
             for endpoint in set(self.endpoints) - before:
                 endpoint.joined_ns = max(now_ns, endpoint.ejection.returns_ns)
         if not self.endpoints:
-            self._why_none = why_none(self.service, records, excluded)
+            self._why_none = why_fewer or why_none(self.service, records, excluded)
             if before:
                 self.emptied_ns = now_ns
         self._routing.replace(self.endpoints, expected, rule, can_report=can_report)

@@ -9,7 +9,9 @@ This code runs between network waits, when CPU caches are cold and each function
 microsecond. A successful first attempt therefore avoids function calls where it can.
 """
 
+import ssl
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
@@ -45,6 +47,7 @@ from waypost._client.consumer.service import StartedCall, caller_key
 from waypost._client.settings.lanes import mark_of
 from waypost._net.host_port import join_host_port
 from waypost._os.safe_logging import report_fault
+from waypost._protocol.access.mutual_tls import CHECK_CLOCKS, has_mutual_tls
 from waypost._protocol.calls.call_settings import CALLER_KEY
 from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
@@ -180,7 +183,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def is_refusal(self, error: Exception) -> bool:
         """Return True if an attempt was not sent because its connection was refused."""
-        return _has_refusal(error)
+        return _has_cause(error, lambda each: isinstance(each, ConnectionRefusedError))
 
     def is_pool_full(self, _error: Exception, /) -> bool:
         """Return True if an attempt has failed while it waited for a free connection."""
@@ -446,6 +449,13 @@ class BalancedCall(ABC, Generic[_R]):
         if not isinstance(error, Exception):
             self.end(started, None, CANCELED, "abandoned")
             self.is_unharmed = monotonic() - self.began_s < PATIENCE_S
+        elif has_mutual_tls(started.instance) and _has_cause(error, _is_refused_certificate):
+            error.add_note(f"A certificate for mutual TLS was refused. {CHECK_CLOCKS}")
+            # TLS 1.3 shows that refusal only after the request was written, but nobody has read it.
+            if self.can_resend:
+                return self.after_failure(started, error, "failed_before_sending", "unsent")
+            outcome = self.classify(error)
+            return self.after_failure(started, error, outcome, self.kind_of(error, outcome, 0))
         elif (outcome := self.classify(error)) != "client_error":
             kind = self.kind_of(error, outcome, monotonic() - started.began_ns / 1e9)
             return self.after_failure(started, error, outcome, kind)
@@ -508,14 +518,17 @@ class BalancedCall(ABC, Generic[_R]):
             self._entry.forget()
 
 
-def _has_refusal(error: object, depth: int = 8) -> bool:
+def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: int = 8) -> bool:
     """Search the errors that a library has wrapped. ``depth`` ends a cycle of causes."""
     if not (depth and isinstance(error, BaseException)):
         return False
     inner = error.__cause__, *error.args, *getattr(error, "exceptions", ())
-    return isinstance(error, ConnectionRefusedError) or any(
-        _has_refusal(each, depth - 1) for each in inner
-    )
+    return matches(error) or any(_has_cause(each, matches, depth - 1) for each in inner)
+
+
+def _is_refused_certificate(error: BaseException) -> bool:
+    reason = str(getattr(error, "reason", "")) if isinstance(error, ssl.SSLError) else ""
+    return "CERTIFICATE" in reason or "UNKNOWN_CA" in reason
 
 
 def _is_rejection(instance: Instance, response: Any) -> bool:

@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Final, Generic, TypeVar
 
 from waypost._balance import TrackedEndpoint
+from waypost._calls.mutual_tls import secured
 from waypost._client.consumer.service import LiveService
 from waypost._os.rng import random
 from waypost._protocol.calls.destinations import Destination, WantedPort, destination_of
@@ -83,7 +84,7 @@ class InstancePools(Generic[_P]):
         """Start without pools. By default, a pool is busy while its instance has any call."""
         self._make, self._is_busy = make, is_busy
         self._groups: dict[LiveService, _Group[_P]] = {}
-        self._latest: dict[_Call, tuple[Instance, _Entry[_P], _Group[_P]]] = {}
+        self._latest: dict[_Call, tuple[Instance, _Entry[_P], _Group[_P], object]] = {}
         """The pool for each endpoint's current registration, which is read without the lock."""
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
@@ -102,15 +103,17 @@ class InstancePools(Generic[_P]):
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
         instance = endpoint.record.instance
         latest = self._latest.get(call := (endpoint, name, port, needs_tls, server_name))
-        if latest is None or latest[0] is not instance:
+        certificate = service.certificate
+        if latest is None or latest[0] is not instance or latest[3] is not certificate:
             to = destination_of(instance, name, port, needs_tls, server_name)
+            to = secured(to, instance, service)
             with self._lock:
                 group = self._groups.setdefault(service, _Group())
                 if (call, to) not in group.entries:
                     group.entries[call, to] = _Entry(self._make(instance, to), call, to)
                     self._has_grown = True
-                latest = self._latest[call] = instance, group.entries[call, to], group
-        _, entry, group = latest
+                latest = self._latest[call] = instance, group.entries[call, to], group, certificate
+        _, entry, group, _ = latest
         entry.used_s = now_s = monotonic()
         if endpoint.in_flight > entry.connections:
             entry.connections = min(endpoint.in_flight, _CONNECTIONS_MAX)

@@ -52,5 +52,5 @@ def _as_arguments(settings: CallSettings) -> dict[str, Any]:
         if field.endswith("_ms") and value is not None:
             value /= 1000
         arguments[field.removesuffix("_ms")] = value
-    del arguments["keep_connections"]  # Only the proxy has a use for it.
+    del arguments["keep_connections"], arguments["mtls"]  # A caller cannot replace these.
     return arguments

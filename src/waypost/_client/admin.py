@@ -13,6 +13,7 @@ from waypost._client.link.failover import unreachable
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest, decode_protection
 from waypost._protocol.native import admin_wire, wire
 from waypost._protocol.native.configuration import (
     ConfigurationRequest,
@@ -52,6 +53,12 @@ async def request_configuration(server: str, request: ConfigurationRequest) -> C
     """Compare, apply or export a configuration."""
     body = await _request(server, wire.CONFIGURE, request, see="waypost diff")
     return decode_configuration_result(body)
+
+
+async def request_protection(server: str, request: ProtectionRequest) -> Protection:
+    """Read or change whether a service enforces mutual TLS."""
+    see = f"waypost secure {request.service}"
+    return decode_protection(await _request(server, wire.PROTECTION, request, see=see))
 
 
 async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final, cast
 
 from waypost._net.keepalive import Keepalive
+from waypost._net.tls import TCP_TRANSPORT, TlsTransport
 
 BUFFER_BYTES: Final = 64 * 1024
 """How much input may wait for the other side. It equals the write buffer of a transport."""
@@ -81,8 +82,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
-        # ``os.read`` can read neither TLS, which has no half-close, nor a socket of Windows.
-        if exc is not None and self.transport.can_write_eof() and os.name == "posix":
+        # ``os.read`` can read neither TLS nor a socket of Windows.
+        if exc is not None and not isinstance(self.transport, TlsTransport) and os.name == "posix":
             # A server that rejects an upload responds and resets the connection. If a write notices
             # the reset first, the transport does not read that response.
             with suppress(OSError):
@@ -115,7 +116,7 @@ class Connection(asyncio.Protocol, ABC):
             self.transport.write(data)
 
     def write_eof(self) -> None:
-        """Close the sending side, except with TLS, which has no half-close before version 1.3."""
+        """Close the sending side, if the transport can."""
         self.write()
         if not self.transport.is_closing() and self.transport.can_write_eof():
             with suppress(OSError):  # The peer has reset the connection.
@@ -125,7 +126,9 @@ class Connection(asyncio.Protocol, ABC):
         """Close the connection so that the peer sees an error instead of a normal end."""
         if self in self.open_connections:
             self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
-        self.close()
+        self.write()
+        if not self.transport.is_closing():  # TLS would first announce a normal end.
+            self.transport.get_extra_info(TCP_TRANSPORT, self.transport).close()
 
     def reset_now(self) -> None:
         """Reset the connection without waiting until the peer has read the remaining output."""

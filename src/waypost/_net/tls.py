@@ -1,17 +1,23 @@
-"""A client-side TLS transport on top of a TCP transport.
+"""A TLS transport on top of a TCP transport.
 
 asyncio's own TLS transport holds a 256 KB buffer per connection, and allocates two more for every
-read. That is most of the memory of a client, and a third of the CPU time of an idle one.
+read. That is most of the memory of a client, and a third of the CPU time of an idle one. It also
+sends no alert for a refused certificate, and loses a response after a half-close.
 
 The context must forbid renegotiation, as TLS 1.3 does, so that no write has to wait for a read.
-The protocol's ``eof_received`` is called only after the server's ``close_notify``.
+The protocol's ``eof_received`` is called only after the peer's ``close_notify``.
 """
 
+import _ssl
 import asyncio
+import os
 import ssl
+import tempfile
 import threading
-from contextlib import suppress
-from typing import Any, Final, cast
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
 
 _RECORD_BYTES: Final = 16 << 10
 """The maximum payload of a TLS record (RFC 8446, section 5.1), and therefore of one read."""
@@ -20,6 +26,61 @@ _BUFFER_BYTES: Final = 64 << 10
 
 asyncio reads 256 KB by default, for which the allocator maps and unmaps memory every time.
 """
+_ALERT_S: Final = 2.0
+"""How long a server keeps a connection after it has refused the handshake."""
+TCP_TRANSPORT: Final = "tcp_transport"
+"""The name for ``get_extra_info`` of the transport below TLS."""
+
+if TYPE_CHECKING:
+    StandardContext = ssl.SSLContext
+else:
+    # This finds ``ssl.SSLContext`` even if a library has replaced that name.
+    StandardContext = next(e for e in _ssl._SSLContext.__subclasses__() if e.__module__ == "ssl")
+
+
+def mutual_context(
+    key: bytes, chain: bytes, roots: bytes, protocols: Sequence[str], is_server: bool
+) -> ssl.SSLContext:
+    """Create a context that presents a certificate, and requires one that ``roots`` have signed."""
+    # gevent replaces the class with a subclass, which its sockets need. truststore replaces it with
+    # a wrapper that also trusts the system's roots, and that breaks the standard class's setters.
+    kind = ssl.SSLContext if StandardContext in ssl.SSLContext.__mro__ else StandardContext
+    context = kind(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    for name, value in {
+        "minimum_version": ssl.TLSVersion.TLSv1_3,
+        "verify_mode": ssl.CERT_REQUIRED,
+        "verify_flags": context.verify_flags | ssl.VERIFY_X509_STRICT,
+    }.items():
+        getattr(StandardContext.__base__, name).__set__(context, value)
+    context.hostname_checks_common_name = False
+    context.load_verify_locations(cadata=roots.decode("ascii", "replace"))
+    context.set_alpn_protocols(protocols)
+    if is_server:
+        context.num_tickets = 0  # A resumed session would skip the check of the expiry.
+    load_chain(context, key, chain)
+    return context
+
+
+def load_chain(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
+    """Load a PEM-encoded key and certificate chain into a TLS context.
+
+    Python's ``ssl`` module can only load keys from a file. An in-memory file is used where
+    possible, so that the key is not written to disk.
+    """
+    with _temporary_file() as path:
+        path.write_bytes(key + b"\n" + chain)
+        context.load_cert_chain(path, password="")  # Keep OpenSSL from prompting for a password.
+
+
+@contextmanager
+def _temporary_file() -> Generator[Path]:
+    if hasattr(os, "memfd_create"):
+        with os.fdopen(os.memfd_create("waypost"), "wb") as file:
+            yield Path(f"/proc/self/fd/{file.fileno()}")
+    else:
+        # On Windows, OpenSSL could not open a NamedTemporaryFile while it is open here.
+        with tempfile.TemporaryDirectory() as folder:
+            yield Path(folder, "key.pem")
 
 
 class _ReadBuffer(threading.local):
@@ -40,15 +101,41 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     both together.
     """
 
-    def __init__(self, context: ssl.SSLContext, server_hostname: str) -> None:
+    def __init__(
+        self, context: ssl.SSLContext, server_hostname: str | None, *, is_mutual: bool = False
+    ) -> None:
+        """Prepare a client, or without a name a server.
+
+        ``is_mutual`` states that the peer is one of Waypost's, with which a half-close works.
+        """
         super().__init__()
+        self._is_mutual, self._is_server = is_mutual, server_hostname is None
+        self._has_sent_eof = self._has_received_eof = self._has_closed = False
         self.handshake: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         """A future for the server's certificate, in DER encoding. It can fail with ``OSError``."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, False, server_hostname)
+        self._tls = context.wrap_bio(
+            self._incoming, self._outgoing, self._is_server, server_hostname
+        )
         self._tcp: asyncio.Transport
         self._protocol: asyncio.Protocol | None = None
         self._error: ssl.SSLError | None = None
+
+    @property
+    def protocol_name(self) -> str:
+        """The protocol that ALPN has selected, or ""."""
+        return self._tls.selected_alpn_protocol() or ""
+
+    @property
+    def peer_certificate(self) -> dict[str, Any]:
+        """The fields of the peer's verified certificate."""
+        return self._tls.getpeercert() or {}
+
+    def take_over(self, tcp: asyncio.Transport, received: bytes) -> None:
+        """Become the protocol of a connection whose first bytes have already been read."""
+        tcp.set_protocol(self)
+        self._incoming.write(received)
+        self.connection_made(tcp)
 
     def start(self, protocol: asyncio.Protocol) -> None:
         """Connect ``protocol``, or raise ``ConnectionResetError`` if the server has closed."""
@@ -56,7 +143,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             raise ConnectionResetError
         self._protocol = protocol
         protocol.connection_made(self)
-        if self._incoming.pending:
+        if self._incoming.pending or self._is_mutual:  # The server may be the first to write.
             self._process()
 
     # The transport for the inner protocol
@@ -64,15 +151,21 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
         if not self._tcp.is_closing():
             self._tls.write(data)
-            self._send()
+            self._tcp.write(self._outgoing.read())
 
     def close(self) -> None:
         """Send the remaining data and close, without waiting for the server's confirmation."""
         if not self._tcp.is_closing():
+            self._has_closed = True
+            self.write_eof()
+            self._tcp.close()
+
+    def write_eof(self) -> None:
+        if not self._has_sent_eof:
+            self._has_sent_eof = True
             with suppress(ssl.SSLError):
                 self._tls.unwrap()
             self._send()
-            self._tcp.close()
 
     def abort(self) -> None:
         self._tcp.abort()
@@ -81,7 +174,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         return self._tcp.is_closing()
 
     def can_write_eof(self) -> bool:
-        return False
+        return self._is_mutual
 
     def get_write_buffer_size(self) -> int:
         return self._tcp.get_write_buffer_size()
@@ -96,7 +189,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         self._tcp.resume_reading()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self._tcp.get_extra_info(name, default)
+        return self._tcp if name == TCP_TRANSPORT else self._tcp.get_extra_info(name, default)
 
     # Callbacks of the TCP transport
 
@@ -112,33 +205,68 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         self._process()
 
     def _process(self) -> None:
+        protocol, incoming = self._protocol, self._incoming
+        if protocol is None:
+            self._shake_hands()
+            return
+        if self._has_received_eof:
+            incoming.read()  # Input after close_notify must not fill the memory.
+            return
         records: list[bytes] = []
         try:
-            if not self.handshake.done():
-                self._tls.do_handshake()
-                self.handshake.set_result(self._tls.getpeercert(binary_form=True) or b"")
-                return
-            while self._protocol is not None and self._incoming.pending:
-                records.append(self._tls.read(_RECORD_BYTES))
-                if not records[-1]:
-                    break  # The server has sent close_notify.
+            while incoming.pending:
+                if not (record := self._tls.read(_RECORD_BYTES)):
+                    raise ssl.SSLZeroReturnError
+                records.append(record)
         except ssl.SSLWantReadError:
             pass
+        except ssl.SSLZeroReturnError:  # The peer has sent close_notify.
+            self._has_received_eof = True
         except ssl.SSLError as error:
             self._error = error
-        self._send()
-        if self._protocol is not None and any(records):
-            self._protocol.data_received(b"".join(records))
+        if self._outgoing.pending:
+            self._send()
+        if records:
+            protocol.data_received(b"".join(records))
         if self._error is not None:
             self.abort()
-        elif self._protocol is not None and records and not records[-1]:
-            self._protocol.eof_received()
-            self.close()
+        elif self._has_received_eof and self._protocol is not None:
+            stays_open = self._protocol.eof_received() and self._is_mutual
+            if not stays_open:
+                self.close()
+
+    def _shake_hands(self) -> None:
+        if self.handshake.done():
+            return
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            self._send()
+        except ssl.SSLError as error:
+            self._send()
+            self._fail(error)
+        else:
+            self.handshake.set_result(self._tls.getpeercert(binary_form=True) or b"")
+
+    def _fail(self, error: ssl.SSLError) -> None:
+        self._error = error
+        if self._is_server:
+            # Closing with unread input would send a reset, which can overtake the alert.
+            self.handshake.set_exception(error)
+            self._tcp.set_protocol(asyncio.Protocol())
+            asyncio.get_running_loop().call_later(_ALERT_S, self._tcp.abort)
+        else:
+            self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         protocol, self._protocol = self._protocol, None
+        is_cut = self._is_mutual and not (self._has_received_eof or self._has_closed)
         if protocol is not None:
-            protocol.connection_lost(self._error or exc)
+            # Anyone on the network can end a connection. HTTP notices that, but a tunnel would not.
+            is_hidden = is_cut and self.protocol_name not in ("http/1.1", "h2")
+            protocol.connection_lost(
+                self._error or exc or (ConnectionResetError() if is_hidden else None)
+            )
         elif not self.handshake.done():
             self.handshake.set_exception(self._error or exc or ConnectionResetError())
 

@@ -16,6 +16,8 @@ class TunnelEnd(Connection):
         self.tunnel: Tunnel | None = None
         self.input = b""
         self.is_lost = self.is_broken = False
+        self.sink: TunnelEnd | None = None
+        """The other end, if no tunnel has to observe the input."""
 
     @staticmethod
     def taking_over(old: Connection, unparsed: bytes) -> "TunnelEnd":
@@ -26,8 +28,13 @@ class TunnelEnd(Connection):
         return end
 
     def data_received(self, data: bytes) -> None:
-        self.input += data
-        self._notify()
+        if (sink := self.sink) is not None and not sink.transport.is_closing():
+            sink.transport.write(data)  # This does the work of ``Tunnel.copy`` in half the time.
+            if sink.is_full:
+                self.set_reading(False)
+        else:
+            self.input += data
+            self._notify()
 
     def eof_received(self) -> bool:
         if self.was_reset():
@@ -42,7 +49,7 @@ class TunnelEnd(Connection):
         self.is_lost = True
         self.is_broken |= exc is not None and not self.has_eof
         self._notify()
-        self.tunnel = None
+        self.tunnel = self.sink = None
 
     def on_writable(self) -> None:
         self._notify()
@@ -64,8 +71,17 @@ class Tunnel:
         self._client.tunnel = self._server.tunnel = self
         self.copy()
 
+    def start_unobserved(self) -> None:
+        """Start to copy without calls of ``observe`` for the data."""
+        self._client.sink, self._server.sink = self._server, self._client
+        self.start()
+
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
         """Look at the new input and the state of both ends, before they are passed on."""
+
+    def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:
+        """End a connection in the way in which the other one has ended."""
+        (sink.reset if source.is_broken else sink.close)()
 
     def copy(self) -> None:
         self.observe(self._client, self._server)
@@ -75,10 +91,8 @@ class Tunnel:
             source.set_reading(not sink.is_full)
             if sink.transport.is_closing():
                 continue
-            if source.is_broken:
-                sink.reset()
-            elif source.is_lost:
-                sink.close()
+            if source.is_broken or source.is_lost:
+                self.pass_end(source, sink)
             elif source.has_eof:
                 can_stay = not sink.has_eof and sink.transport.can_write_eof()
                 (sink.write_eof if can_stay else sink.close)()

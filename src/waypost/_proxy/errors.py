@@ -11,6 +11,7 @@ from waypost._net.host_port import join_host_port
 from waypost._net.http import grpc
 from waypost._net.http.stream import Header, Part, Request, Response, StreamError, index_of
 from waypost._net.os_errors import failure_reason
+from waypost._protocol.access.mutual_tls import CHECK_CLOCKS
 from waypost._protocol.calls.destinations import Destination
 
 _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
@@ -139,4 +140,6 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
         kind, fix = "connection_limit_reached", "Raise the proxy's limit with 'ulimit -n'."
     else:
         kind = "dns_error" if isinstance(error, socket.gaierror) else "destination_ip_unroutable"
+    if to.mutual_tls is not None and kind.startswith("tls_"):
+        fix = CHECK_CLOCKS
     return ProxyError(kind, f"Cannot connect to {join_host_port(to.host, to.port)} ({why}). {fix}")

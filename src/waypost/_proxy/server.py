@@ -1,32 +1,27 @@
 """Serves the local ports, and lets their calls end when the proxy stops."""
 
 import asyncio
-import errno
 import ssl
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
 from functools import cache, partial
 from time import monotonic
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._net.event_loop import new_event_loop
-from waypost._os.log_limit import LogLimit
 from waypost._os.open_files import raise_files_max
+from waypost._proxy.loop_errors import LoopErrors
 from waypost._proxy.outbound.callers import NewCaller
-from waypost._proxy.outbound.port import LOG_EVERY_S, LocalPort, log
+from waypost._proxy.outbound.port import LocalPort, log
 from waypost._proxy.outbound.tcp_call import TcpCaller
 from waypost._proxy.outbound.upstreams import BACKLOG, Upstream
 from waypost._serving.settings import DRAIN_S, LOOK_S, STREAM_S
 from waypost.errors import WaypostError
 
 _HAS_FAILED: Final = "The proxy has failed. Start the command again, and report the logged error."
-_NO_FILES: Final = (
-    "The proxy cannot accept connections, because it has too many open files. Raise its limit with "
-    "'ulimit -n'."
-)
 
 
 class Proxy:
@@ -53,7 +48,6 @@ class Proxy:
         self.ended = Future[None]()
         """A future that fails with ``WaypostError`` if the proxy ends by itself."""
         self._is_urgent = False
-        self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     def __enter__(self) -> Self:
         raise_files_max()
@@ -75,20 +69,13 @@ class Proxy:
     def _run(self) -> None:
         try:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                runner.get_loop().set_exception_handler(self._log_loop_error)
+                runner.get_loop().set_exception_handler(LoopErrors())
                 # Closing the loop can wait for a lookup, which ends only when its client closes.
                 self.ended.set_result(runner.run(self._serve()))
         except BaseException as error:  # noqa: BLE001
             log.error("The proxy has stopped because of an unexpected error.", exc_info=error)
             if not self.ended.done():
                 self.ended.set_exception(WaypostError(_HAS_FAILED))
-
-    def _log_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Log an error. Without descriptors, asyncio reports thousands of them per second."""
-        if getattr(context.get("exception"), "errno", None) not in (errno.EMFILE, errno.ENFILE):
-            loop.default_exception_handler(context)
-        elif self._log_limit.admit("files", monotonic()):
-            log.warning(_NO_FILES)
 
     async def _serve(self) -> None:
         servers: list[asyncio.Server] = []

@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from waypost._balance import PolicyFunction, PolicyName
 from waypost._balance.policy_names import validate_policy
@@ -36,6 +36,9 @@ from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost.errors import Unavailable
 from waypost.model import Query, ServiceName, lane_name, validate_service
 
+if TYPE_CHECKING:
+    from waypost._client.consumer.certificate import CertificateSource
+
 SWEEP_S: Final = 10.0
 """How often a client looks for unused services. This is the precision of the idle limits."""
 
@@ -51,7 +54,8 @@ class ConsumerCore:
 
         The value is None until the client has tried to fetch the names from the registry.
         """
-        self.timeout_s = options.timeout_s
+        self.options, self.timeout_s = options, options.timeout_s
+        self._certificates: dict[ServiceName, CertificateSource] = {}
         self._services: dict[tuple[object, ...], LiveService] = {}
         name = ",".join(sorted(map(str, options.addresses)))
         self.cache = ServiceCache(options.cache_dir, name)
@@ -169,10 +173,23 @@ class ConsumerCore:
                 own_lane=lane,
                 is_marked=is_marked,
                 open_marked=open_marked,
+                certificate_source=self.certificate_source,
             )
             return made
 
         return self._client_loop.call(begin)
+
+    def certificate_source(self, service: ServiceName = "") -> "CertificateSource":
+        """Return the source of the certificate for calls, or for serving a name."""
+        if service not in self._certificates:
+            from waypost._client.consumer.certificate import CertificateSource
+            from waypost._client.consumer.credential_cache import CredentialCache
+
+            cache = CredentialCache(self.options, self.cache, ".certificate")
+            self._certificates[service] = CertificateSource(
+                self.channel, self.namespace, cache, self.timeout_s, service
+            )
+        return self._certificates[service]
 
     def sweep(self) -> None:
         """Release the services and watches that are no longer used, and schedule the next sweep."""
@@ -230,6 +247,8 @@ class ConsumerCore:
     async def _close(self, leave: Callable[[], Awaitable[None]]) -> None:
         self._sweep_timer.cancel()
         self.pauses.close()
+        for source in self._certificates.values():
+            source.close()
         try:
             await leave()
         finally:
@@ -253,6 +272,8 @@ class ConsumerCore:
         self._learn_namespace(connection)
         connection.on_data = self.pauses.note_running
         self._restore(connection)
+        for source in self._certificates.values():
+            source.request_now()
 
     def _restore(self, connection: NodeConnection) -> None:
         self.views.connected(connection)

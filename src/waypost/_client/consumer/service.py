@@ -14,12 +14,12 @@ An uncontended lock costs about 0.1 microseconds.
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic_ns, time
 from types import TracebackType
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 from weakref import WeakSet
 
 import msgspec
@@ -42,6 +42,7 @@ from waypost._os.client_thread import ClientLoop, on_client_loop
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
 from waypost._os.threads import OsLock
+from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY
 from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
@@ -51,6 +52,9 @@ from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.queries import matching, select
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import SITE_KEY, Change, Instance, Query, Record, Revision, ServiceName, Source
+
+if TYPE_CHECKING:
+    from waypost._client.consumer.certificate import Certificate, CertificateSource
 
 log = SafeLogger("waypost.client")
 
@@ -207,6 +211,7 @@ class LiveService:
         own_lane: str = "",
         is_marked: bool = False,
         open_marked: "Callable[[str], LiveService] | None" = None,
+        certificate_source: "Callable[[], CertificateSource] | None" = None,
     ) -> None:
         """Subscribe to a view.
 
@@ -218,7 +223,10 @@ class LiveService:
         """The lane of this process, which marks the calls whose context names no lane."""
         self.is_marked = is_marked
         """Whether this object serves marked calls, which say nothing about the service's health."""
-        self._open_marked = open_marked
+        self._open_marked, self._open_source = open_marked, certificate_source
+        self._source: CertificateSource | None = None
+        self.certificate: Certificate | None = None
+        """The latest certificate for mutual TLS, if any instance has needed one."""
         self.lanes: tuple[str, ...] = ()
         """The lanes in which the service has instances."""
         self.traffic = self._reporter = traffic
@@ -256,6 +264,9 @@ class LiveService:
             zone=near,
             panic=panic,
         )
+        self._subscribe(live_view)
+
+    def _subscribe(self, live_view: LiveView) -> None:
         self.pool.on_ejected = self._log_ejection
         self.pool.may_be_outdated = live_view.may_be_outdated
         live_view.on_weights.append(self._weigh)
@@ -308,6 +319,9 @@ class LiveService:
     async def _load(self) -> None:
         await self.live_view.ready(self._timeout_s)
         self.refresh()
+        if self._source is not None and not self._source.is_settled.is_set():
+            await self._source.is_settled.wait()
+            self.refresh()
         await self.catch_up()
 
     def must_catch_up(self) -> bool:
@@ -563,6 +577,8 @@ class LiveService:
             self.live_view.on_weights.remove(self._weigh)
             self.live_view.refreshes.remove(self.refresh)
             self.live_view.postponers.remove(self._postpone)
+            if self._source is not None:
+                self._source.on_change.remove(self.refresh)
             del self.live_view.suspects_in_use[self]
             self.live_view.test_suspects()
         return self.is_released
@@ -591,9 +607,31 @@ class LiveService:
         log.warning("%s %s/%s was %s.", scope, self.name, endpoint.id, outcome)
 
     def _postpone(self, change: Change) -> bool:
+        if self.certificate or self.live_view.calls.mtls or has_mutual_tls(change.record.instance):
+            return False  # Only ``refresh`` decides whether a call can use the instance.
         is_gone = change.kind == "down" or not matching([change.record], self.query)
         with self._lock:
             return not self._is_listed and self.pool.postpone(change.record, is_gone=is_gone)
+
+    def _reachable(self, records: Sequence[Record]) -> tuple[Sequence[Record], str]:
+        """Omit the instances that a call cannot or must not use, and say why."""
+        why = ""
+        if self.live_view.calls.mtls and not all(has_mutual_tls(e.instance) for e in records):
+            records = [each for each in records if has_mutual_tls(each.instance)]
+            why = (
+                f"The service {self.name!r} enforces mutual TLS, and has no usable instance with "
+                "it at this site. Start one with 'waypost run --mtls'."
+            )
+        if self._open_source is None or not any(has_mutual_tls(e.instance) for e in records):
+            return records, why
+        if self._source is None:
+            self._source = self._open_source()
+            self._source.on_change.append(self.refresh)
+        if (certificate := self._source.current) is not None:
+            self.certificate = certificate
+            return records, why
+        why = f"The client has no certificate for mutual TLS. {self._source.error or ''}".strip()
+        return [each for each in records if not has_mutual_tls(each.instance)], why
 
     def refresh(self) -> None:
         """Update the records and the pool from the view."""
@@ -605,6 +643,7 @@ class LiveService:
         rule, suspects = self.live_view.rule, self.live_view.suspects
         suspects.update()
         candidates = suspects.marked((*records, *select(suspects.lost.values(), self.query)))
+        candidates, why_fewer = self._reachable(candidates)
         is_local = not any(record.site for record in records)  # Other sites get no reports.
         is_counted = is_local and self.traffic is not None and not self.is_marked
         can_report = is_counted and self.live_view.can_report
@@ -614,9 +653,13 @@ class LiveService:
             self.pool.set_policy(
                 self._own_policy or self.live_view.calls.policy or self._default_policy
             )
-            self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
+            self.pool.replace(
+                candidates, excluded=excluded, rule=rule, can_report=can_report, why_fewer=why_fewer
+            )
             # Another thread takes either attribute as a sign that the pool is filled.
-            self.records, self.is_ready = records, self.live_view.view.source is not None
+            is_settled = self.is_ready or self._source is None or self._source.is_settled.is_set()
+            is_ready = is_settled and self.live_view.view.source is not None
+            self.records, self.is_ready = records if is_settled else (), is_ready
         in_use = [each.record for each in self.pool.endpoints if each.record.suspect]
         self.live_view.suspects_in_use[self] = in_use
 

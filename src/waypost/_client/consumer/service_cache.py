@@ -360,6 +360,11 @@ class ServiceCache:
         name = blake2b(key.encode(), digest_size=16).hexdigest()
         return self._directory / (name + _SUFFIXES[is_lane(service)])
 
+    def private_path(self, key: str, suffix: str) -> Path | None:
+        """Return the path for other data of this registry, or None if there is no disk cache."""
+        is_usable = self._directory is not None and self._is_safe(self._directory)
+        return self._path(key).with_suffix(suffix) if is_usable else None
+
     def _is_safe(self, directory: Path) -> bool:
         """Return False if another user could supply the files.
 

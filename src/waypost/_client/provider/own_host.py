@@ -7,6 +7,7 @@ own machine, that address is loopback, so the node names the machine's public ho
 import _socket
 import secrets
 import socket
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from ipaddress import IPv6Address
 from pathlib import Path
@@ -14,9 +15,10 @@ from typing import Final, Literal
 
 from waypost._client.link.connection import NodeConnection
 from waypost._client.provider.desired_state import HOST_TO_FIND
-from waypost._net.host_names import address_family, is_ip_address
+from waypost._net.host_names import address_family, is_ip_address, server_names
 from waypost._net.ip import is_loopback
 from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.access.addresses import Address
 from waypost._protocol.generated_ids import generated_id
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost.model import Instance
@@ -95,6 +97,22 @@ def default_host(connection: NodeConnection, port: int) -> str:
             port,
         )
     return host
+
+
+async def address_towards(connection: NodeConnection | None, nodes: Sequence[Address]) -> str:
+    """Return the IP address of this machine for the registry's clients, even in an outage."""
+    if connection is not None:
+        local, public = connection.local_host, connection.welcome.public_host
+        if not (public and is_loopback(local) and may_be_local(public)):
+            return local
+        return public if is_ip_address(public) else routed_address("ipv4") or local
+    for node in nodes:
+        with suppress(OSError):
+            host = (await server_names().resolve(node.host))[0]
+            with closing(_socket.socket(address_family(host), socket.SOCK_DGRAM)) as probe:
+                probe.connect((host, node.port))  # This sends nothing.
+                return str(probe.getsockname()[0])
+    return routed_address("ipv4") or "127.0.0.1"
 
 
 def routed_address(version: Literal["ipv4", "ipv6"]) -> str:

@@ -203,7 +203,7 @@ class GrpcCall(HttpCall):
         return error.outcome if isinstance(error, _StatusError) else super().classify(error)
 
     def is_response(self, error: Exception, /) -> bool:
-        return isinstance(error, _StatusError)
+        return isinstance(error, _StatusError) or super().is_response(error)
 
     def is_timeout(self, error: Exception) -> bool:
         if isinstance(error, _StatusError):

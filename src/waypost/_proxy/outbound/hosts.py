@@ -86,7 +86,7 @@ def through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) 
     (name, port), scheme = _split(url["host"]), (url["scheme"] or b"http").lower()
     is_to_service = name == service or (name == to.name and port in (0, 80, 443, to.port))
     # An instance that requires TLS would repeat its redirect forever.
-    if not is_to_service or (scheme in (b"https", b"wss") and not to.uses_tls):
+    if not is_to_service or (scheme in (b"https", b"wss") and not to.has_own_tls):
         return location
     return b"%s://%s%s" % (b"ws" if scheme.startswith(b"ws") else b"http", proxy, url["rest"])
 

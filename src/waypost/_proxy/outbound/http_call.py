@@ -153,7 +153,7 @@ class HttpCall(ProxyCall[Attempt]):
         if self._own_host and request.by_name.get(b"origin") == b"http://" + self._own_host:
             self._has_own_origin = True
         if self._has_own_origin and host:
-            scheme = b"https://" if self._has_new_host and pool.to.uses_tls else b"http://"
+            scheme = b"https://" if self._has_new_host and pool.to.has_own_tls else b"http://"
             request.set(b"Origin", scheme + host)
 
     def _enforce_limit(self, attempt: Attempt) -> None:

@@ -40,7 +40,7 @@ class Pool(ABC):
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         self._dialer, self.to = dialer, to
         self.authority = to.authority.encode()
-        self.needs_name = to.uses_tls or not is_ip_address(to.host)
+        self.needs_name = to.has_own_tls or not is_ip_address(to.host)
         """Whether the instance may route by ``Host``, as an ingress or a server with TLS does."""
         self.target = target_of(instance.service, instance.host, instance.port).encode()
 
@@ -91,7 +91,7 @@ class Http2Pool(Pool):
     async def _open(self) -> "Http2Client":
         from waypost._net.http.h2_client import Http2Client  # It imports ngh2.
 
-        scheme = b"https" if self.to.uses_tls else b"http"
+        scheme = b"https" if self.to.has_own_tls else b"http"
         make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S)
         async with asyncio.timeout(_OPENING_S):
             connection = await self._dialer.dial(self.to, make, ("h2",))

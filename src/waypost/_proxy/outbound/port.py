@@ -26,6 +26,7 @@ from waypost._protocol.calls.destinations import Destination, GrpcPort
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.errors import ProxyError, connect_error
 from waypost._proxy.forward import Attempt
+from waypost._proxy.loop_errors import LOG_EVERY_S
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.pools import Http1Pool, Http2Pool, Pool
 from waypost._proxy.outbound.resets import LONG_LIVED_S, has_replacement, why_wrong
@@ -37,8 +38,6 @@ from waypost.model._names import split_lane
 
 log = SafeLogger("waypost.client")
 
-LOG_EVERY_S: Final = 10.0
-"""The minimum time between warnings of one type, so that failing calls cannot flood the log."""
 _PEER_IS_GONE: Final = (
     "Resetting a connection for %s, because %s has been silent for %d s. If the network has long "
     "interruptions, set keep_connections for the service."
@@ -187,10 +186,20 @@ class ProxyCall(BalancedCall[_R]):
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if isinstance(error, ProxyError):  # Its traceback refers to the future that holds it.
             error.__traceback__ = None
+            if error.kind == "http_request_denied":
+                self.port.warn(error)
         return super().after_error(started, error)
 
     def classify(self, error: Exception) -> Outcome:
         return error.outcome if isinstance(error, ProxyError) else "client_error"
+
+    def is_response(self, error: Exception, /) -> bool:
+        return isinstance(error, ProxyError) and error.kind == "http_request_denied"
+
+    def name_of(self, error: BaseException) -> str:
+        if isinstance(error, ProxyError) and self.is_response(error):
+            return error.grpc_code if self.is_grpc else str(error.status)
+        return super().name_of(error)
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, ProxyError) and error.kind == "http_response_timeout"

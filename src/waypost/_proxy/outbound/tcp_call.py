@@ -14,6 +14,7 @@ from typing import Final
 from waypost._balance import TrackedEndpoint
 from waypost._calls.failover import Step
 from waypost._calls.loops import AsyncCall
+from waypost._calls.mutual_tls import secured
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
@@ -123,7 +124,9 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
         return ""
 
     async def send(self, endpoint: TrackedEndpoint) -> TunnelEnd:
-        to = tcp_destination_of(endpoint.instance, self.port.upstream.port)
+        instance = endpoint.instance
+        to = tcp_destination_of(instance, self.port.upstream.port)
+        to = secured(to, instance, self.route.service)
         return await self.connect(to, self.port.dialer.dial(to, TunnelEnd))
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:

@@ -19,6 +19,7 @@ from waypost._balance import Outcome, TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import shorter
 from waypost._calls.loops import SyncCall
+from waypost._calls.mutual_tls import secured
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems, baggage_in, with_baggage
 from waypost._calls.route import Route
@@ -102,6 +103,7 @@ class _UrllibCall(SyncCall[Any]):
     def send(self, endpoint: TrackedEndpoint) -> Any:
         instance, sent = endpoint.record.instance, copy.copy(self._request)
         to = destination_of(instance, *self._called, self.needs_tls, self.settings.server_name)
+        to = secured(to, instance, self.route.service)
         target = target_of(instance.service, instance.host, instance.port)
         sent.headers = self._headers.copy()
         sent.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
@@ -129,6 +131,8 @@ class _UrllibCall(SyncCall[Any]):
 
         # The certificate is verified for the connection's host.
         host = to.name if to.uses_tls else host
+        if to.mutual_tls:
+            options["context"] = to.mutual_tls
         connection = http_class(host, timeout=shorter(timeout, self.connect_s), **options)
         connection._create_connection = open_socket  # noqa: SLF001
         connection.response_class = partial(begin_response, _Response, self._timeout_s)

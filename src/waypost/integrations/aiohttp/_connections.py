@@ -117,6 +117,7 @@ class Connector:
             self._cached = timeout, connect_s, limited
         req.url = attempt.pool.origin
         req.server_hostname = (tls_name or to.name) if to.uses_tls else None
+        own_tls, req._ssl = req._ssl, to.mutual_tls or req._ssl  # noqa: SLF001
         try:
             while True:
                 connection = await self._connect(req, traces=traces, timeout=limited)
@@ -140,7 +141,7 @@ class Connector:
                         attempt.timer.reschedule(asyncio.get_running_loop().time() + call.limit_s)
                     return connection
         finally:
-            req.url, req.server_hostname = url, tls_name
+            req.url, req.server_hostname, req._ssl = url, tls_name, own_tls  # noqa: SLF001
 
     def _claim(self, protocol: Any, latest: LatestUse | None, attempt: Attempt) -> LatestUse | None:
         """Move a connection to the attempt's pool. Return None if the attempt must not use it."""

@@ -104,10 +104,15 @@ class NamedChannel:
             if len(self._service().pool.endpoints) > 1:
                 # Despite its name, this option is the connect timeout. The default is 20 seconds.
                 own["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
+            secure = credentials
+            if (mutual_tls := to.mutual_tls) is not None:
+                private_key, signed = mutual_tls.certificate.key, mutual_tls.certificate.signed
+                secure = grpc.ssl_channel_credentials(signed.roots, private_key, signed.chain)
+                named["grpc.ssl_target_name_override"] = mutual_tls.server_name
             arguments = more | {"options": list((settings | own | dict(options) | named).items())}
             if not to.uses_tls:
                 return SubChannel(api.insecure_channel(target, **arguments))
-            secure = credentials or grpc.ssl_channel_credentials()
+            secure = secure or grpc.ssl_channel_credentials()
             return SubChannel(api.secure_channel(target, secure, **arguments))
 
         self.subs = InstancePools(connect)

@@ -35,6 +35,7 @@ from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
 from waypost._client.settings.lanes import Mark, mark_of
 from waypost._protocol.calls.call_target import TARGET_HEADER
+from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.calls.http_methods import SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.httpx._connections import (
@@ -45,6 +46,7 @@ from waypost.integrations.httpx._connections import (
 from waypost.integrations.httpx._deferred_context import DeferredContext
 from waypost.integrations.httpx._internals import proxy_transport
 from waypost.integrations.httpx._websockets import AsyncNetworkStream, SyncNetworkStream
+from waypost.model import Instance
 
 READ_AHEAD_BYTES: Final = 1 << 20
 """The maximum size of a response body that is read eagerly.
@@ -193,9 +195,12 @@ class _AnyTransport:
         make = self._make or getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
-        self._pools = InstancePools[Any](
-            lambda instance, to: InstanceTransport(module, make(**direct), instance, to)
-        )
+
+        def connect(instance: Instance, to: Destination) -> InstanceTransport:
+            own = direct | {"verify": to.mutual_tls or context}
+            return InstanceTransport(module, make(**own), instance, to)
+
+        self._pools = InstancePools[Any](connect)
         self._state = _TransportState(self._library, self._router, self._pools)
 
     @cached_property

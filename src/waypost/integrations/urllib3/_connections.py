@@ -186,6 +186,10 @@ class InstanceManager(urllib3.PoolManager):
         if to.uses_tls:
             name = self.connection_pool_kw.get("server_hostname") or to.name
             options.setdefault("server_hostname", name)
+            if to.mutual_tls:
+                options.update(
+                    ssl_context=to.mutual_tls, assert_hostname=None, assert_fingerprint=None
+                )
             # The default port of the URL's scheme must not appear in ``Host``.
             scheme, port = "https", None if (scheme, port) == ("http", 80) else port
         if not self._keeps_host:

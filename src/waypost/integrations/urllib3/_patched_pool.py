@@ -128,6 +128,9 @@ class _Copy:
         urllib3.HTTPConnectionPool.__init__(
             pool, like.host, like.port, like.timeout, size, block, **options
         )
+        if to.mutual_tls:
+            pool.conn_kw["ssl_context"] = to.mutual_tls
+            pool.assert_hostname = pool.assert_fingerprint = None
         self._like, self._pool = like, pool
 
     def connection_from_host(self, *_: object) -> Any:

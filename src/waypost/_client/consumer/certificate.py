@@ -1,0 +1,161 @@
+"""Obtains and renews a client's certificate for mutual TLS between services.
+
+The client requests a certificate on every new connection to the registry, and every hour. It uses
+the new one if its own is a day old, or if the roots or its identity have changed. A rotation of the
+cluster secret can finish only after every client has reconnected, so all have renewed by then.
+
+The certificate and its key are in the disk cache, so that a program can restart during an outage.
+"""
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property
+from math import ceil, inf
+from time import time
+from typing import Final
+
+import msgspec
+
+from waypost._client.consumer.credential_cache import CredentialCache
+from waypost._client.link.channel import Channel
+from waypost._client.settings.namespace import DefaultNamespace
+from waypost._net.tls import mutual_context
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.tasks import start_task, wait_for_event
+from waypost._protocol.access import mutual_tls
+from waypost._protocol.access.certificates import generate_key, key_pem, signing_request
+from waypost._protocol.access.mutual_tls import LIFETIME_S, OVERDUE_S, RENEW_S
+from waypost._protocol.native import wire
+from waypost.errors import WaypostError
+from waypost.model import ServiceName
+
+log = SafeLogger("waypost.client")
+
+_REQUEST_S: Final = 3_600
+"""The time between requests, which limits how long a caller trusts a root that was dropped."""
+_LOOK_S: Final = 5.0
+"""How often to retry, and to read the wall clock. Timers stop while a machine sleeps."""
+
+
+class Certificate(msgspec.Struct, frozen=True, eq=False, dict=True):
+    """A key with its certificates, all in PEM encoding."""
+
+    key: bytes
+    signed: mutual_tls.Signed
+    issued_at: float
+
+    def __repr__(self) -> str:
+        return f"Certificate({self.signed.identity!r})"
+
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        """Replace msgspec's method, with which Rich would show the key."""
+        return [("identity", self.signed.identity)]
+
+    @property
+    def age_s(self) -> float:
+        return time() - self.issued_at
+
+    def context(self, *protocols: str, is_server: bool = False) -> ssl.SSLContext:
+        """Return a shared context for some ALPN protocols, which the caller must not change."""
+        if (key := (protocols, is_server)) not in self._contexts:
+            chain, roots = self.signed.chain, self.signed.roots
+            self._contexts[key] = mutual_context(self.key, chain, roots, protocols, is_server)
+        return self._contexts[key]
+
+    @cached_property
+    def _contexts(self) -> dict[tuple[tuple[str, ...], bool], ssl.SSLContext]:
+        return {}
+
+
+class CertificateSource:
+    """Keeps one certificate valid. It runs on the client loop.
+
+    Attributes:
+        current: The certificate, or None if the client has none that is valid.
+        error: The error of the latest request, or None if it has succeeded.
+        is_settled: An event that is set once there is a certificate or an error.
+        on_change: Callbacks that run after the certificate or the error's message has changed.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        namespace: DefaultNamespace,
+        cache: CredentialCache,
+        timeout_s: float,
+        service: ServiceName = "",
+    ) -> None:
+        """Start to request a certificate. ``service`` is the name that the client serves."""
+        self._channel, self._namespace, self._cache = channel, namespace, cache
+        self._timeout_s, self._service = timeout_s, service
+        self.current, self._warning = self._read(), ""
+        self.error: WaypostError | None = None
+        self.is_settled, self._wake = asyncio.Event(), asyncio.Event()
+        self.on_change: list[Callable[[], None]] = []
+        self._requested_at = -inf
+        if self.current is not None:
+            self.is_settled.set()
+        self._task = start_task("certificate", self._run)
+
+    def request_now(self) -> None:
+        self._requested_at = -inf
+        self._wake.set()
+
+    def close(self) -> None:
+        self._task.cancel()
+
+    async def _run(self) -> None:
+        while True:
+            before = self.current, str(self.error)
+            if self.error or not 0 <= time() - self._requested_at < _REQUEST_S:
+                try:
+                    async with asyncio.timeout(self._timeout_s):
+                        await self._renew()
+                    self.error, self._warning = None, ""
+                except TimeoutError:
+                    self._note_failure(self._channel.unavailable())
+                except WaypostError as error:
+                    self._note_failure(error)
+            self.is_settled.set()
+            if before != (self.current, str(self.error)):
+                for callback in list(self.on_change):
+                    callback()
+            await wait_for_event(self._wake, _LOOK_S)
+
+    async def _renew(self) -> None:
+        connection = await self._channel.connected(patient=False)
+        self._requested_at = time()
+        key, service = generate_key(), self._full_name
+        request = mutual_tls.SignRequest(signing_request(key, mutual_tls.PURPOSE), service)
+        body = await connection.request(wire.SIGN, wire.encode(request))
+        signed, old = mutual_tls.decode_signed(body), self.current
+        is_same = old and msgspec.structs.replace(old.signed, chain=signed.chain) == signed
+        if not (old and is_same and 0 <= old.age_s < RENEW_S):
+            self.current = Certificate(key_pem(key), signed, time())
+        self._cache.write(service, msgspec.msgpack.encode(self.current))
+
+    def _note_failure(self, error: WaypostError) -> None:
+        self.error, age_s = error, inf if self.current is None else self.current.age_s
+        if age_s >= LIFETIME_S:
+            self.current, warning = None, "The client has no valid certificate for mutual TLS."
+        elif age_s >= OVERDUE_S:
+            days = ceil((LIFETIME_S - age_s) / 86_400)
+            warning = f"The certificate for mutual TLS cannot be renewed. Days left: {days}."
+        else:
+            return
+        if warning != self._warning:
+            self._warning = warning
+            log.warning("%s %s", warning, error)
+
+    @property
+    def _full_name(self) -> ServiceName:
+        return self._service and self._namespace.full_name(self._service)
+
+    def _read(self) -> Certificate | None:
+        with suppress(ssl.SSLError, msgspec.MsgspecError):
+            cached = msgspec.msgpack.decode(self._cache.read(self._full_name), type=Certificate)
+            cached.context(mutual_tls.HTTP1)  # A damaged file raises ``ssl.SSLError``.
+            return cached if cached.age_s < LIFETIME_S else None
+        return None
