@@ -73,6 +73,15 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/proxy/test_grpc.py": (),
     "system/proxy/test_long_lived.py": (),
     "system/proxy/test_messages.py": (),
+    # Mutual TLS
+    "system/security/test_mutual_tls.py": (
+        "test_python_caller_presents_its_certificate",
+        "test_identity_without_the_grant_learns_the_command",
+        "test_only_a_valid_certificate_of_the_services_ca_passes",
+        "test_ended_identity_loses_its_connections[recreate]",
+        "test_open_path_forwards_nothing_of_the_caller",
+        "test_enforcement_waits_for_the_callers_and_can_end",
+    ),
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),
     "system/console/test_login.py": ("test_viewer_sees_every_view_behind_a_proxy",),

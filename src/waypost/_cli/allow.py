@@ -1,4 +1,4 @@
-"""The access control commands: ``waypost allow``, ``rotate``, ``revoke`` and ``secure``.
+"""The access control commands: ``waypost allow``, ``rotate`` and ``revoke``.
 
 Tokens are generated locally and printed once. The registry receives only their hashes, so a token
 cannot be retrieved later.
@@ -20,7 +20,6 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import (
     anyway_option,
     duration,
-    is_given,
     is_json_chosen,
     json_option,
     server_option,
@@ -42,7 +41,7 @@ from waypost._protocol.access.identities import (
 from waypost._protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
-_MODES: Final = {
+MODES: Final = {
     "open": "open (any client can read and change everything)",
     "mixed": "mixed (nodes authenticate each other, but clients do not need a token yet)",
     "enforced": "enforced (every client needs a token)",
@@ -287,33 +286,6 @@ def revoke(name: str, yes: bool, server: str) -> int | None:
     return run(_revoke(server, name, confirm=not yes), f"revoke {name}", server)
 
 
-@click.command(short_help="Enable authentication on a running registry.")
-@click.option("--enforce", is_flag=True, help="Require a token from every client.")
-@click.option(
-    "--back", is_flag=True, help="Go back one step, from enforced to mixed or from mixed to open."
-)
-@anyway_option
-@server_option
-@json_option
-def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
-    """Enable authentication on an open registry in three steps, without downtime.
-
-    \b
-        waypost secure                       # authenticate only the nodes
-        waypost allow orders --calls prices  # for each client in 'waypost status'
-        waypost secure --enforce             # require a token from every client
-
-    The first step sends a new cluster secret to the nodes in plaintext. To avoid that, restart each
-    node with --secret-file first, and pass the same option to this command.
-    """
-    request = AccessRequest(
-        "enforce" if enforce else "open" if back else "secure",
-        anyway=anyway,
-        sends_secret=not is_given("secret_file"),
-    )
-    return run(_secure(server, request), "change the authentication mode", server)
-
-
 def _token_from(file: Path | None) -> str:
     if file is None:
         return token_of(secrets.token_bytes(SECRET_BYTES))
@@ -435,29 +407,6 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
     return exits.OK
 
 
-async def _secure(server: str, request: AccessRequest) -> int:
-    state = await request_access(server, request)
-    if output.is_for_people():
-        echo(f"The authentication mode is {_MODES[state.mode]}.")
-        if state.sent_to:
-            echo(
-                f"The cluster secret was sent to {', '.join(state.sent_to)} in plaintext. Anyone "
-                "who captured that traffic has admin access."
-            )
-        elif request.operation == "secure":
-            echo("The cluster secret was not sent over the network.")
-    else:
-        output.print_json(
-            {
-                "enforced": state.is_enforced,
-                "mode": state.mode,
-                "fingerprint": state.fingerprint,
-                "secret_sent_in_clear_to": state.sent_to,
-            }
-        )
-    return exits.OK
-
-
 async def _list(server: str) -> int:
     state = await request_access(server, AccessRequest("list"))
     if output.is_for_people():
@@ -493,7 +442,7 @@ def _deliver_token(
 
 def _print_state(state: AccessState) -> None:
     headings = ("NAME", "PERMISSIONS", "TOKENS", "EXPIRES", "INSTANCES")
-    note = f"The authentication mode is {_MODES[state.mode]}."
+    note = f"The authentication mode is {MODES[state.mode]}."
     output.print_table(headings, [_row(view) for view in state.identities], note)
 
 

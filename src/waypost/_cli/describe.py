@@ -15,6 +15,7 @@ from waypost._cli.client_calls import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
+from waypost._cli.secure import protection_lines
 from waypost._client.registry import core_of
 from waypost._net.host_port import join_host_port
 from waypost._protocol.health_checks import CheckState
@@ -151,6 +152,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "declared": shown.details.declared,
         "instances": list(map(instance_view, shown.records)),
         "lanes": {lane: list(map(instance_view, some)) for lane, some in shown.lanes.items()},
+        "mtls": shown.details.mtls,
         "lane_faults": shown.details.lane_faults,
         "checks": None if checks is None else list(map(output.check_view, checks)),
         "overrides": shown.overrides,
@@ -176,6 +178,7 @@ def _print(shown: _Description) -> None:
     facts: dict[str, Sequence[str | Text]] = {
         "Declared": [_declaration_text(details.declared)],
         "Calls": [calls_text(calls)] if calls else [],
+        "Mutual TLS": protection_lines(details.mtls) if details.mtls else [],
         "Lanes": [_lane_text(lane, records) for lane, records in shown.lanes.items()] or ["none"],
         "Checks": _check_lines(shown.checks),
         "Overrides": [override_text(each) for each in shown.overrides],

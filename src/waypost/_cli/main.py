@@ -61,7 +61,7 @@ GROUPS: Final = {
         "rotate": "waypost._cli.allow:rotate",
         "revoke": "waypost._cli.allow:revoke",
         "trust": "waypost._cli.trust:trust",
-        "secure": "waypost._cli.allow:secure",
+        "secure": "waypost._cli.secure:secure",
         "ca": "waypost._cli.ca:ca",
         "audit": "waypost._cli.audit:audit",
     },

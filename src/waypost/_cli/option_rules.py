@@ -69,8 +69,10 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--port --host --id --weight --tag --meta --ttl --check", "NAME"),
         Needs("--drain --linger --stop-signal --load-from --ready-port", "NAME"),
         Needs("--allow-host --upstream-ca", "--upstream"),
+        Needs("--mtls", "NAME"),
+        Needs("--mtls-port --open", "--mtls"),
     ),
-    "secure": (Excludes("--back", "--enforce --anyway"),),
+    "secure": (Excludes("--back", "--enforce --anyway"), Needs("--namespace", "SERVICE")),
     "serve": (
         # A member may have etcd credentials, because its cluster can switch to etcd later.
         Needs("--etcd-ca --etcd-cert --etcd-user", "--etcd --data-dir"),

@@ -16,6 +16,8 @@ from math import inf
 from time import monotonic
 from typing import Final, NamedTuple
 
+from waypost._net.ip import is_loopback
+from waypost._protocol.instance_address import EVERYWHERE
 from waypost._serving.messages import InFlight
 from waypost._serving.sockets import Listening
 
@@ -111,7 +113,11 @@ class Connections:
 
 def is_closed(listening: Listening) -> bool:
     """Return True if it is known that no TCP socket listens on a port."""
-    return _sockets_at(listening, 1 << _LISTEN) == []
+    if (sockets := _sockets_at(listening, 1 << _LISTEN)) is None:
+        return False
+    if is_loopback(listening.host):  # An inbound proxy has the same port at another address.
+        return not any(is_loopback(each.host) or each.host in EVERYWHERE for each in sockets)
+    return not sockets
 
 
 def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | None:

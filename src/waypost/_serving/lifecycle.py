@@ -39,7 +39,7 @@ from waypost._serving.ready_port import ReadyPort
 from waypost._serving.settings import WARN_S, InstanceSettings
 from waypost._serving.sockets import Listening
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
-from waypost.model import Instance
+from waypost.model import MTLS_KEY, Instance
 
 log = SafeLogger("waypost.integrations")
 
@@ -78,6 +78,15 @@ class Server:
         self.why_waiting = self.why_unable = self.library = self.crash = ""
         self.is_frozen = False
         self.other_ports: tuple[int, ...] = ()
+
+    @property
+    def is_registrable(self) -> bool:
+        """Whether callers can reach the server, given that it listens."""
+        return True
+
+    def arguments(self, listening: Listening) -> dict[str, Any]:
+        """Return the keyword arguments of ``Registry.register``."""
+        return self.settings.arguments(listening, self.other_ports)
 
     async def watch(self) -> None:
         """Keep the attributes up to date until canceled."""
@@ -118,7 +127,8 @@ class Events:
 def announcement(instance: Instance, library: str) -> str:
     address = join_host_port(instance.host, instance.port)
     found = f" It found {library}." if library else ""
-    return f"Waypost registered {instance.service}/{instance.id} at {address}.{found}"
+    how = " with mutual TLS" if MTLS_KEY in instance.meta else ""
+    return f"Waypost registered {instance.service}/{instance.id} at {address}{how}.{found}"
 
 
 def unfinished(requests: list[InFlight], elapsed_s: float, stream_s: float) -> int:
@@ -208,7 +218,7 @@ class Lifecycle:
         server, began_s = self._server, monotonic()
         while True:
             self._open_ready_port()
-            if server.listening is not None:
+            if server.listening is not None and server.is_registrable:
                 async with self._updating:
                     await self._update(server.listening)
                 self._events.updated()
@@ -251,7 +261,7 @@ class Lifecycle:
 
     async def _apply(self, settings: InstanceSettings, listening: Listening) -> None:
         """Register the instance, or change it if its settings or its address have changed."""
-        arguments = settings.arguments(listening, self._server.other_ports)
+        arguments = self._server.arguments(listening)
         client = {key: settings.get(key) for key in ("registry", "namespace", "registers")}
         before, self._wanted = self._wanted, arguments | client
         changed = {key for key in before | self._wanted if before.get(key) != self._wanted.get(key)}

@@ -28,8 +28,9 @@ register: --port --host --id --weight --tag --meta --version --ttl
     --check --check-interval --check-timeout --zone --lane --ready-port
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
     --stop-signal --check --check-interval --load-from --lane --ready-port --no-patch
-    --check-timeout --zone --upstream --allow-host --upstream-ca
-proxy: --host --name --allow-host --upstream-ca
+    --mtls --mtls-port --open --check-timeout --zone --upstream --allow-host --upstream-ca
+    --access-log
+proxy: --access-log --host --name --allow-host --upstream-ca
 resolve: --one --health --lane --tag --zone --meta --version
 list services: --site
 status: --details

@@ -172,6 +172,8 @@ async def _export(server: str, namespace: str | None) -> int:
         click.echo(f"{entry_text((change.kind, name), entry)}\n".encode())
     if is_json_chosen():
         output.print_json({**header, **document})
+    for warning in result.warnings:
+        warn(warning)
     return exits.OK
 
 

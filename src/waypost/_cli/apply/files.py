@@ -195,7 +195,8 @@ def entry_text(key: EntryKey, entry: Entry) -> str:
 
 def calls_text(calls: CallSettings) -> str:
     """Format call settings on one line, as a file spells them."""
-    values = values_of(calls_table(calls))
+    values = {"mtls": "enforced"} if calls.mtls else {}
+    values |= values_of(calls_table(msgspec.structs.replace(calls, mtls=None)))
     return ", ".join(line_text((key,), value) for key, value in values.items()) or "defaults"
 
 

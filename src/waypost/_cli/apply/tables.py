@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
@@ -31,6 +31,7 @@ from waypost._protocol.native.declarations import (
     DeclaredService,
     Entry,
     EntryKind,
+    MtlsMode,
 )
 from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
 from waypost.errors import Invalid
@@ -214,6 +215,13 @@ class ServiceTable(_Table, frozen=True, kw_only=True):
         bool | UnsetType,
         _about("Whether instances may register in lanes. By default, the namespace decides."),
     ] = UNSET
+    mtls: Annotated[
+        MtlsMode | UnsetType,
+        _about(
+            "Whether the instances refuse callers without a certificate and the calls grant. "
+            "Omitting the key, or pruning the service, leaves the setting as it is."
+        ),
+    ] = UNSET
     rollout: Annotated[RolloutTable | UnsetType, _about("The plan for rollouts.")] = UNSET
     calls: Annotated[CallsTable | UnsetType, _about("The settings for all callers.")] = UNSET
 
@@ -338,8 +346,12 @@ def entry_of(name: str, table: Table) -> Entry:
 def _service_of(table: ServiceTable) -> DeclaredService:
     lanes = None if table.lanes is UNSET else table.lanes
     calls = None if table.calls is UNSET else _calls_of(table.calls)
+    mtls = None if table.mtls is UNSET else table.mtls
+    service = DeclaredService(
+        min_instances=table.min_instances, lanes=lanes, calls=calls, mtls=mtls
+    )
     if (rollout := table.rollout) is UNSET:
-        return DeclaredService(min_instances=table.min_instances, lanes=lanes, calls=calls)
+        return service
     plan = {key: value for key, value in asdict(rollout).items() if hasattr(_PLAN, key)}
     plan |= {f"{key}_ms": _ms(rollout, key) for key in _PLAN_DURATIONS}
     variables = dict[str, str]()
@@ -348,13 +360,8 @@ def _service_of(table: ServiceTable) -> DeclaredService:
             if plan[field]:
                 raise Invalid(f"The table also has {field}_env. Remove one of them.", field=field)
             variables[field], plan[field] = variable, os.environ.get(variable, "").strip()
-    return DeclaredService(
-        min_instances=table.min_instances,
-        lanes=lanes,
-        rollout=RolloutPlan(**plan),
-        automatic=rollout.automatic,
-        calls=calls,
-        variables=variables,
+    return replace(
+        service, rollout=RolloutPlan(**plan), automatic=rollout.automatic, variables=variables
     )
 
 
@@ -381,7 +388,11 @@ def table_of(entry: Entry) -> Table:
             rollout = _rollout_table(entry.without_secrets)
             calls = UNSET if entry.calls is None else calls_table(entry.calls)
             return ServiceTable(
-                min_instances=entry.min_instances, lanes=lanes, rollout=rollout, calls=calls
+                min_instances=entry.min_instances,
+                lanes=lanes,
+                mtls=entry.mtls or UNSET,
+                rollout=rollout,
+                calls=calls,
             )
         case DeclaredNamespace():
             return NamespaceTable(lanes=entry.lanes)

@@ -7,6 +7,7 @@ The time before the program starts prolongs every restart, so the client is impo
 """
 
 import os
+import re
 import signal
 import socket
 import sys
@@ -14,7 +15,7 @@ from collections.abc import Awaitable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
@@ -63,6 +64,22 @@ _VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE, "zone":
 """These settings are passed as variables, so that they also apply to the program's own clients."""
 
 
+class _Inbound(NamedTuple):
+    """The options of the inbound proxy."""
+
+    port: int | None
+    open_paths: Sequence[str]
+
+
+def _validate_paths(_: click.Context, _option: object, paths: tuple[str, ...]) -> tuple[str, ...]:
+    for path in paths:
+        if not re.fullmatch(r"/[!-)+-~]{0,1000}", path):
+            raise click.BadParameter(
+                f"{path!r} is not a path. Write one exact path without wildcards, such as /metrics."
+            )
+    return paths
+
+
 class _RunCommand(click.Command):
     """Splits the arguments at ``--``. Click alone would take the program for the optional NAME."""
 
@@ -95,6 +112,28 @@ class _RunCommand(click.Command):
     "a host such as orders.waypost. For fixed ports, see 'waypost proxy'. Can be repeated.",
 )
 @proxy_options
+@click.option(
+    "--mtls",
+    is_flag=True,
+    help="Accept calls with mutual TLS, through a proxy at the instance's address. The program "
+    "should listen on 127.0.0.1. Every caller is admitted until 'waypost secure NAME --enforce'.",
+)
+@click.option(
+    "--mtls-port",
+    type=click.IntRange(0, 65535),
+    metavar="PORT",
+    help="The port of that proxy, or 0 for a free one. A program that listens on all addresses "
+    "needs it. [default: the program's port]",
+)
+@click.option(
+    "--open",
+    "open_paths",
+    multiple=True,
+    metavar="PATH",
+    callback=_validate_paths,
+    help="A path, such as /metrics, that anyone may GET in plaintext while mutual TLS is enforced. "
+    "Can be repeated.",
+)
 @click.option(
     "--linger",
     type=duration,
@@ -142,6 +181,9 @@ def run(
     load_from: str,
     no_patch: tuple[str, ...],
     upstream: tuple[str, ...],
+    mtls: bool,
+    mtls_port: int | None,
+    open_paths: tuple[str, ...],
     **options: Any,
 ) -> int | None:
     """Run the program CMD, and register it as an instance of the service NAME.
@@ -168,13 +210,18 @@ def run(
         key: options.pop(key) for key in ("allow_host", "upstream_ca", "access_log")
     } | options
     settings = None if name is None else settings_of(name, options)
+    if mtls:
+        require_proxy()
+        if options["ttl"] == 0:
+            raise click.UsageError("A permanent instance would outlive --mtls. Remove --ttl 0.")
     upstreams = _open_upstreams(upstream, env)
     sockets = [each for opened in upstreams for each in opened.sockets]
     if settings is None:
         follow = _start_caller(command, env, sockets)
     else:
         number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
-        follow = _start_provider(command, env, sockets, settings, number, load_from)
+        inbound = _Inbound(mtls_port, open_paths) if mtls else None
+        follow = _start_provider(command, env, sockets, settings, number, load_from, inbound)
     caller = name or os.environ.get("WAYPOST_SERVICE") or Path(command[0]).stem
 
     import asyncio
@@ -249,6 +296,7 @@ def _start_provider(
     settings: InstanceSettings,
     stop_signal: int,
     load_from: str,
+    inbound: _Inbound | None,
 ) -> "_Follow":
     """Start a program, which the returned coroutine keeps registered."""
     if load_from:  # The streams of a model server end, so they get the whole drain.
@@ -263,7 +311,12 @@ def _start_provider(
     from waypost._cli.run.program_server import ProgramServer
     from waypost._cli.run.provider import RunCommand
 
-    server = ProgramServer(settings, listener, address.secret, load_from)
+    if inbound is None:
+        server = ProgramServer(settings, listener, address.secret, load_from)
+    else:
+        from waypost._cli.run.mtls import ProtectedServer
+
+        server = ProtectedServer(settings, listener, address.secret, load_from, *inbound)
     return RunCommand(server, ready_socket, stop_signal).run(start)
 
 

@@ -34,6 +34,7 @@ from waypost._serving.sockets import (
     preferred,
     takes_datagrams,
 )
+from waypost.errors import WaypostError
 from waypost.model import LoadReport
 
 _PROBE_S: Final = 0.05
@@ -56,9 +57,11 @@ class ProgramServer(ObservedServer):
 
     Attributes:
         stop_program: The function that ends the program after the drain.
+        on_error: The function that stops the program, and ends the command with an error.
     """
 
     stop_program: Callable[[], Awaitable[None]]
+    on_error: Callable[[WaypostError], None]
 
     def __init__(
         self, settings: InstanceSettings, listener: socket.socket, secret: str, load_from: str

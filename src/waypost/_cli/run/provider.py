@@ -131,7 +131,8 @@ class RunCommand(_Command):
         super().__init__(server, ready_socket)
         self._server, self._stop_signal = server, stop_signal
         self._is_program_stopping = False
-        server.stop_program = self._stop_program
+        self._error: WaypostError | None = None
+        server.stop_program, server.on_error = self._stop_program, self._on_error
 
     async def run(self, start: child.Start) -> child.Program | OSError:
         """Return the program after it has ended, or the error if it cannot be run."""
@@ -147,7 +148,13 @@ class RunCommand(_Command):
             await self._lifecycle.run()
         finally:
             await program.close()
+        if self._error is not None:
+            raise self._error
         return program
+
+    def _on_error(self, error: WaypostError) -> None:
+        self._error = error
+        self._on_signal(signal.SIGTERM)
 
     def registered(self, instance: Instance, library: str) -> None:
         self._report("registered", instance, announcement(instance, library))

@@ -1,0 +1,68 @@
+"""Health checks of a program that only its inbound proxy can reach.
+
+A node never presents a certificate, because tenants choose the targets of checks. It requests a
+secret path of the inbound proxy instead. The proxy probes the program with the nodes' own code, and
+responds with only the result. Intervals, thresholds and timeouts therefore work as for any check.
+"""
+
+import secrets
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._cli.terminal import warn
+from waypost._client.provider.check import Check, CheckDefinition, complete_checks
+from waypost._proxy.inbound.caller import CHECKS_PATH, Probe
+from waypost._server.features.checks.probe import Probes
+from waypost._server.transport.dialer import Dialer
+from waypost.model import Instance
+
+_STATUS_LINES: Final = {
+    "passing": b"200 OK",
+    "warning": b"429 Too Many Requests",
+    "critical": b"503 Service Unavailable",
+}
+_MARGIN_MS: Final = 1_000
+"""How much longer the local probe waits, so that the node sees a timeout as a timeout."""
+
+
+class LocalChecks:
+    """Replaces the checks whose targets are relative to the instance.
+
+    Attributes:
+        for_nodes: The checks to register.
+        probes: The probe for each secret path.
+    """
+
+    def __init__(self, checks: Sequence[Check], program: Instance) -> None:
+        """``program`` is the instance with the address on which the program listens."""
+        self._prober, self._statuses = Probes(Dialer()), dict[str, str]()
+        self.for_nodes, self.probes = list[Check](), dict[bytes, Probe]()
+        for check, local in zip(checks, complete_checks(checks, program), strict=True):
+            target = check.http or check.tcp or check.grpc
+            if isinstance(target, str) and not target.startswith(("/", ":")):
+                self.for_nodes.append(replace(check, id=local.id))
+                continue
+            path = CHECKS_PATH + secrets.token_urlsafe(12)
+            patient = replace(local, timeout_ms=local.probe_timeout_ms + _MARGIN_MS)
+            self.probes[path.encode()] = partial(self._probe, patient)
+            kept = "interval", "timeout", "up_after", "down_after", "deregister_after"
+            self.for_nodes.append(
+                Check(http=path, id=local.id, **{key: getattr(check, key) for key in kept})
+            )
+
+    async def _probe(self, check: CheckDefinition) -> bytes:
+        result = await self._prober.probe(check)
+        if self._statuses.get(check.id, "passing") != result.status != "passing":
+            warn(f"The check {check.id!r} is {result.status}. {result.output[:500]}")
+        self._statuses[check.id] = result.status
+        if result.status == "critical" and not result.is_answered:
+            return b""
+        # The response is not encrypted, so it must not contain the program's.
+        text = result.output
+        if result.http_status:
+            text = f"The program responded with {result.http_status}."
+        head = b"HTTP/1.1 %s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
+        return head % (_STATUS_LINES[result.status], len(body := text.encode())) + body

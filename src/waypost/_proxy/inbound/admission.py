@@ -1,0 +1,167 @@
+"""Knows who may call the service, and tells the registry who has called.
+
+The proxy polls, so a node keeps no state that a failover could lose. Without the registry, the last
+admission holds. It is in the disk cache, so that the proxy can also restart during an outage.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from math import ceil, inf
+from time import monotonic, time
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from waypost._client.consumer.consumer_core import ConsumerCore
+from waypost._client.consumer.credential_cache import CredentialCache
+from waypost._os.tasks import wait_for_event
+from waypost._protocol.access.mutual_tls import (
+    REMEMBERED_S,
+    RENEW_S,
+    Admission,
+    InboundReport,
+    SeenCaller,
+    decode_admission,
+)
+from waypost._protocol.native import wire
+from waypost.errors import WaypostError
+from waypost.model import InstanceId, ServiceName
+
+POLL_S: Final = 2.0
+"""The time between polls, so that a revocation takes effect in five seconds despite a lost poll."""
+_PAUSE_S: Final = 0.1
+"""The minimum time between polls, so that callers cannot flood the registry."""
+_REFRESH_S: Final = 0.4
+"""How long an unknown caller waits for a poll, which is less than any caller's connect timeout."""
+_IDENTITIES_MAX, _ADDRESSES_MAX = 200, 20
+"""The number of callers that are remembered, which keeps a report small."""
+
+
+class Peer(NamedTuple):
+    """The other side of a connection. A plaintext caller has only an address."""
+
+    address: str
+    identity: str = ""
+    stamp: str = ""
+    issuer: object = None
+
+
+class Authorizer:
+    """The admission of one service, and the callers that have been seen.
+
+    Attributes:
+        admission: The latest admission, or None before the first one.
+        error: The error of the latest poll, or None if it has succeeded.
+        is_settled: An event that is set after the first poll, even if that has failed.
+    """
+
+    def __init__(
+        self, core: ConsumerCore, service: ServiceName, on_change: Callable[[], None]
+    ) -> None:
+        self._core, self._service, self._on_change = core, service, on_change
+        self._cache = CredentialCache(core.options, core.cache, ".admission")
+        self._saved: tuple[object, float] = None, -inf
+        """The connection and the time of the latest write to the cache."""
+        self.admission: Admission | None = None
+        self.error: WaypostError | None = None
+        self.is_settled, self._is_due = asyncio.Event(), asyncio.Event()
+        self._next_poll = asyncio.Event()
+        """An event that is set at the end of the next poll that begins."""
+        self._refreshed: set[tuple[str, str]] = set()
+        """The identities and stamps that were missing from the admission after a poll."""
+        self._identities: dict[str, float] = {}
+        self._addresses: dict[str, float] = {}
+        """The time at which each caller was last seen, the oldest first."""
+        self.instance_id: InstanceId = ""
+        self.bypasses: tuple[int, ...] = ()
+        with suppress(msgspec.MsgspecError):
+            self.admission = decode_admission(self._cache.read(self.full_name))
+
+    @property
+    def full_name(self) -> ServiceName:
+        return self._core.namespace.full_name(self._service)
+
+    def admits(self, peer: Peer) -> bool:
+        admission = self.admission
+        assert admission is not None, "The proxy listens only while it has an admission."
+        return not admission.is_enforced or admission.stamps.get(peer.identity) == peer.stamp
+
+    async def refresh_for(self, peer: Peer) -> None:
+        """Wait for a poll, because a caller's identity or its grant may be newer than the last."""
+        key = peer.identity, peer.stamp
+        if key not in self._refreshed and self.error is None:
+            self.poll_now()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_REFRESH_S):
+                    await self._next_poll.wait()
+            self._refreshed.add(key)
+
+    def poll_now(self) -> None:
+        self._is_due.set()
+
+    def note(self, peer: Peer) -> None:
+        """Record that a caller has a connection now."""
+        seen = self._identities if peer.identity else self._addresses
+        if seen.pop(name := peer.identity or peer.address, None) is None:
+            if len(seen) >= (_IDENTITIES_MAX if peer.identity else _ADDRESSES_MAX):
+                # A caller without the grant matters more, because enforcement would cut it off.
+                del seen[min(seen, key=lambda each: self._verdict(each) != "verified")]
+            else:
+                self.poll_now()
+        seen[name] = monotonic()
+
+    def _verdict(self, identity: str) -> Literal["verified", "no grant"]:
+        return "verified" if self.admission and identity in self.admission.stamps else "no grant"
+
+    async def run(self, certificate_age_s: Callable[[], float]) -> None:
+        """Poll until canceled."""
+        while True:
+            ended, self._next_poll = self._next_poll, asyncio.Event()
+            try:
+                async with asyncio.timeout(POLL_S):
+                    await self._poll(max(0, round(certificate_age_s())))
+                self.error = None
+            except TimeoutError:
+                self.error = self._core.channel.unavailable()
+                if self._core.channel.connection is not None:
+                    self._core.channel.leave()
+            except WaypostError as error:
+                self.error = error
+            ended.set()
+            self.is_settled.set()
+            await asyncio.sleep(_PAUSE_S)
+            await wait_for_event(self._is_due, POLL_S - _PAUSE_S)
+
+    async def _poll(self, certificate_age_s: int) -> None:
+        connection = await self._core.channel.connected(patient=False)
+        known, now_s = self.admission.digest if self.admission else b"", monotonic()
+        callers = [
+            *(
+                SeenCaller(e, self._verdict(e), _ago(now_s - at_s))
+                for e, at_s in self._identities.items()
+            ),
+            *(
+                SeenCaller(e, "plaintext", _ago(now_s - at_s))
+                for e, at_s in self._addresses.items()
+            ),
+        ]
+        recent = tuple(each for each in callers if each.ago_s < REMEMBERED_S)
+        report = InboundReport(
+            self.full_name, known, self.instance_id, recent, self.bypasses, certificate_age_s
+        )
+        body = await connection.request(wire.ADMISSION, wire.encode(report))
+        if (admission := decode_admission(body)) is not None:
+            self.admission = admission
+            self._refreshed.clear()
+            self._on_change()
+        # A new connection may have a new credential, and the cache deletes old files.
+        is_saved = self._saved[0] is connection and 0 <= time() - self._saved[1] < RENEW_S
+        if admission is not None or not is_saved:
+            self._saved = connection, time()
+            self._cache.write(self.full_name, wire.encode(self.admission))
+
+
+def _ago(seconds: float) -> int:
+    """Round a time. The proxy notes an open connection every second, which gives 0."""
+    return 0 if seconds < POLL_S else ceil(seconds)

@@ -1,0 +1,113 @@
+"""Tells a caller in its own protocol why its connection does not reach the program.
+
+Only refused connections are parsed as HTTP, and nothing of them is forwarded.
+"""
+
+import asyncio
+import re
+from typing import Final
+
+from waypost._net.connection import Connection, Connections
+from waypost._net.http import grpc
+from waypost._net.http.h1_server import Http1Server
+from waypost._net.http.h2_server import Http2Server
+from waypost._net.http.stream import HTTP2_PREFACE, Part, Request, ServerStream, StreamError
+from waypost._net.tunnel import TunnelEnd
+from waypost._protocol.access import mutual_tls
+from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER
+from waypost._proxy.errors import ProxyError, response_of
+
+_DISCARD_S: Final = 2.0
+"""How long input is discarded after a response, because a reset could overtake the response."""
+_HTTP2_S: Final = 1.0
+"""How long a refused HTTP/2 connection accepts streams. The caller's next one is decided anew."""
+_REFUSED_S_MAX: Final = 10.0
+"""How long a refused caller may take to send its request and to read the response."""
+_HTTP1_REQUEST: Final = re.compile(rb"[A-Z-]{1,20} (/|\*|https?://)")
+
+
+def protocol_of(received: bytes) -> str:
+    """Return the ALPN name for the first bytes of a plaintext connection, or ""."""
+    if received.startswith(HTTP2_PREFACE[:8]):
+        return mutual_tls.HTTP2
+    return mutual_tls.HTTP1 if _HTTP1_REQUEST.match(received) else ""
+
+
+def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = "") -> None:
+    """Take over a connection, and send an error.
+
+    With the instance's ``target``, the response lets a Waypost caller try another instance.
+    """
+    if caller.transport.is_closing():
+        return
+    if protocol not in (mutual_tls.HTTP1, mutual_tls.HTTP2):
+        status = mutual_tls.UNAVAILABLE if target else mutual_tls.DENIED
+        send_and_close(caller, b"%s %s\n" % (status, error.text.encode()))
+        return
+    (alone := Connections()).is_stopping = True
+    server = (_Http1Refusal if protocol == mutual_tls.HTTP1 else _Http2Refusal)(alone)
+    server.reason = error, target
+    caller.set_reading(True)
+    server.replace(caller)
+    server.timers = [caller.loop.call_later(_REFUSED_S_MAX, server.transport.abort)]
+    if protocol == mutual_tls.HTTP2:
+        server.timers.append(caller.loop.call_later(_HTTP2_S, server.close_if_idle))
+    server.data_received(caller.input)
+
+
+def send_and_close(caller: Connection, data: bytes) -> None:
+    caller.write(data)
+    caller.write_eof()
+    caller.open_connections.discard(caller)
+    caller.set_reading(True)
+    if not caller.transport.is_closing():
+        caller.transport.set_protocol(asyncio.Protocol())
+        caller.loop.call_later(_DISCARD_S, caller.transport.abort)
+
+
+class _Refusing(Connection):
+    reason: tuple[ProxyError, str]
+    timers: list[asyncio.TimerHandle]
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        for each in self.timers:  # They would keep the connection in memory.
+            each.cancel()
+
+    def accept(self, stream: ServerStream) -> None:
+        stream.receiver = _Responder(stream, *self.reason)
+
+
+class _Http1Refusal(_Refusing, Http1Server):
+    pass
+
+
+class _Http2Refusal(_Refusing, Http2Server):
+    pass
+
+
+class _Responder:
+    """Responds to the head of a request with an error."""
+
+    def __init__(self, stream: ServerStream, error: ProxyError, target: str) -> None:
+        self._stream, self._error, self._target = stream, error, target
+
+    def on_part(self, part: Part[Request]) -> None:
+        if part.head is None:
+            return
+        response = response_of(self._error, part.head)
+        if self._target and (head := response.head) is not None:
+            head.set(REJECTED_HEADER.encode(), self._target.encode())
+            if not grpc.is_grpc(part.head):
+                head.status, head.reason = MISDIRECTED, b"Misdirected Request"
+        self._stream.send(response)
+        self._stream.abort()
+
+    def on_error(self, error: StreamError) -> None:
+        pass
+
+    def on_writable(self) -> None:
+        pass
+
+    def on_half_close(self) -> None:
+        pass
