@@ -5,8 +5,9 @@ import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.net.http.HttpTimeoutException;
 import java.time.Duration;
+import java.util.concurrent.locks.LockSupport;
 
-/** Sends $CALLS GETs and as many POSTs to $ORDERS_URL, and prints a line for each. */
+/** Sends $CALLS GETs and as many POSTs to $ORDERS_URL, and prints a line for each. It pauses for $PAUSE_MS, if that is set. */
 public class Caller {
     static final HttpClient CLIENT = HttpClient.newHttpClient();
 
@@ -22,6 +23,7 @@ public class Caller {
     static void repeat(HttpRequest request) {
         for (int calls = Integer.parseInt(System.getenv("CALLS")); calls > 0; calls--) {
             System.out.println(request.method() + " " + call(request));
+            LockSupport.parkNanos(Long.parseLong(System.getenv().getOrDefault("PAUSE_MS", "0")) * 1_000_000);
         }
     }
 

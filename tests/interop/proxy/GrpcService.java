@@ -54,7 +54,8 @@ public class GrpcService {
     var echo =
         ServerServiceDefinition.builder("test.Echo")
             .addMethod(WHO, ServerCalls.asyncUnaryCall(GrpcService::who));
-    var address = new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
+    var host = System.getenv().getOrDefault("HOST", "127.0.0.1");
+    var address = new InetSocketAddress(host, Integer.parseInt(System.getenv("PORT")));
     NettyServerBuilder.forAddress(address).addService(echo.build()).build().start().awaitTermination();
   }
 }

@@ -1,4 +1,5 @@
 // Sends $CALLS GETs and as many POSTs to $ORDERS_URL, and prints a line for each.
+// It pauses for $PAUSE_MS after a call, if that is set.
 package main
 
 import (
@@ -31,6 +32,8 @@ func repeat(method, body string, done chan<- bool) {
 			result = err.Error()
 		}
 		fmt.Println(method, result)
+		pause, _ := time.ParseDuration(os.Getenv("PAUSE_MS") + "ms")
+		time.Sleep(pause)
 	}
 	done <- true
 }

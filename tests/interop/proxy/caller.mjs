@@ -1,5 +1,6 @@
 // Sends $CALLS GETs and as many POSTs to $ORDERS_URL, and prints a line for each.
-const { CALLS, ORDERS_URL, TIMEOUT_S } = process.env;
+// It pauses for $PAUSE_MS after a call, if that is set.
+const { CALLS, ORDERS_URL, PAUSE_MS, TIMEOUT_S } = process.env;
 
 async function repeat(method, body) {
   for (let i = 0; i < CALLS; i++) {
@@ -10,6 +11,7 @@ async function repeat(method, body) {
     } catch (error) {
       console.log(method, error.name === "TimeoutError" ? "timeout" : `${error} ${error.cause}`);
     }
+    if (PAUSE_MS) await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
   }
 }
 

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"log"
 	"net"
 	"os"
@@ -43,7 +44,7 @@ func who(_ any, stream grpc.ServerStream) error {
 }
 
 func main() {
-	listener, err := net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT"))
+	listener, err := net.Listen("tcp", cmp.Or(os.Getenv("HOST"), "127.0.0.1")+":"+os.Getenv("PORT"))
 	if address := os.Getenv("CATALOG_ADDR"); err == nil && address != "" {
 		catalog, err = grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	}

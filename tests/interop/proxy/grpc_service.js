@@ -2,7 +2,7 @@
 // It responds with $NAME, or fails if $FAILS is set. With $CATALOG_ADDR, it calls that address instead.
 const grpc = require("@grpc/grpc-js");
 
-const { CATALOG_ADDR, FAILS, NAME, PORT } = process.env;
+const { CATALOG_ADDR, FAILS, HOST = "127.0.0.1", NAME, PORT } = process.env;
 const same = (bytes) => bytes;
 const method = {
   path: "/test.Echo/Who", requestStream: false, responseStream: false,
@@ -20,6 +20,6 @@ function who(call, respond) {
 
 const server = new grpc.Server();
 server.addService(Echo.service, { who });
-server.bindAsync(`127.0.0.1:${PORT}`, grpc.ServerCredentials.createInsecure(), (error) => {
+server.bindAsync(`${HOST}:${PORT}`, grpc.ServerCredentials.createInsecure(), (error) => {
   if (error) throw error;
 });

@@ -18,16 +18,14 @@ import grpc
 import httpx2
 import pytest
 
-from tests.support.clients.xds import programs as xds
+from tests.interop.proxy.mutual_tls import grpc_commands
 from tests.support.clients.xds.secured_cluster import HOSTS, SecuredCluster
-from tests.support.downloads import go_program, java_class_path, node_command
 from tests.support.ports import free_port
 from tests.support.processes import Process
 from tests.support.waiting import TIMEOUT_S, poll_until
 
 pytestmark = pytest.mark.timeout(900)  # The first run downloads and compiles the programs.
 
-HERE = Path(__file__).parent
 LANGUAGES = ("go", "java", "node")
 WAIT_S = 3 * TIMEOUT_S
 """Three nodes and seven programs share the CPU, and some steps need a thousand calls."""
@@ -129,13 +127,7 @@ class Shop(contextlib.ExitStack):
 
 @pytest.fixture(scope="module")
 def commands(tmp_path_factory: pytest.TempPathFactory) -> Commands:
-    class_path = java_class_path(xds.HERE / "pom.xml", HERE / "GrpcService.java")
-    directory = tmp_path_factory.mktemp("node")
-    return {
-        "go": [go_program(HERE / "grpc_service.go", xds.GRPC_GO)],
-        "java": [*xds.SMALL_JAVA, "-cp", class_path, "GrpcService"],
-        "node": node_command(directory, HERE / "grpc_service.js", *xds.GRPC_JS),
-    }
+    return grpc_commands(tmp_path_factory.mktemp("node"))
 
 
 @pytest.fixture
