@@ -85,8 +85,8 @@ class Deployment:
             for listener in (HTTPS, SHORT_HTTPS)
             for size in (SMALL, MEDIUM, LARGE)
         ]
-        self.certificate, key = processes.certificate(",".join([f"IP:{HOSTS[0]}", *names]))
-        self._start_nginx(processes, key)
+        self.certificate, self.key = processes.certificate(",".join([f"IP:{HOSTS[0]}", *names]))
+        self._start_nginx(processes)
         secret = processes.enter_context(tls.secret_option())
         node = processes.enter_context(ours(*secret, *tls.HIGH_LIMITS))
         address = tls.enforce(node.native, secret)
@@ -125,21 +125,31 @@ class Deployment:
             finally:
                 process.kill()
 
-    def _start_nginx(self, processes: Processes, key: str) -> None:
+    def start_waypost(self, processes: Processes, *arguments: str) -> int:
+        """Start a command of Waypost, and return its process id."""
+        variables = (f"{name}={value}" for name, value in self.environment.items())
+        return processes.start("env", *variables, sys.executable, "-m", "waypost", *arguments).pid
+
+    def nginx_command(self, directory: Path, servers: dict[Listener, list[str]]) -> list[str]:
+        """Write a configuration with the addresses of each listener, and return the command."""
         lines = [
             "daemon off; master_process off; pid nginx.pid; error_log stderr;",
             "events { worker_connections 16384; }",
             "http { access_log off; keepalive_requests 1000000; ssl_protocols TLSv1.3;",
-            f"ssl_certificate {self.certificate}; ssl_certificate_key {key};",
+            f"ssl_certificate {self.certificate}; ssl_certificate_key {self.key};",
         ]
         kinds = "client_body", "proxy", "fastcgi", "uwsgi", "scgi"
         lines += [f"{kind}_temp_path temp;" for kind in kinds]  # The default paths need root.
-        for listener in HTTP, HTTPS, SHORT_HTTPS:
-            port, option = self.ports[listener], "ssl" if listener.scheme == "https" else ""
-            lines += ["server {", *(f"listen {host}:{port} {option};" for host in HOSTS)]
+        for listener, addresses in servers.items():
+            option = "ssl" if listener.scheme == "https" else ""
+            lines += ["server {", *(f"listen {address} {option};" for address in addresses)]
             # The body is 1 if the request is the first on its connection.
             lines += [f"keepalive_timeout {listener.idle_s};", "return 200 $connection_requests; }"]
-        directory = processes.directory
         (directory / "nginx.conf").write_text("\n".join([*lines, "}"]))
-        processes.start(installed("nginx", "nginx-light"), "-p", str(directory), "-c", "nginx.conf")
-        wait_for((directory / "nginx.pid").exists, "nginx")
+        return [installed("nginx", "nginx-light"), "-p", str(directory), "-c", "nginx.conf"]
+
+    def _start_nginx(self, processes: Processes) -> None:
+        listeners = HTTP, HTTPS, SHORT_HTTPS
+        servers = {each: [f"{host}:{self.ports[each]}" for host in HOSTS] for each in listeners}
+        processes.start(*self.nginx_command(processes.directory, servers))
+        wait_for((processes.directory / "nginx.pid").exists, "nginx")

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from benchmarks.calls.deployment import HOSTS, Deployment, Listener
+from benchmarks.calls.deployment import HOSTS, HTTP, Deployment, Listener
 from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
 from tests.support.clients.xds.programs import envoy_program
@@ -39,10 +39,33 @@ class Sidecar(NamedTuple):
         return False
 
 
+def sidecar(
+    deployment: Deployment, listener: Listener, size: int
+) -> contextlib.AbstractContextManager[Sidecar]:
+    return _running(_cluster(deployment, listener, size), {})
+
+
 @contextlib.contextmanager
-def sidecar(deployment: Deployment, listener: Listener, size: int) -> Iterator[Sidecar]:
+def mutual_tls_pair(deployment: Deployment) -> Iterator[tuple[Sidecar, Sidecar]]:
+    """Run the sidecars of a caller and of one instance, which both parse HTTP as in a mesh."""
+    certificate, key = {"filename": deployment.certificate}, {"filename": deployment.key}
+    context = {
+        "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
+        "tls_certificates": [{"certificate_chain": certificate, "private_key": key}],
+        "validation_context": {"trusted_ca": certificate},
+    }
+    chain = _tls("Downstream", common_tls_context=context, require_client_certificate=True)
+    cluster = _cluster(deployment, HTTP, 1)
+    with _running(cluster, chain) as inner:
+        cluster |= _tls("Upstream", common_tls_context=context)
+        with _running(cluster | _assignment([("127.0.0.1", inner.port)]), {}) as outer:
+            yield outer, inner
+
+
+@contextlib.contextmanager
+def _running(cluster: dict[str, Any], chain: dict[str, Any]) -> Iterator[Sidecar]:
     (port,) = free_ports(1)
-    resources = {"listeners": [_listener(port)], "clusters": [_cluster(deployment, listener, size)]}
+    resources = {"listeners": [_listener(port, chain)], "clusters": [cluster]}
     with Processes() as processes:
         (processes.directory / "envoy.json").write_text(json.dumps({"static_resources": resources}))
         options = "-c envoy.json --concurrency 1 --log-level warning --disable-hot-restart"
@@ -51,7 +74,7 @@ def sidecar(deployment: Deployment, listener: Listener, size: int) -> Iterator[S
         yield envoy
 
 
-def _listener(port: int) -> dict[str, Any]:
+def _listener(port: int, chain: dict[str, Any]) -> dict[str, Any]:
     retries = {"retry_on": "connect-failure,reset,gateway-error", "num_retries": 2}
     route = {"match": {"prefix": "/"}, "route": {"cluster": "service", "retry_policy": retries}}
     manager = _typed(
@@ -60,12 +83,11 @@ def _listener(port: int) -> dict[str, Any]:
         route_config={"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
         http_filters=[{"name": "router", "typed_config": _typed("filters.http.router.v3.Router")}],
     )
-    chain = {"filters": [{"name": "http", "typed_config": manager}]}
+    chain = chain | {"filters": [{"name": "http", "typed_config": manager}]}
     return _address("127.0.0.1", port) | {"filter_chains": [chain]}
 
 
 def _cluster(deployment: Deployment, listener: Listener, size: int) -> dict[str, Any]:
-    endpoints = [{"endpoint": _address(host, deployment.ports[listener])} for host in HOSTS[:size]]
     kind = "upstreams.http.v3.HttpProtocolOptions"
     version = "http2" if listener.scheme == "grpc" else "http"
     options = _typed(
@@ -78,12 +100,12 @@ def _cluster(deployment: Deployment, listener: Listener, size: int) -> dict[str,
         "name": "service",
         "lb_policy": "LEAST_REQUEST",
         "outlier_detection": {},
-        "load_assignment": {"cluster_name": "service", "endpoints": [{"lb_endpoints": endpoints}]},
+        **_assignment([(host, deployment.ports[listener]) for host in HOSTS[:size]]),
         "typed_extension_protocol_options": {f"envoy.extensions.{kind}": options},
     }
     if listener.scheme == "https":
-        context = _typed(
-            "transport_sockets.tls.v3.UpstreamTlsContext",
+        cluster |= _tls(
+            "Upstream",
             sni=listener.service(size),
             auto_sni_san_validation=True,
             common_tls_context={
@@ -91,8 +113,17 @@ def _cluster(deployment: Deployment, listener: Listener, size: int) -> dict[str,
                 "validation_context": {"trusted_ca": {"filename": deployment.certificate}},
             },
         )
-        cluster["transport_socket"] = {"name": "tls", "typed_config": context}
     return cluster
+
+
+def _assignment(addresses: list[tuple[str, int]]) -> dict[str, Any]:
+    group = {"lb_endpoints": [{"endpoint": _address(*each)} for each in addresses]}
+    return {"load_assignment": {"cluster_name": "service", "endpoints": [group]}}
+
+
+def _tls(side: str, **fields: object) -> dict[str, Any]:
+    context = _typed(f"transport_sockets.tls.v3.{side}TlsContext", **fields)
+    return {"transport_socket": {"name": "tls", "typed_config": context}}
 
 
 def _typed(kind: str, **fields: object) -> dict[str, Any]:

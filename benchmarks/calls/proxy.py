@@ -5,7 +5,6 @@ The proxies take turns in each round. Envoy and HAProxy have one thread and a fi
 
 import re
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -33,9 +32,10 @@ GRPC_TARGETS = {BUSY: 0.85, ALONE: 1.0}
 
 @contextmanager
 def _proxies(deployment: Deployment, listener: Listener) -> Iterator[dict[str, Sidecar]]:
+    deployment.service(listener, SMALL)
     with Processes() as processes, sidecar(deployment, listener, SMALL) as envoy:
         proxies = {
-            "Waypost": _waypost(deployment, processes, listener),
+            "Waypost": start_waypost(deployment, processes, listener.service(SMALL)),
             "Envoy": envoy,
             "HAProxy": _haproxy(deployment, processes, listener),
         }
@@ -50,7 +50,7 @@ def compare(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> I
             proxy.call(1_000)
         results: dict[str, list[Figures]] = {name: [] for name in proxies}
         for _ in range(rounds):
-            _, direct_us = _load(HOSTS[0], deployment.ports[HTTP], 1)
+            _, direct_us = load(HOSTS[0], deployment.ports[HTTP], 1)
             for name, proxy in proxies.items():
                 results[name].append(_measure(proxy, direct_us))
     with_units = {
@@ -58,7 +58,7 @@ def compare(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> I
         for name, figures in results.items()
     }
     yield Table("A local proxy", with_units, {})
-    yield _relative_to_envoy(results, TARGETS)
+    yield relative_to_envoy(results, TARGETS)
 
 
 def compare_grpc(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> Iterator[Table]:
@@ -81,21 +81,18 @@ def compare_grpc(deployment: Deployment, _libraries: Sequence[str], rounds: int)
             _, *rows = ([measure(each) for each in proxies.values()] for _ in range(rounds + 1))
     results = dict(zip(proxies, map(list, zip(*rows, strict=True)), strict=True))
     yield Table("CPU time per gRPC call, µs", results, {})
-    yield _relative_to_envoy(results, GRPC_TARGETS)
+    yield relative_to_envoy(results, GRPC_TARGETS)
 
 
-def _relative_to_envoy(results: dict[str, list[Figures]], targets: Figures) -> Table:
+def relative_to_envoy(results: dict[str, list[Figures]], targets: Figures) -> Table:
     pairs = zip(results["Waypost"], results["Envoy"], strict=True)
     ratios = [{row: ours[row] / theirs[row] for row in targets} for ours, theirs in pairs]
     return Table("Relative to Envoy", {"Waypost": ratios}, targets)
 
 
-def _waypost(deployment: Deployment, processes: Processes, listener: Listener) -> Sidecar:
-    deployment.service(listener, SMALL)
+def start_waypost(deployment: Deployment, processes: Processes, upstream: str) -> Sidecar:
     (port,) = free_ports(1)
-    variables = (f"{name}={value}" for name, value in deployment.environment.items())
-    command = sys.executable, "-m", "waypost", "proxy", f"{listener.service(SMALL)}:{port}"
-    return Sidecar(processes.start("env", *variables, *command).pid, port)
+    return Sidecar(deployment.start_waypost(processes, "proxy", f"{upstream}:{port}"), port)
 
 
 def _haproxy(deployment: Deployment, processes: Processes, listener: Listener) -> Sidecar:
@@ -111,17 +108,17 @@ def _haproxy(deployment: Deployment, processes: Processes, listener: Listener) -
 
 def _measure(proxy: Sidecar, direct_us: float) -> Figures:
     before_ns = processor_ns(proxy.pid)
-    requests, _ = _load("127.0.0.1", proxy.port, CONNECTIONS)
+    requests, _ = load("127.0.0.1", proxy.port, CONNECTIONS)
     return {
         CPU: (processor_ns(proxy.pid) - before_ns) / 1000 / requests,
-        LATENCY: _load("127.0.0.1", proxy.port, 1)[1] - direct_us,
+        LATENCY: load("127.0.0.1", proxy.port, 1)[1] - direct_us,
         MEMORY: rss_mb(proxy.pid) * 1e6 / 2**20,
     }
 
 
-def _load(host: str, port: int, connections: int) -> tuple[int, float]:
+def load(host: str, port: int, connections: int, *options: str) -> tuple[int, float]:
     """Send requests for a second. Return their number, and their median latency in µs."""
-    options = f"--threads 1 --connections {connections} --duration 1 --latency".split()
+    options += (*f"--threads 1 --connections {connections} --duration 1 --latency".split(),)
     command = [installed("wrk", "wrk"), *options, f"http://{host}:{port}/"]
     report = subprocess.check_output(command, text=True)
     assert not re.search("Non-2xx|Socket errors", report), report

@@ -9,7 +9,7 @@ from functools import partial
 from benchmarks import capacity, deployed, etcd, failover, hosting, load, overload, servers
 from benchmarks.against import ROOT, Build
 from benchmarks.balancing.__main__ import p99_ms
-from benchmarks.calls import LIBRARIES, parts, proxy
+from benchmarks.calls import LIBRARIES, mutual_tls, parts, proxy
 from benchmarks.calls.deployment import Deployment
 from benchmarks.calls.report import Table, format_table
 from benchmarks.deployed import report
@@ -114,6 +114,11 @@ def _grpc(rounds: int) -> Pages:
         return _tables(*proxy.compare_grpc(Deployment(processes), (), rounds))
 
 
+def _mtls(rounds: int) -> Pages:
+    with Processes() as processes:
+        return _tables(*mutual_tls.compare(Deployment(processes), LIBRARIES, rounds))
+
+
 def _hosting(rounds: int) -> Pages:
     return _tables(*hosting.compare({"Added by `waypost run`": sys.executable}, rounds))
 
@@ -172,6 +177,7 @@ SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "calls": (_calls, 3),
     "proxy": (_proxy, 5),
     "grpc": (_grpc, 5),
+    "mtls": (_mtls, 5),
     "hosting": (_hosting, 3),
     "balancing": (_balancing, 3),
     "failover": (_failover, 5),
