@@ -30,6 +30,7 @@ full_packages=(
   /usr/bin/pg_ctlcluster=postgresql # the database guide
   redis-server=redis-server  # Celery's broker
   systemd-analyze=systemd    # the unit and the scripts of the deploy guides
+  tcpdump=tcpdump            # shows that calls are encrypted
   jq=jq                      # the script for Nomad in docs/how-to/deploy-versions.md
   vde_plug=vdeplug           # delayed links between sites
   wirefilter=vde-wirefilter
