@@ -64,6 +64,7 @@ BODIES: dict[int, object] = {
     wire.TRAFFIC: ("pay", 5_000, {"orders": [("o-1", "", (1, 1))]}),
     wire.ATTEMPTS: {"attempts": [{"service": "orders", "status": 503}]},
     wire.READY: ("orders", "1"),
+    wire.ADMISSION: ("orders", b""),
     wire.CLUSTER: admin_wire.ClusterRequest("status"),
     wire.BACKUP: "default",
     wire.ACCESS: admin_wire.AccessRequest("list"),
