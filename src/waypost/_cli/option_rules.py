@@ -72,7 +72,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--mtls", "NAME"),
         Needs("--mtls-port --open", "--mtls"),
     ),
-    "secure": (Excludes("--back", "--enforce --anyway"), Needs("--namespace", "SERVICE")),
+    "secure": (Excludes("--back", "--enforce"), Needs("--namespace", "SERVICE")),
     "serve": (
         # A member may have etcd credentials, because its cluster can switch to etcd later.
         Needs("--etcd-ca --etcd-cert --etcd-user", "--etcd --data-dir"),
