@@ -3,17 +3,10 @@
 import os
 import sys
 from contextlib import suppress
-from pathlib import Path
-from typing import Final
+
+from waypost._os.supervision import parents, status_of
 
 _PARENT, _USER_TIME, _SYSTEM_TIME = 1, 11, 12
-_PROC: Final = Path("/proc")
-
-
-def parents() -> dict[int, int]:
-    """Return the parent of each process. The result is empty without /proc."""
-    pids = [int(each.name) for each in _PROC.glob("[0-9]*")]
-    return {pid: int(fields[_PARENT]) for pid in pids if (fields := _status_of(pid))}
 
 
 def descendants() -> list[int]:
@@ -30,7 +23,7 @@ def descendants() -> list[int]:
 
 def is_descendant(pid: int) -> bool:
     """Return True if a Linux process descends from this one."""
-    while pid != os.getpid() and (fields := _status_of(pid)):
+    while pid != os.getpid() and (fields := status_of(pid)):
         pid = int(fields[_PARENT])
     return pid == os.getpid()
 
@@ -42,12 +35,4 @@ def cpu_time(pid: int) -> float:
 
         with suppress(psutil.Error):
             return sum(psutil.Process(pid).cpu_times()[:2])
-    return sum(map(int, _status_of(pid)[_USER_TIME : _SYSTEM_TIME + 1]))
-
-
-def _status_of(pid: int) -> list[bytes]:
-    """Return the fields that follow the name of a process, or none if it has exited."""
-    try:
-        return (_PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return []
+    return sum(map(int, status_of(pid)[_USER_TIME : _SYSTEM_TIME + 1]))

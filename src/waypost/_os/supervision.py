@@ -1,0 +1,205 @@
+"""The loop of the supervisor of ``waypost run``, once ``_cli/run/supervisor.py`` has started it.
+
+This file runs as a script in a new interpreter, which needs a quarter of the memory of the forked
+one. It must import nothing from Waypost. It also avoids ``contextlib``, ``enum`` and ``typing``.
+"""
+
+# ruff: noqa: PTH123, PTH208 - pathlib alone would add a third to the memory
+
+import os
+import select
+import sys
+import time
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import signal
+    from collections.abc import Callable
+else:
+    import _signal as signal
+
+END_S_MAX = 5.0
+"""The grace period between SIGTERM and SIGKILL if ``waypost run`` dies before the program.
+
+The period is short, because the program is no longer registered and its replacement will need the
+same port.
+"""
+
+
+class Supervision:
+    """Follows a running program. Every signal must be blocked."""
+
+    def __init__(self, wrapper: int, program: int) -> None:
+        """``wrapper`` is the descriptor of the socket, and ``program`` is a process id."""
+        self._wrapper, self._program = wrapper, program
+        self._has_wrapper = self._is_running = True
+        self._kill_at: float | None = None
+        try:
+            self._terminal = os.open("/dev/tty", os.O_RDONLY)
+        except OSError:
+            self._terminal = -1
+
+    def run(self) -> None:
+        """Supervise the program until it and all of its descendants have exited."""
+        _set_name()
+        woken, waking = os.pipe()
+        os.set_blocking(waking, False)
+        signal.set_wakeup_fd(waking, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+        while self._reap():
+            sources = [woken, self._wrapper] if self._has_wrapper else [woken]
+            ready, _, _ = select.select(sources, [], [], self._time_left())
+            if woken in ready:
+                os.read(woken, 4096)
+            if self._wrapper in ready:
+                self._receive()
+            if self._kill_at is not None and time.monotonic() >= self._kill_at:
+                # Send SIGKILL on every iteration of the loop. Killing a process orphans its
+                # children, which the supervisor then adopts and must kill too.
+                self._send_to_all(signal.SIGKILL)
+        if sys.platform != "linux":
+            send_signal(os.killpg, self._program, signal.SIGTERM)
+
+    def _time_left(self) -> float | None:
+        left = 0.0 if self._kill_at is None else self._kill_at - time.monotonic()
+        return left if left > 0 else None
+
+    def _receive(self) -> None:
+        try:
+            received = os.read(self._wrapper, 64)
+        except ConnectionError:
+            received = b""
+        for byte in received:
+            if byte == signal.SIGKILL:
+                self._kill_at = 0.0
+            elif byte in (signal.SIGTSTP, signal.SIGCONT) or (
+                byte == signal.SIGINT and self._is_running and self._has_terminal(os.getpgrp())
+            ):
+                # A terminal sends these signals to the whole process group, so shells and
+                # launchers such as uv do not forward them.
+                send_signal(os.killpg, self._program, byte)
+            else:
+                self._send(byte)
+        if not received:
+            self._has_wrapper = False
+            self._send(signal.SIGTERM)
+            # Also send SIGCONT, because a suspended process cannot handle SIGTERM.
+            self._send(signal.SIGCONT)
+            self._kill_at = time.monotonic() + END_S_MAX
+
+    def _send(self, number: int) -> None:
+        """Send a signal to the program's main process.
+
+        If the main process has exited, send the signal to its remaining descendants instead.
+        """
+        if self._is_running:
+            send_signal(os.kill, self._program, number)
+        else:
+            self._send_to_all(number)
+
+    def _send_to_all(self, number: int) -> None:
+        for pid in children():
+            send_signal(os.kill, pid, number)
+        if sys.platform != "linux":
+            send_signal(os.killpg, self._program, number)
+
+    def _reap(self) -> bool:
+        """Reap exited children, and return True if any children are still running."""
+        status = None
+        are_any_left = True
+        while are_any_left:
+            try:
+                pid, ended = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+            except ChildProcessError:
+                are_any_left = False
+                continue
+            if pid == 0:
+                break
+            if pid != self._program:
+                continue
+            if os.WIFSTOPPED(ended):
+                self._on_suspended(pid, os.WSTOPSIG(ended))
+            else:
+                self._pass_terminal(pid, os.getpgrp())
+                self._is_running = False
+                status = os.waitstatus_to_exitcode(ended)
+        if status is not None:
+            self._report(f"ended {status} {int(are_any_left)}")
+            if not self._has_wrapper:
+                # The program may have been a shell, which does not forward SIGTERM to its children.
+                # Send SIGTERM to the remaining children directly.
+                self._send_to_all(signal.SIGTERM)
+        return are_any_left
+
+    def _on_suspended(self, program: int, number: int) -> None:
+        """Give the program the terminal if it needs it, or suspend the wrapper along with it."""
+        wrapper = os.getpgrp()
+        if number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal >= 0:
+            if self._pass_terminal(wrapper, program) or self._has_terminal(program):
+                send_signal(os.killpg, program, signal.SIGCONT)
+            else:  # The shell runs the command in the background.
+                send_signal(os.killpg, wrapper, number)
+        elif number == signal.SIGTSTP and self._pass_terminal(program, wrapper):
+            send_signal(os.killpg, wrapper, number)
+
+    def _has_terminal(self, group: int) -> bool:
+        try:
+            return os.tcgetpgrp(self._terminal) == group
+        except OSError:
+            return False
+
+    def _pass_terminal(self, old_group: int, new_group: int) -> bool:
+        """Change the foreground process group. Return False if it was not ``old_group``."""
+        if not self._has_terminal(old_group):
+            return False
+        try:
+            os.tcsetpgrp(self._terminal, new_group)
+        except OSError:
+            return False
+        return True
+
+    def _report(self, line: str) -> None:
+        try:
+            os.write(self._wrapper, f"{line}\n".encode())
+        except OSError:  # The wrapper has already exited.
+            return
+
+
+def send_signal(kill: "Callable[[int, int], None]", pid: int, number: int) -> None:
+    try:
+        kill(pid, number)
+    except (ProcessLookupError, PermissionError):
+        return
+
+
+def children() -> list[int]:
+    """Return the children of this process. The result is empty without /proc."""
+    return [pid for pid, parent in parents().items() if parent == os.getpid()]
+
+
+def parents() -> dict[int, int]:
+    """Return the parent of each process. The result is empty without /proc."""
+    pids = map(int, filter(str.isdigit, os.listdir("/proc") if os.access("/proc", os.R_OK) else ()))
+    return {pid: int(fields[1]) for pid in pids if (fields := status_of(pid))}
+
+
+def status_of(pid: int) -> list[bytes]:
+    """Return the fields that follow the name of a process (proc(5)), or none if it has exited."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return file.read().rpartition(b")")[2].split()
+    except OSError:
+        return []
+
+
+def _set_name() -> None:
+    try:
+        with open("/proc/self/comm", "wb") as file:
+            file.write(b"waypost-superv")
+    except OSError:
+        return
+
+
+if __name__ == "__main__":
+    Supervision(*map(int, sys.argv[1:])).run()
