@@ -28,7 +28,7 @@ from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.garbage import collect_garbage, tune_gc
+from waypost._server.runtime.garbage import Collector, tune_gc
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Instance, Query
 
@@ -241,7 +241,7 @@ def main(*shapes: str) -> None:
         print(f"audit log: the longest iteration {runner.run(audit_stall_ms(Path(name))):.0f} ms")
     for shape in shapes or SHAPES:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.get_loop().create_task(collect_garbage(lambda: 0))
+            runner.get_loop().call_soon(Collector, lambda: 0)
             found = runner.run(stalls(shape, COUNT, longest_stall_ms))
         print(
             f"{shape}: {len(found)} operations, the longest iteration {max(found.values()):.0f} ms"

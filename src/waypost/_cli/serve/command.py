@@ -50,7 +50,7 @@ from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
-from waypost._server.runtime.garbage import collect_garbage, tune_gc
+from waypost._server.runtime.garbage import Collector, tune_gc
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import WaypostError
 
@@ -371,12 +371,10 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
     connections = server.registry.connection_tracker.present
-    collecting = asyncio.create_task(collect_garbage(lambda: len(connections)))
-    server.node.problems.watch(collecting, "garbage collection")
+    Collector(lambda: len(connections))
     notify_systemd("READY=1")
     await stopping.wait()
     notify_systemd("STOPPING=1")
-    collecting.cancel()
     try:
         async with asyncio.timeout(STOP_S_MAX):
             await server.stop()

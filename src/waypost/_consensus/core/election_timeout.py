@@ -34,10 +34,11 @@ The period is long so that the election timeout does not shrink again between oc
 class ElectionTimeout:
     """The election timeout of one member."""
 
-    __slots__ = ("_before", "_election", "_until", "_worst", "limit")
+    __slots__ = ("_before", "_election", "_planned", "_until", "_worst", "limit")
 
-    def __init__(self, election: Ns) -> None:
-        self._election = election
+    def __init__(self, election: Ns, planned: Ns = 0) -> None:
+        """``planned`` is subtracted from each gap, so that rare heartbeats delay no failover."""
+        self._election, self._planned = election, planned
         self._worst: Ns = 0
         self._before: Ns = 0
         self._until: Ns = 0
@@ -48,6 +49,7 @@ class ElectionTimeout:
         """Record that a message arrived after a gap of ``silence`` nanoseconds."""
         if silence > LONGEST * self._election:
             return  # Ignore the gap, because it indicates an outage rather than a pause.
+        silence -= self._planned
         if now >= self._until:
             self._before, self._worst = self._worst, 0
             self._until = now + SAMPLES_MAX * self._election

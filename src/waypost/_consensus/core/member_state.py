@@ -72,7 +72,9 @@ class MemberState:
         self.peers = tuple(sorted(nid for nid in epoch.members if nid != me))
         self.quorum = majority(len(epoch.members))
         self.settings = settings
-        self.election_timeout = ElectionTimeout(settings.election)
+        self.election_timeout = ElectionTimeout(
+            settings.election, settings.heartbeat - settings.stagger
+        )
         self.random = random
         self.now = now
         self._started = now
@@ -136,7 +138,7 @@ class MemberState:
         """True if the hard state has been waiting for the disk for more than one heartbeat."""
         journal = self.journal
         return (
-            not journal.hard_state_is_durable and journal.waited(self.now) > self.settings.heartbeat
+            not journal.hard_state_is_durable and journal.waited(self.now) > self.settings.stagger
         )
 
     def echo_of(self, timestamp: Ns) -> int:

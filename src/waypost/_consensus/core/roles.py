@@ -171,7 +171,7 @@ class Roles(ABC):
             return
         follower.leader_is_connected = False
         rank = sum(other < state.me for other in state.peers if other != nid)
-        soon = state.now + int((rank + state.random() / 2) * state.settings.heartbeat)
+        soon = state.now + int((rank + state.random() / 2) * state.settings.stagger)
         self._election_at = min(self._election_at, soon)
 
     # Campaigning
@@ -404,7 +404,7 @@ class Roles(ABC):
         follower.on_append(message)
         state = self._state
         if not follower.leader_is_connected:
-            soon = state.now + int(state.random() * state.settings.heartbeat)
+            soon = state.now + int(state.random() * state.settings.stagger)
             self._election_at = min(self._election_at, soon)
 
     def _reject(self, follower: Follower, message: Append) -> None:
@@ -435,7 +435,7 @@ class Roles(ABC):
         self._follower = Follower(state, leader.ballot, 0)
         self._reset_election_timer()
         if soon:
-            self._election_at = state.now + int(state.random() * state.settings.heartbeat)
+            self._election_at = state.now + int(state.random() * state.settings.stagger)
 
     def _defer_to(self, ballot: Ballot) -> None:
         """Stop leading or campaigning, because another candidate has a higher ballot."""

@@ -17,7 +17,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     A member that has lost contact with the leader starts an election after a random delay between
     one and two timeouts. The default follows the recommendation in the Raft paper.
     """
-    heartbeat: Ns = 30 * _MS
+    heartbeat: Ns = 50 * _MS
     """The interval between the leader's heartbeats.
 
     The interval must not exceed a third of the election timeout, so that losing one or two
@@ -62,6 +62,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     Additional reads fail immediately. This bounds memory use while the quorum is unreachable.
     """
+
+    @property
+    def stagger(self) -> Ns:
+        """The time between candidates that do not wait for the election timeout."""
+        return min(self.heartbeat, self.election // 5)
 
     def __post_init__(self) -> None:
         assert 0 < 3 * self.heartbeat <= self.election, (

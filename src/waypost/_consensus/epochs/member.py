@@ -164,6 +164,11 @@ class Member:
         )
 
     @property
+    def members(self) -> dict[Nid, Peer]:
+        """The value of ``status.epoch.members``, which periodic work needs without the rest."""
+        return {} if (newest := self._known.newest) is None else newest.members
+
+    @property
     def fresh(self) -> Ns:
         """The value of ``status.fresh``, which reads need more often than the rest."""
         core = self._log.core

@@ -21,6 +21,7 @@ from waypost._protocol.native.frames import encode_frame
 from waypost._server.cluster.bootstrap import send_request
 from waypost._server.cluster.second_registry import CLAIM_EVERY_S, send_claim
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest, Claim
 from waypost._server.transport.peers import Peers
@@ -75,7 +76,7 @@ class MemberSearch:
         me, keys = self._peers.me, self._peers.keys
         sending: dict[int, asyncio.Task[None]] = {}
         while True:
-            await asyncio.sleep(CLAIM_EVERY_S)
+            await wakeups().sleep(CLAIM_EVERY_S)
             sending = {nid: task for nid, task in sending.items() if not task.done()}
             for nid, peer in self._missing().items():
                 if nid not in sending and (address := self.address_of(nid, peer.address)):
@@ -98,7 +99,7 @@ class MemberSearch:
                         address,
                     )
                 was_foreign = is_foreign
-            await asyncio.sleep(POLL_EVERY_S)
+            await wakeups().sleep(POLL_EVERY_S)
             is_connected = any(hello.address == address for hello in self._peers.present)
             is_due = bool(self._missing()) and not is_connected
 

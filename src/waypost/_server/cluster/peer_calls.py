@@ -178,6 +178,8 @@ class PeerCalls:
             )
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, mistake))
         else:
+            if not call.request_id:
+                return  # The response to a one-way call would only wake up the peer.
             response = CallResponse(call.request_id, body)
             await self._send_response(src, CALL_RESPONSE, peer_frames.encode(response))
 

@@ -5,7 +5,6 @@ and then one log entry activates it. An open cluster gets its first secret in th
 secret itself is never written to the log.
 """
 
-import asyncio
 import contextlib
 from typing import Final
 
@@ -22,6 +21,7 @@ from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipa
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport.peer_frames import Admitted, Invited, encode
 from waypost._server.transport.peers import Peers
 from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
@@ -251,7 +251,7 @@ class ClusterSecurity:
         """Periodically record the keys of new and removed nodes while this node is the leader."""
         was_due = False
         while True:
-            await asyncio.sleep(RECORD_EVERY_S)
+            await wakeups().sleep(RECORD_EVERY_S)
             # Record a change only after it has been pending for two consecutive iterations. The
             # delay lets a removed node respond to the removal request before its key is revoked.
             is_due = self._engine.can_append and bool(self._unrecorded())

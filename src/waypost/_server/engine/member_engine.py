@@ -26,6 +26,7 @@ from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
 from waypost._server.runtime.tasks import cancel_all
+from waypost._server.runtime.wakeups import wakeups
 from waypost.errors import CorruptData, StorageFailed, Unavailable, WaypostError
 
 P = ParamSpec("P")
@@ -100,7 +101,7 @@ class MemberEngine:
         self._file_loss = ""
         self._is_stopping = False
         self._failure: BaseException | None = None
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._wakeups = asyncio.get_running_loop(), wakeups()
         self._alarm = Alarm(time_of_member.clock, self._tick)
         self._disk: DiskThread | None = None
         if storage is not None:
@@ -173,7 +174,7 @@ class MemberEngine:
     def members(self) -> dict[int, Peer]:
         """The members by node id. A diskless node on an external log is one while it runs."""
         external = self._external
-        return self._member.status.epoch.members if external is None else external.members
+        return self._member.members if external is None else external.members
 
     @property
     def serving(self) -> set[str]:
@@ -516,6 +517,7 @@ class MemberEngine:
         self._sink.settled()
         self._alarm.set(self._member.deadline)
         self._maybe_snapshot()
+        self._wakeups.share(self._loop)
 
     # Results and failures
 

@@ -11,6 +11,10 @@ LATE_NS: Final = 5_000_000
 
 The threshold is well above the normal timer jitter of about 1 ms.
 """
+_IMMINENT_NS: Final = 60_000_000
+"""How soon an outdated alarm would wake a follower before its next heartbeat."""
+_ROUNDING_NS: Final = 1_000_000
+"""uvloop counts whole milliseconds, so an alarm without this margin would often fire too early."""
 
 
 class MemberTime:
@@ -45,13 +49,16 @@ class Alarm:
         self._is_stopped = False
 
     def set(self, deadline_ns: int) -> None:
-        """Schedule the alarm for ``deadline_ns``, unless it is already set to fire earlier."""
-        if deadline_ns >= self._at_ns or self._is_stopped:
+        """Schedule the alarm for ``deadline_ns``. An earlier alarm stays, unless it is imminent."""
+        if deadline_ns == self._at_ns or self._is_stopped:
+            return
+        now_ns = self._clock()
+        if deadline_ns > self._at_ns and not 0 < self._at_ns - now_ns < _IMMINENT_NS:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._at_ns = deadline_ns
-        wait_s = max(0, deadline_ns - self._clock()) / 1e9
+        wait_s = (deadline_ns - now_ns + _ROUNDING_NS) / 1e9 if deadline_ns > now_ns else 0
         self._timer = self._loop.call_later(wait_s, self._ring)
 
     def stop(self) -> None:

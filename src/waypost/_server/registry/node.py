@@ -117,8 +117,10 @@ class Node:
         self._failure: WaypostError | None = None
         self.ticker = Ticker(
             lambda: self.problems.guard(self.tick),
+            lambda: self.problems.guard(self._check_leases),
             lambda late_ns: self.liveness.stalled(late_ns, clock()),
         )
+        self.sessions.on_due = self._check_leases_at
         self.commands_applied = 0
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add_readiness(self.restore.problems)
@@ -221,11 +223,14 @@ class Node:
 
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply a committed entry, respond to its clients, and notify the watchers."""
-        applied = self.replica.committed(index, payload, request_id)
+        # After a failure, the writes of a batch that is still in flight have been refused already.
+        applied = self.replica.committed(index, payload, 0 if self._failure else request_id)
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied)
         if not self.problems.guard(self.liveness.applied, applied):
             self.problems.guard(self.liveness.reconcile, self.clock())
+        if applied.silenced:
+            self.ticker.check_leases_after(0)  # The leader may evict the instances at once.
         if applied.attributed and self.audit_trail is not None:
             self.problems.guard(self.audit_trail.applied, index, applied)
         if applied.has_new_access:
@@ -370,7 +375,7 @@ class Node:
         self.problems.tick(now)
         self.freshness.tick(now)
         self.restore.tick()
-        self.problems.guard(self.liveness.tick, now)
+        self.problems.guard(self._check_leases)
         self.awaited.extend(self.writes.tick(now) / 1e9)
         if self.audit_trail is not None:
             self.problems.guard(self.audit_trail.tick)
@@ -379,6 +384,13 @@ class Node:
         self.observers.tick(now)
         for callback in self.on_tick:
             self.problems.guard(callback)
+
+    def _check_leases(self) -> None:
+        self.liveness.tick(now_ns := self.clock())
+        self._check_leases_at(self.liveness.next_due_ns(now_ns))
+
+    def _check_leases_at(self, due_ns: int) -> None:
+        self.ticker.check_leases_after(max(0, due_ns - self.clock()) / 1e9)
 
     # Status
 

@@ -1,6 +1,7 @@
 """The scheduling of work on the event loop.
 
 ``scheduler`` shares each iteration of the loop between clients, and ``chunking`` splits long loops
-into slices. ``ticker`` runs periodic work, ``garbage`` schedules the garbage collector, and
-``problems`` collects the failures of components and background tasks.
+into slices. ``wakeups`` decides when an idle node wakes, and ``ticker`` runs its periodic work.
+``garbage`` schedules the garbage collector, ``imports`` loads rarely used code, and ``problems``
+collects the failures of components and background tasks.
 """

@@ -2,14 +2,14 @@
 
 Python starts a collection when allocations exceed deallocations by a threshold. Blocking queries
 free as many objects as they allocate, so the young generations can grow to a million objects
-unnoticed, and collecting them takes most of a second. A node therefore collects them on a timer.
+unnoticed, and collecting them takes most of a second. A node therefore collects them whenever it
+has used a certain amount of CPU time, which an idle node rarely does.
 
 A full collection cannot be split. It runs while it is cheap, and otherwise only when the heap has
 grown more than the open connections can explain. It then runs at once if the heap has doubled, and
 at most every ``FULL_S`` if the growth is smaller.
 """
 
-import asyncio
 import gc
 import sys
 from collections import deque
@@ -17,8 +17,10 @@ from collections.abc import Callable
 from time import monotonic, thread_time
 from typing import Final
 
+from waypost._server.runtime.scheduler import scheduler
+
 YOUNG_S: Final = 0.025
-"""The interval between collections of the young generations.
+"""The CPU time between collections of the young generations.
 
 Collecting objects takes less time than creating them, so the interval bounds the pause.
 """
@@ -29,10 +31,11 @@ Closed connections leave reference cycles behind. Without these collections, a n
 clients would grow for hours, until its heap had doubled.
 """
 _YOUNG_THRESHOLD: Final = 10_000
-"""The threshold for automatic collections, which only matters while the timer cannot fire."""
+"""The threshold for automatic collections, which only matters during one long callback."""
 _NEVER: Final = 2**31 - 1
-_CHECK_EVERY: Final = 40
-"""The number of young collections after which the heap is measured, which takes a millisecond."""
+_CHECK_S: Final = 1.0
+_CHECK_EVERY: Final = 5
+"""The time and the young collections between measurements of the heap, which take 1 ms each."""
 _CHEAP_S: Final = 0.02
 """The expected pause below which a full collection counts as cheap."""
 _BLOCK_S: Final = 0.3e-6
@@ -73,18 +76,37 @@ def is_full_collection_due(
     return unexplained > (_GROWTH_BLOCKS if since_s >= FULL_S else last_blocks)
 
 
-async def collect_garbage(connections: Callable[[], int]) -> None:
-    """Collect garbage until canceled. ``connections`` returns the number of open connections."""
-    last_blocks, last_s, last_at_s = sys.getallocatedblocks(), 0.0, monotonic()
-    counts = deque[int](maxlen=_PEAK_CHECKS)
-    while True:
-        for _ in range(_CHECK_EVERY):
-            await asyncio.sleep(YOUNG_S)
-            gc.collect(1)
-        counts.append(connections())
-        blocks, since_s = sys.getallocatedblocks(), monotonic() - last_at_s
-        if is_full_collection_due(blocks, last_blocks, last_s, max(counts), since_s):
+class Collector:
+    """Collects the garbage of the running event loop, once it has been created."""
+
+    def __init__(self, connections: Callable[[], int]) -> None:
+        """``connections`` returns the number of open connections."""
+        self._connections, self._counts = connections, deque[int](maxlen=_PEAK_CHECKS)
+        self._young_cpu_s, self._young_count, self._checked_s = thread_time(), 0, monotonic()
+        self._full_blocks, self._full_s, self._full_at_s = (
+            sys.getallocatedblocks(),
+            0.0,
+            monotonic(),
+        )
+        scheduler().on_measured = self._collect_if_due
+
+    def _collect_if_due(self, cpu_s: float) -> None:
+        if cpu_s - self._young_cpu_s < YOUNG_S:
+            return
+        gc.collect(1)
+        self._young_count += 1
+        if self._young_count >= _CHECK_EVERY and monotonic() - self._checked_s >= _CHECK_S:
+            self._young_count, self._checked_s = 0, monotonic()
+            self._check_heap()
+        self._young_cpu_s = thread_time()
+
+    def _check_heap(self) -> None:
+        self._counts.append(self._connections())
+        blocks, since_s = sys.getallocatedblocks(), monotonic() - self._full_at_s
+        if is_full_collection_due(
+            blocks, self._full_blocks, self._full_s, max(self._counts), since_s
+        ):
             began_s = thread_time()
             gc.collect()
-            last_blocks, last_s = sys.getallocatedblocks(), thread_time() - began_s
-            last_at_s = monotonic()
+            self._full_blocks, self._full_s = sys.getallocatedblocks(), thread_time() - began_s
+            self._full_at_s = monotonic()

@@ -77,6 +77,8 @@ class Scheduler:
         self._stalls_s = [0.0, 0.0]
         """The longest iteration of the previous window and of the current window."""
         self._window_end_s = 0.0
+        self.on_measured: Callable[[float], None] | None = None
+        """A callback for the thread's CPU time, which runs often while the event loop is busy."""
 
     @property
     def longest_stall_s(self) -> float:
@@ -154,7 +156,7 @@ class Scheduler:
         self._check_at_s = perf_counter() + TIME_SLICE_S
 
     def _iterate(self) -> None:
-        self._measure()
+        self.measure()
         self._is_scheduled = False
         if self.is_busy:
             self._schedule()
@@ -166,7 +168,7 @@ class Scheduler:
                         break
         self._begin_slice()
 
-    def _measure(self) -> None:
+    def measure(self) -> None:
         """Record the CPU time since the last call, which includes at least one whole iteration."""
         now_s, cpu_s = perf_counter(), thread_time()
         if now_s > self._window_end_s:
@@ -174,6 +176,8 @@ class Scheduler:
         if self._iterated_cpu_s is not None:
             self._stalls_s[1] = max(self._stalls_s[1], cpu_s - self._iterated_cpu_s)
         self._iterated_cpu_s = cpu_s
+        if self.on_measured is not None:
+            self.on_measured(cpu_s)
 
 
 _schedulers: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Scheduler]()

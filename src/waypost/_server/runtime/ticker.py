@@ -1,4 +1,4 @@
-"""Run a node's periodic work and detect stalls of the event loop."""
+"""Run a node's periodic work, check its leases when they are due, and detect stalls."""
 
 import asyncio
 import logging
@@ -6,58 +6,70 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._server.runtime.scheduler import scheduler
+from waypost._server.runtime.wakeups import EARLY_S, wakeups
 
 log = logging.getLogger("waypost.server")
 
-TICK_S: Final = 0.05
-"""The tick interval, which determines how precisely leases expire.
-
-The interval is much shorter than the shortest lease, but long enough that an idle node uses little
-CPU time.
-"""
+TICK_S: Final = 0.25
+"""The interval of the periodic work, which is short enough for a person not to notice it."""
 STALL_S: Final = 0.5
-"""The delay after which a late tick counts as a stall of the event loop.
+"""How long the event loop may be blocked before that counts as a stall.
 
 The node cannot receive renewals during a stall, so all leases are extended after the stall.
 """
 
 
 class Ticker:
-    """A periodic timer that reports when it fires late. Its callbacks must not raise."""
+    """Calls ``tick`` periodically, and ``check_leases`` on request. They must not raise."""
 
-    def __init__(self, tick: Callable[[], object], on_stall: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        tick: Callable[[], object],
+        check_leases: Callable[[], object],
+        on_stall: Callable[[int], None],
+    ) -> None:
         """Create a stopped timer. ``on_stall`` receives the length of a stall in nanoseconds."""
-        self._tick = tick
-        self._on_stall = on_stall
-        self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
-        self._ticked_s = 0.0
+        self._tick, self._check_leases, self._on_stall = tick, check_leases, on_stall
+        self._loop, self._wakeups = asyncio.get_running_loop(), wakeups()
+        self._is_running = False
+        self._awake_s = 0.0
         self.scheduler = scheduler()
         self.stalls = 0
 
     def start(self) -> None:
         """Schedule the first tick."""
-        self._ticked_s = self._loop.time()
-        self._timer = self._loop.call_later(TICK_S, self._on_timer)
+        self._is_running, self._awake_s = True, self._loop.time()
+        self._wakeups.call_within(0, self._on_tick)
 
     def stop(self) -> None:
-        """Cancel the next tick."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        """Cancel the next tick and the next check."""
+        self._is_running = False
+        self._wakeups.cancel(self._on_tick)
+        self._wakeups.cancel(self._on_lease_due)
 
-    def _on_timer(self) -> None:
-        # Detect stalls with the event loop's clock, because tests may fake the node's clock.
+    def check_leases_after(self, delay_s: float) -> None:
+        """Request a check. A later request is ignored, so each check must request the next one."""
+        if self._is_running and delay_s < 2 * TICK_S:
+            self._wakeups.call_by(self._loop.time() + delay_s + EARLY_S, self._on_lease_due)
+
+    def _on_tick(self) -> None:
+        self._wakeups.call_within(TICK_S, self._on_tick)
+        self._notice_stall()
+        self._tick()
+
+    def _on_lease_due(self) -> None:
+        self._notice_stall()
+        self._check_leases()
+
+    def _notice_stall(self) -> None:
+        # Use the event loop's clock, because tests may fake the node's clock.
         now_s = self._loop.time()
-        late_s = now_s - self._ticked_s - TICK_S
-        if late_s > STALL_S:
+        gap_s, self._awake_s = now_s - self._awake_s, now_s
+        # A stall may have begun at any time during the sleep, so the leases get the whole gap.
+        if gap_s > STALL_S:
+            self._on_stall(int(gap_s * 1e9))
+        if gap_s - TICK_S > STALL_S:
             self.stalls += 1
             log.warning(
-                "The event loop stalled for %.1f s. All leases are extended by that time.", late_s
+                "The event loop stalled for %.1f s. All leases are extended by that time.", gap_s
             )
-            self._on_stall(int(late_s * 1e9))
-        self._ticked_s = now_s
-        self.scheduler.has_time()  # This makes the scheduler measure the recent iterations.
-        self._tick()
-        if self._timer is not None:
-            self._timer = self._loop.call_later(TICK_S, self._on_timer)

@@ -40,6 +40,7 @@ from waypost._server.pki.node_keys import (
     peer_credentials,
     require_secret,
 )
+from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     PEER_BYTES_MAX,
@@ -180,7 +181,7 @@ class Peers:
         self._refused: deque[str] = deque(maxlen=_REFUSALS_MAX)
         self._loop = asyncio.get_running_loop()
         self._is_closing = False
-        self._timer = self._loop.call_later(PING_S, self._on_timer)
+        wakeups().call_within(PING_S, self._on_timer)
 
     # Connection management
 
@@ -465,12 +466,12 @@ class Peers:
                 inbound.abort()
                 if nid in self._links:
                     self._links[nid].abort()
-        self._timer = self._loop.call_later(PING_S, self._on_timer)
+        wakeups().call_within(PING_S, self._on_timer)
 
     async def close(self) -> None:
         """Flush the queued frames and close all connections."""
         self._is_closing = True
-        self._timer.cancel()
+        wakeups().cancel(self._on_timer)
         links = [*self._links.values(), *self._successors.values()]
         self._links, self._successors = {}, {}
         for link in links:

@@ -31,7 +31,7 @@ async def register_with_each_api(server: LocalServer, host: str, **options: Any)
         "leaseInfo": {"durationInSecs": 1},
     }
     nacos = {"serviceName": "orders", "ip": host, "port": 2, "metadata": SHORT_LEASE}
-    rest = {"host": host, "port": 3, "ttl": 2}
+    rest = {"host": host, "port": 3, "ttl": 1}
     await server.request("/nacos/v1/ns/instance", method="POST", params=nacos, **options)
     await server.request(
         "/eureka/apps/ORDERS", 204, method="POST", json={"instance": eureka}, **options

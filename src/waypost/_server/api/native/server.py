@@ -21,6 +21,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority, scheduler
+from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport.port import NativePort
 
 _IDLE_CHECK_S: Final = 1.0
@@ -228,7 +229,7 @@ class NativeServer:
         addresses, unchanged = self._node.client_addresses, 0
         while True:
             due = loop.time() + _IDLE_CHECK_S
-            await asyncio.sleep(_IDLE_CHECK_S)
+            await wakeups().sleep(_IDLE_CHECK_S)
             # If clients are being moved to other nodes, notify the next batch now. Otherwise,
             # clients that fail to move would hold up the rest.
             self._send_going(LEAVING_MAX)

@@ -18,6 +18,7 @@ from waypost._server.features.checks.silent_ports import PORTS_PER_S
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.sessions.port_evidence import PortEvidence
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.wakeups import wakeups
 from waypost._server.tenants import in_turns
 from waypost.errors import WaypostError
 from waypost.model import NO_PORT, InstanceKey, Silence
@@ -57,7 +58,7 @@ class ExpiredPorts:
         node = self._node
         async with asyncio.TaskGroup() as group:
             while True:
-                await asyncio.sleep(_ROUND_S)
+                await wakeups().sleep(_ROUND_S)
                 leads = node.writes.leads and not node.is_cut_off
                 keys = cooperatively(list(node.catalog.services.silent) if leads else [])
                 self._ports = {key: port async for key in keys if (port := self._port_of(key))}

@@ -86,12 +86,6 @@ from waypost.model import Revision, ServiceName
 
 log = logging.getLogger("waypost.health_checks")
 
-TICK_S: Final = 0.25
-"""How often to check which members are alive and whether this node has a quorum.
-
-The interval is much shorter than ``CONTACT_TIMEOUT_NS``, so polling barely delays the detection of
-a failed member.
-"""
 SCAN_S_MIN: Final = 0.002
 """The minimum delay before scanning for changed checks. The delay batches changes into one scan."""
 SCAN_SHARE: Final = 20
@@ -180,7 +174,6 @@ class CheckRunner:
         self._tasks: set[asyncio.Task[None]] = set()
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scan_duration_s = 0.0
-        self._tick: asyncio.TimerHandle | None = None
         self._is_cut_off = False
         self._proposals = Proposals(node, lambda: self._is_cut_off, self._probe_in)
         self._ttls = TtlChecks(node, self._proposals)
@@ -201,6 +194,7 @@ class CheckRunner:
         for entry in self._roster.entries.values():
             self._reaper.restart(entry, after_outage=True)
         self._on_tick()
+        self._node.on_tick.append(self._on_tick)
 
     async def stop(self) -> None:
         """Cancel all timers and probes. This has no effect if the runner is not running."""
@@ -208,9 +202,9 @@ class CheckRunner:
         if self._applied in observers.on_applied:
             observers.on_applied.remove(self._applied)
             observers.check_events.listeners.remove(self._changed)
-        for timer in (self._tick, self._scan_timer):
-            if timer is not None:
-                timer.cancel()
+            self._node.on_tick.remove(self._on_tick)
+        if self._scan_timer is not None:
+            self._scan_timer.cancel()
         for entry in self._roster.entries.values():
             self._stop_check(entry)
         for lane in self._lanes:
@@ -230,7 +224,6 @@ class CheckRunner:
             self._scan_timer = self._loop.call_later(delay_s, self._scan)
 
     def _on_tick(self) -> None:
-        self._tick = self._loop.call_later(TICK_S, self._on_tick)
         living = self._live_members()
         if living != self._living:
             self._living = living

@@ -19,6 +19,7 @@ from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.wakeups import wakeups
 from waypost.model import InstanceId, InstanceKey, ServiceName, is_pickable
 
 ROUND_S: Final = 5.0
@@ -88,7 +89,7 @@ class CallFaults:
     async def _run(self) -> None:
         node = self._node
         while True:
-            await asyncio.sleep(ROUND_S)
+            await wakeups().sleep(ROUND_S)
             failed = await self._reachability.repeat_failed(_TESTS_PER_ROUND)
             own = [key async for key in cooperatively(failed) if self._is_unreached(key)]
             if own:

@@ -7,9 +7,9 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice, repeat
-from statistics import median
 from typing import Final
 
+from waypost._balance._averages import median
 from waypost._os.open_files import files_max
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.agents import AgentSurvey
@@ -46,11 +46,11 @@ _FILE_SAMPLES: Final = 100
 """The number of descriptors to check, which estimates the share in use to about one percent."""
 _SAMPLE_NS: Final = 1_000_000_000
 """The interval between samples of a counter, which bounds the number of samples in the window."""
-_SCAN_STEPS: Final = 1_000
-"""The number of instances to examine per tick, which takes about 2 ms."""
+_SCAN_STEPS: Final = 5_000
+"""The number of instances to examine per tick, which takes about 10 ms."""
 _STEPS_PER_SERVICE: Final = 10
 """The number of instances that take as long to examine as the rest of a service's state."""
-_SCAN_PAUSE_TICKS: Final = 10
+_SCAN_PAUSE_TICKS: Final = 2
 """The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
 _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
@@ -150,10 +150,14 @@ class Monitor:
             self._survey_at_ns = self._node.clock() + _SURVEY_NS
 
     def _continue_scan(self) -> None:
+        scheduler().run(self._scan_for_a_tick())
+
+    def _scan_for_a_tick(self) -> Iterator[None]:
         # Work faster if there is a backlog, so that the set of changed services stays bounded.
         for is_done in islice(self._scan, _SCAN_STEPS + len(self._changed) // 10):
             if is_done:
                 return
+            yield
 
     def _scan_changed(self) -> Iterator[bool | None]:
         """Judge the services that may have changed, in small steps. Yield True to end a tick."""

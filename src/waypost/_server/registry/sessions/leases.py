@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol
 
+from waypost._consensus.core.contract import FOREVER
 from waypost._protocol.native.commands import Command, Expire, Suspect
 from waypost._protocol.native.wire import PINGS_PER_LEASE
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
@@ -145,6 +146,8 @@ class OwnedSessions:
         """
         self._heap: list[tuple[int, int, str, Attachment]] = []
         self._pushes = 0
+        self.on_due: Callable[[int], None] = lambda _: None
+        """A callback for ``next_due_ns``, whenever that becomes earlier."""
         self.test_port: Callable[[OwnedSession], None] | None = None
         """Starts a test that calls ``port_tested``. Without it, a lost connection means death."""
 
@@ -321,6 +324,11 @@ class OwnedSessions:
                 held.silent.grace_until_ns = now_ns + held.ttl_ns
                 self._push(held, held.silent.grace_until_ns)
 
+    @property
+    def next_due_ns(self) -> int:
+        """The time at which ``tick`` has something to do."""
+        return self._heap[0][0] if self._heap else FOREVER
+
     def tick(self, now_ns: int) -> None:
         """Ping idle clients, and report the sessions that are silent or dead."""
         while self._heap and self._heap[0][0] <= now_ns:
@@ -357,6 +365,8 @@ class OwnedSessions:
         self._pushes += 1
         held.due_ns = at
         heapq.heappush(self._heap, (at, self._pushes, held.id, held.attachment))
+        if self._heap[0][0] == at:
+            self.on_due(at)
         if len(self._heap) > 4 * len(self._held) + _STALE_MAX:
             self._forget_stale()
 

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from waypost._consensus.core.contract import FOREVER
 from waypost._protocol.access.credentials import RENEWAL_GRACE_MS
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.commands import (
@@ -42,6 +43,8 @@ SWEEP_NS: Final = 1_000_000_000
 
 Without this limit, the leader could propose such an entry on every tick.
 """
+_SWEEP_STEP_NS: Final = 10_000_000
+"""The least time between two steps of the sweeper, which leaves most of the time for clients."""
 MOVE_NS: Final = 2_000_000_000
 """How often a node without a quorum redirects its clients to other nodes.
 
@@ -173,6 +176,13 @@ class Liveness:
             self._sweeper.tick(catalog, writes.cluster_ms(now_ns), serving_ms)
         else:
             self._sweeper.stop()
+
+    def next_due_ns(self, now_ns: int) -> int:
+        """Return the time of the next ``tick`` that must not wait for the node's periodic work."""
+        if self._was_cut_off:
+            return FOREVER
+        is_sweeping = self._writes.leads and self._writes.catalog.services.silent
+        return min(self.sessions.next_due_ns, now_ns + _SWEEP_STEP_NS if is_sweeping else FOREVER)
 
     def end_outage(self, now_ns: int) -> None:
         """Restart all leases if the node has regained its quorum since the last call."""

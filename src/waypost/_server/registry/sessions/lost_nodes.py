@@ -18,8 +18,8 @@ from waypost._protocol.native.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import Report
 
-LOOK_NS: Final = 250_000_000
-"""How often the leader checks for unreachable nodes. The interval is half of the shortest lease."""
+LOOK_NS: Final = 125_000_000
+"""The least time between checks for unreachable nodes, which is short enough for every tick."""
 LIST_AGAIN_NS: Final = 5_000_000_000
 """How often the leader reloads the list of an unreachable node's sessions.
 

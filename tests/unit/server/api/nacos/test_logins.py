@@ -115,6 +115,7 @@ async def test_instance_outlives_an_expired_token(
 ):
     monkeypatch.setattr("waypost._server.api.nacos.connected_client.LEASE_MS", 1_000)
     node, peer = nacos.server.node, await logged_in(nacos, "shop")
+    node.sessions.test_port = None  # The closed port would end the instance at once.
     await peer.register("shop", 1)
 
     await administer(nacos.server, "rotate", "shop", sha256=sha256_of("new"), ms=1)

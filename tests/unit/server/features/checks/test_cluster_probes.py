@@ -17,6 +17,7 @@ from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.schedule import second_s
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime import ticker
 from waypost.errors import Unavailable
 from waypost.model import Instance
 
@@ -93,7 +94,7 @@ class TwoMembers:
 @pytest.fixture
 async def members(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TwoMembers]:
     monkeypatch.setattr(runner_module, "next_s", lambda check, fraction: 0.06)
-    monkeypatch.setattr(runner_module, "TICK_S", 0.01)
+    monkeypatch.setattr(ticker, "TICK_S", 0.01)
     node = await open_node(NodeConfig(), on_fatal=lambda error: None)
     members, registry = TwoMembers(node), NodeRegistry(node)
     monkeypatch.setattr(node.freshness, "is_cut_off", lambda: members.is_cut_off)

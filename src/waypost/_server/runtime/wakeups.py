@@ -1,0 +1,101 @@
+"""Decide when a node wakes up for its periodic work.
+
+After a sleep, the processor's caches are cold, so a wake-up costs more than the work that it does.
+A member of a cluster wakes up for every heartbeat anyway. Periodic work therefore runs with the
+last heartbeat before its deadline. Without heartbeats, one timer runs all work that is due soon.
+
+Use the event loop's own timers for a timeout, and for anything that must not happen early.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextvars import Context
+from math import inf
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from waypost._server.runtime.problems import report_to_loop
+from waypost._server.runtime.scheduler import scheduler
+
+EARLY_S: Final = 0.055
+"""How early a callback may run. The value is a little longer than the heartbeat interval."""
+
+
+class Wakeups:
+    """The shared timer of one event loop. Use ``wakeups()`` to get it."""
+
+    def __init__(self) -> None:
+        self._deadlines_s: dict[Callable[[], object], float] = {}
+        self._next_s = inf
+        """The earliest deadline, for which ``_timer`` is set."""
+        self._timer: asyncio.Handle | None = None
+        self._scheduler, self._measured_s = scheduler(), 0.0
+
+    def call_by(self, deadline_s: float, callback: Callable[[], object]) -> None:
+        """Run a callback once, at most ``EARLY_S`` before a time of the event loop's clock.
+
+        If the callback is already waiting, the earlier deadline applies.
+        """
+        if deadline_s < self._deadlines_s.get(callback, inf):
+            self._deadlines_s[callback] = deadline_s
+            if deadline_s < self._next_s:
+                self._set_timer()
+
+    def call_within(self, delay_s: float, callback: Callable[[], object]) -> None:
+        self.call_by(asyncio.get_running_loop().time() + delay_s, callback)
+
+    def cancel(self, callback: Callable[[], object]) -> None:
+        if self._deadlines_s.pop(callback, None) == self._next_s:
+            self._set_timer()
+
+    async def sleep(self, delay_s: float) -> None:
+        """Wait between two rounds of periodic work."""
+        is_due = asyncio.Event()
+        self.call_within(delay_s, is_due.set)
+        try:
+            await is_due.wait()
+        finally:
+            self.cancel(is_due.set)
+
+    def share(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Use the current wake-up for the work that is due soon, after its own output has left."""
+        now_s = loop.time()
+        if now_s + EARLY_S >= self._next_s and self._timer is not None:
+            self._timer.cancel()
+            self._timer, self._next_s = None, -inf
+            loop.call_soon(self._run, context=Context())
+        elif now_s - self._measured_s > EARLY_S:
+            self._measured_s = now_s
+            self._scheduler.measure()  # A follower without clients never uses the scheduler.
+
+    def _set_timer(self) -> None:
+        if self._next_s == -inf:
+            return  # ``_run`` sets the timer when it ends.
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._next_s = None, min(self._deadlines_s.values(), default=inf)
+        if self._deadlines_s:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_at(self._next_s, self._run, context=Context())
+
+    def _run(self) -> None:
+        self._timer, self._next_s = None, -inf
+        until_s = asyncio.get_running_loop().time() + EARLY_S
+        self._scheduler.measure()
+        for callback in [each for each, at_s in self._deadlines_s.items() if at_s <= until_s]:
+            try:
+                if self._deadlines_s.pop(callback, None) is not None:
+                    callback()
+            except Exception as error:  # noqa: BLE001 - the other callbacks must still run
+                report_to_loop(error)
+        self._next_s = inf
+        self._set_timer()
+
+
+_wakeups: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Wakeups]()
+
+
+def wakeups() -> Wakeups:
+    """Return the shared timer of the running event loop."""
+    loop = asyncio.get_running_loop()
+    return _wakeups.get(loop) or _wakeups.setdefault(loop, Wakeups())
