@@ -18,7 +18,8 @@ from typing import Literal, NamedTuple
 from unittest.mock import patch
 
 from waypost import Balancer
-from waypost._balance import DEFAULT_POLICY, Outcome, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import CallRouter, router_of
 from waypost._calls.loops import AsyncCall
 from waypost._calls.route import Route
@@ -26,6 +27,7 @@ from waypost._client.consumer.service import LiveService
 from waypost._client.core import ClientCore
 from waypost._client.settings.options import ConnectOptions
 from waypost._os.client_thread import ClientLoop
+from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost.model import Instance, Query
 
 FAULT_S, STALL_S = 3.0, 6.0

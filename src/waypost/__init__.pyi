@@ -1,4 +1,4 @@
-from waypost._balance import Candidate, Choice, PolicyName
+from waypost._balance.explanation import Candidate, Choice
 from waypost._calls.balancer import Balancer
 from waypost._calls.report import AttemptReport, CallReport, explain
 from waypost._calls.request import CallRequest
@@ -18,6 +18,7 @@ from waypost._client.provider.registration import PendingRegistration, Registrat
 from waypost._client.registry import Registry, ResolveResult, ServiceList
 from waypost._client.settings.lanes import current_lane, lane
 from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.native.commands import OverrideField
 from waypost._protocol.native.provider_wire import Checked, Drained

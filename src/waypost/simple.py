@@ -24,13 +24,10 @@ from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
 from urllib.parse import urlsplit
 
-from waypost._balance import (
-    AffinityKey,
-    Outcome,
-    PolicyFunction,
-    PolicyName,
-    TrackedEndpoint,
-)
+from waypost._balance.affinity import AffinityKey
+from waypost._balance.custom import PolicyFunction
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._balance.policy_names import validate_policy
 from waypost._balance.retries import NO_OTHER_INSTANCE
 from waypost._calls.balancer import (
@@ -61,6 +58,7 @@ from waypost._net.host_port import url_host
 from waypost._os.concealed import conceal
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.baggage import BAGGAGE_HEADER, with_lane
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import destination_of, full_host_of
 from waypost._protocol.missing_sites import MissingSites

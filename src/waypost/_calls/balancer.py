@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from waypost._balance import PolicyFunction, PolicyName
+from waypost._balance.custom import PolicyFunction
 from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._calls.request import KeyFunction
 from waypost._calls.route import Route
@@ -24,6 +24,7 @@ from waypost._os.threads import OsLock
 from waypost._protocol.calls.call_settings import (
     CALLER_KEY,
     CallSettings,
+    PolicyName,
     validate_key,
     validate_server_name,
 )

@@ -17,8 +17,9 @@ from math import inf
 from time import monotonic
 from typing import Any, Final, Generic, TypeVar
 
-from waypost._balance import AffinityKey, Outcome, TrackedEndpoint
-from waypost._balance.outcome import RATE_LIMITS, outcome_of_status
+from waypost._balance.affinity import AffinityKey
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import RATE_LIMITS, Outcome, outcome_of_status
 from waypost._balance.pool import KNOWN_S
 from waypost._balance.retries import (
     SHORTEST_S,

@@ -6,7 +6,8 @@ Only a call whose first attempt has failed, or has found no instance, needs this
 from time import monotonic
 from typing import Final
 
-from waypost._balance import AffinityKey, TrackedEndpoint
+from waypost._balance.affinity import AffinityKey
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import (
     NO_OTHER_INSTANCE,
     UNSENT_KINDS,

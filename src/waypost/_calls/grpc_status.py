@@ -4,8 +4,7 @@ import re
 from math import inf
 from typing import Final
 
-from waypost._balance import Outcome
-from waypost._balance.outcome import outcome_of_grpc_code
+from waypost._balance.outcome import Outcome, outcome_of_grpc_code
 
 PUSHBACK: Final = "grpc-retry-pushback-ms"
 """The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""

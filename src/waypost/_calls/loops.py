@@ -4,7 +4,7 @@ import time
 from abc import abstractmethod
 from typing import TypeVar
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import Return, Wait
 from waypost._calls.call import BalancedCall
 

@@ -13,8 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
-from waypost._balance import Outcome
-from waypost._balance.outcome import outcome_of_error
+from waypost._balance.outcome import Outcome, outcome_of_error
 from waypost._calls.access_log import AccessEntry
 from waypost._calls.report import AttemptReport
 from waypost._calls.route import Route

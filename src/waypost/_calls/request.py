@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._balance import AffinityKey
+from waypost._balance.affinity import AffinityKey
 from waypost._protocol.calls.baggage import BAGGAGE_HEADER
 
 

@@ -21,7 +21,7 @@ from math import floor
 from time import monotonic
 from typing import Final
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls import any_loop
 
 _MARGIN_S: Final = 0.25

@@ -10,8 +10,8 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from waypost._balance import Outcome
 from waypost._balance.budget import RetryBudget
+from waypost._balance.outcome import Outcome
 from waypost._balance.retries import Wait
 from waypost._calls import any_loop
 from waypost._calls.tls import TlsPicker

@@ -7,7 +7,7 @@ verified with the caller's own settings, for the name that the caller used.
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.pool import ServicePool
 from waypost._protocol.calls.destinations import Destination, offers_tls
 

@@ -190,6 +190,9 @@ def commands() -> None:
     3 registry unavailable, 4 request rejected, 64 usage error.
     Run 'waypost COMMAND --help' for command-specific exit codes.
     """
+    if not gc.isenabled():  # The subcommand has been imported.
+        gc.freeze()
+        gc.enable()
     warn_of_misspelled_variables()
 
 
@@ -207,6 +210,8 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
             if isinstance(output, io.TextIOWrapper):
                 output.reconfigure(encoding="utf-8", errors=output.errors)
     gc.set_threshold(_GC_YOUNG)
+    if command is commands:
+        gc.disable()  # Importing the subcommand creates many objects, and no garbage.
     code = run(command, name)
     gc.freeze()  # A collection at interpreter shutdown would noticeably delay a short command.
     try:

@@ -15,7 +15,8 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
-from waypost._balance import AffinityKey, PolicyFunction, PolicyName
+from waypost._balance.affinity import AffinityKey
+from waypost._balance.custom import PolicyFunction
 from waypost._client.consumer.live_views import ChangeQueue
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.core import ClientCore, open_core
@@ -28,6 +29,7 @@ from waypost._client.settings.options import ConnectOptions
 from waypost._os.client_thread import OnClientLoop, client_loop_of
 from waypost._os.crashes import crash_of
 from waypost._os.fork_safe import ForkSafeClient
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent
 

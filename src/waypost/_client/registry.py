@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from waypost._balance import PolicyFunction, PolicyName
+from waypost._balance.custom import PolicyFunction
 from waypost._balance.load_weights import REPORT_S
 from waypost._client.consumer.live_views import Watch
 from waypost._client.consumer.service import LiveService, Service
@@ -53,6 +53,7 @@ from waypost._os.client_thread import (
 )
 from waypost._os.crashes import crash_of
 from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import (

@@ -12,7 +12,6 @@ import _ssl
 import asyncio
 import os
 import ssl
-import tempfile
 import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
@@ -78,6 +77,8 @@ def _temporary_file() -> Generator[Path]:
         with os.fdopen(os.memfd_create("waypost"), "wb") as file:
             yield Path(f"/proc/self/fd/{file.fileno()}")
     else:
+        import tempfile
+
         # On Windows, OpenSSL could not open a NamedTemporaryFile while it is open here.
         with tempfile.TemporaryDirectory() as folder:
             yield Path(folder, "key.pem")

@@ -6,7 +6,7 @@ import ssl
 from http import HTTPStatus
 from typing import Final
 
-from waypost._balance import Outcome
+from waypost._balance.outcome import Outcome
 from waypost._net.host_port import join_host_port
 from waypost._net.http import grpc
 from waypost._net.http.stream import Header, Part, Request, Response, StreamError, index_of

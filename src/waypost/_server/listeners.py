@@ -40,13 +40,7 @@ log = logging.getLogger("waypost.server")
 
 _FIRST_SEGMENTS: Final = {"consul": "v1", "eureka": "eureka", "prometheus": "prometheus"}
 """The paths that respond with 501 if ``--without`` has disabled their API."""
-_HTTP_MODULES: Final = (
-    "http_server.server",
-    "rest.app",
-    "consul.app",
-    "eureka.app",
-    "prometheus.app",
-)
+_HTTP_MODULES: Final = ("http_server.server", "rest.app", "prometheus.app")
 
 
 class ListenerContext(msgspec.Struct, frozen=True):
@@ -312,8 +306,8 @@ def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
 def import_apis(config: ServerConfig) -> None:
     """Import the modules of the enabled APIs before the node starts.
 
-    A later import would block the running node's event loop. Importing early also reveals missing
-    packages at startup.
+    That reveals missing packages at startup. The Consul and Eureka APIs are large and often unused,
+    so their first request imports them instead.
     """
     if _has_xds(config):
         _import_xds()
@@ -337,23 +331,30 @@ def _has_xds(config: ServerConfig) -> bool:
 
 def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dict[str, AnyApi]":
     """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
-    from waypost._server.api.http_server.disabled import DisabledApi
+    from waypost._server.api.http_server.disabled import DisabledApi, UnloadedApi
 
     config, registry = context.config, context.registry
     apis: dict[str, AnyApi] = {}
     for name, segment in _FIRST_SEGMENTS.items():
         message = f"The {name} API is disabled. Start the node without '--without {name}'."
         apis[segment] = DisabledApi(registry.unfiltered, message)
-    if _is_enabled(config, "consul"):
+
+    def consul() -> "AnyApi":
         from waypost._server.api.consul.app import ConsulApi
 
-        apis["v1"] = ConsulApi(
+        return ConsulApi(
             context.features, registry.unfiltered, context.advertised, config.datacenter
         )
-    if _is_enabled(config, "eureka"):
+
+    def eureka() -> "AnyApi":
         from waypost._server.api.eureka.app import EurekaApi
 
-        apis["eureka"] = EurekaApi(context.features, registry.unfiltered)
+        return EurekaApi(context.features, registry.unfiltered)
+
+    for name, build in ("consul", consul), ("eureka", eureka):
+        if _is_enabled(config, name):
+            module = f"waypost._server.api.{name}.app"
+            apis[_FIRST_SEGMENTS[name]] = UnloadedApi(registry.unfiltered, module, build)
     if nacos is not None:
         from waypost._server.api.nacos.app import NacosApi
 

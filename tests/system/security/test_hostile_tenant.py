@@ -68,7 +68,10 @@ def secured_server(directory: Path) -> contextlib.AbstractAsyncContextManager[Lo
 
 def http_operations(server: LocalServer) -> Iterator[str]:
     dispatcher = server.listener(HttpListener).server.dispatcher
-    for mount, api in (("", dispatcher._main), *dispatcher._mounted.items()):
+    for mount, api in (
+        ("", dispatcher._main),
+        *((e, dispatcher.mounted(e)) for e in dispatcher._mounted),
+    ):
         for path, routes in api.router.resources.items():
             for method, route in routes.methods.items():
                 is_served = not route.handler.__module__.endswith(".unsupported")

@@ -15,7 +15,8 @@ from random import Random
 import msgspec
 
 from tests.unit.balance.records import record
-from waypost._balance import ServicePool, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.pool import ServicePool
 
 SECOND = 1_000_000_000
 FAILS_WITHIN_NS = 1_000_000

@@ -10,8 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.balance.records import record
-from waypost._balance import Outcome, PolicyName, ServicePool, TrackedEndpoint, affinity
+from waypost._balance import affinity
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
+from waypost._balance.pool import ServicePool
 from waypost._client.provider.own_host import random_id
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.balance import Pool
 from waypost.errors import Invalid

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost._balance import TrackedEndpoint
 from waypost._balance.budget import RetryBudget
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import FailureKind
 
 

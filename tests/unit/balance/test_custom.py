@@ -11,7 +11,7 @@ import pytest
 
 import waypost
 from tests.unit.balance.records import record
-from waypost._balance import ServicePool
+from waypost._balance.pool import ServicePool
 from waypost.balance import Endpoint, Outcome, Pool
 
 MS = 1_000_000

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.latency import PENALTY, SLOWEST, TAU_NS, USUAL_STEP, Latency
 
 MS = 1_000_000

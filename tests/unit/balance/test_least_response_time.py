@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost._balance import ServicePool
+from waypost._balance.pool import ServicePool
 
 
 def every_pair(n: int) -> list[float]:

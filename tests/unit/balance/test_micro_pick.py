@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from benchmarks import micro_pick
-from waypost._balance import POLICIES
+from waypost._balance.policy_names import POLICIES
 
 pytestmark = pytest.mark.slow
 

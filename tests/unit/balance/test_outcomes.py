@@ -9,7 +9,10 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost._balance import POLICIES, Outcome, ServicePool, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
+from waypost._balance.policy_names import POLICIES
+from waypost._balance.pool import ServicePool
 
 pytestmark = pytest.mark.parametrize("policy", POLICIES)
 Respond = Callable[[str], tuple[Outcome, float]]

@@ -9,7 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost._balance import DEFAULT_POLICY, POLICIES, ServicePool, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.policy_names import POLICIES
+from waypost._balance.pool import ServicePool
+from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost._protocol.routing.offers import serving
 from waypost.errors import Invalid, NoInstance
 from waypost.model import HEALTHS, Record

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost._balance import ServicePool
+from waypost._balance.pool import ServicePool
 
 # The critical values for p = 0.001, at 19 and 24 degrees of freedom.
 CHI_SQUARE_19 = 43.8

@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost._balance import POLICIES, ServicePool
+from waypost._balance.policy_names import POLICIES
+from waypost._balance.pool import ServicePool
 
 pytestmark = pytest.mark.parametrize("policy", POLICIES)
 MS = 1_000_000

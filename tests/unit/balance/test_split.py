@@ -9,7 +9,11 @@ from msgspec.structs import replace
 
 from tests.support.routing import canary_rule, rejecting_rule
 from tests.unit.balance.records import record
-from waypost._balance import POLICIES, Outcome, PolicyName, ServicePool, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
+from waypost._balance.policy_names import POLICIES
+from waypost._balance.pool import ServicePool
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance
 from waypost.model import Record

@@ -9,7 +9,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost._balance import ServicePool
+from waypost._balance.pool import ServicePool
 from waypost._balance.weighted import SLOTS_MAX, lay_out, slots_of
 
 pytestmark = pytest.mark.slow

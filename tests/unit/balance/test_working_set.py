@@ -6,7 +6,9 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost._balance import PolicyName, ServicePool, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.pool import ServicePool
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost.model import Record
 
 

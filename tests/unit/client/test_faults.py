@@ -11,7 +11,7 @@ import pytest
 import waypost
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._balance import ServicePool
+from waypost._balance.pool import ServicePool
 from waypost._client.consumer import service
 from waypost._client.core import ClientCore
 from waypost._client.link import channel

@@ -7,7 +7,6 @@ named waypost.
 
 import os
 import sys
-import tomllib
 from pathlib import Path
 from typing import Any, Final
 
@@ -63,6 +62,8 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
                 f"{path} is owned by another user. If you trust the file, pass it explicitly "
                 "with --config."
             )
+    import tomllib
+
     try:
         given = tomllib.loads(path.read_text("utf-8-sig"))
     except (OSError, ValueError) as error:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from waypost._balance import PolicyFunction, PolicyName
+from waypost._balance.custom import PolicyFunction
 from waypost._balance.policy_names import validate_policy
 from waypost._client.consumer.live_views import ChangeQueue, LiveViews
 from waypost._client.consumer.pauses import PauseDetector
@@ -32,7 +32,7 @@ from waypost._client.settings.variables import ZONE_VARIABLE
 from waypost._os.client_thread import ClientLoop, has_closed, on_client_loop, open_client
 from waypost._os.rng import random
 from waypost._protocol.access.static_instances import parse_static
-from waypost._protocol.calls.call_settings import DEFAULT_POLICY
+from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 from waypost.errors import Unavailable
 from waypost.model import Query, ServiceName, lane_name, validate_service
 

@@ -24,16 +24,12 @@ from weakref import WeakSet
 
 import msgspec
 
-from waypost._balance import (
-    AffinityKey,
-    Outcome,
-    PolicyFunction,
-    PolicyName,
-    ServicePool,
-    TrackedEndpoint,
-)
-from waypost._balance.affinity import CallerKey
+from waypost._balance.affinity import AffinityKey, CallerKey
+from waypost._balance.custom import PolicyFunction
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._balance.policy_names import validate_keyed
+from waypost._balance.pool import ServicePool
 from waypost._client.consumer.live_views import LiveView
 from waypost._client.consumer.pauses import QUIET_S, PauseDetector
 from waypost._client.consumer.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
@@ -43,7 +39,7 @@ from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
 from waypost._os.threads import OsLock
 from waypost._protocol.access.mutual_tls import has_mutual_tls
-from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY
+from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY, PolicyName
 from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
 from waypost._protocol.reports.tally import FAILED, OVERDUE, UNTIMED, CallResult, bucket_for

@@ -8,7 +8,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from waypost._balance import Outcome
+from waypost._balance.outcome import Outcome
 from waypost._balance.retries import SHORTEST_S
 from waypost._calls.failover import Step
 from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s

@@ -9,7 +9,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import Return, Wait
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools

@@ -7,7 +7,7 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.instance_pools import UNUSED_S
 from waypost._calls.reuse import is_event_stream, is_too_old, reuse_of
 from waypost._net.connection import Connections

@@ -9,7 +9,7 @@ from time import monotonic, monotonic_ns
 from typing import Final, TypeVar
 from weakref import WeakSet
 
-from waypost._balance import Outcome
+from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import BalancedCall, shorter
 from waypost._calls.failover import Step

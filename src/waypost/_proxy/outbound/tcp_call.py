@@ -11,7 +11,7 @@ import re
 from math import inf
 from typing import Final
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.failover import Step
 from waypost._calls.loops import AsyncCall
 from waypost._calls.mutual_tls import secured

@@ -27,8 +27,10 @@ from waypost._protocol.native.admin_wire import (
 )
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import ClusterSecurity
-from waypost._server.engine.etcd.external_log import ANYWAY, EtcdLogs
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.participant import ANYWAY
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport.peer_frames import PeerHello
 from waypost._server.transport.peers import Peers
 from waypost.errors import Invalid, Rejected, TimedOut, Unavailable, WaypostError, none_of
@@ -112,7 +114,7 @@ class Membership:
         peers: Peers,
         calls: PeerCalls,
         security: ClusterSecurity,
-        external_logs: EtcdLogs,
+        external_logs: EtcdOnDemand,
         *,
         clock: Callable[[], int],
         reported_positions: Callable[[], dict[int, int]],
@@ -390,7 +392,7 @@ class Membership:
         """Store the new address of each member that has moved, while this node is the leader."""
         complaint = ""
         while True:
-            await asyncio.sleep(ADDRESSES_EVERY_S)
+            await wakeups().sleep(ADDRESSES_EVERY_S)
             try:
                 async with self._one_at_a_time:
                     await self._store_addresses()

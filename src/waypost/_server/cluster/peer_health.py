@@ -6,19 +6,19 @@ even if the leader's record of its progress is wrong. The reports also carry the
 the wall clock, measure the round trip, and introduce the learners to each other.
 """
 
-import asyncio
-import statistics
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 import msgspec
 
+from waypost._balance._averages import median
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
 from waypost._server.cluster.membership import AWAY_NS
 from waypost._server.cluster.peer_calls import PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
+from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import Peers
 
@@ -107,7 +107,7 @@ class PeerHealth:
     async def run(self) -> None:
         """Check the members and send reports until the task is canceled."""
         while True:
-            await asyncio.sleep(REPORT_EVERY_S)
+            await wakeups().sleep(REPORT_EVERY_S)
             self._check(self._clock())
             for hello in self._peers.present:
                 self.send_report(hello.nid)
@@ -258,7 +258,7 @@ class PeerHealth:
         clocks_ms = [own_ms, *self._wall_clocks_ms().values()]
         if len(clocks_ms) % 2 == 0:
             clocks_ms.append(own_ms)  # This node's clock decides a tie.
-        return (statistics.median(clocks_ms) - own_ms) / 1000
+        return (median(clocks_ms) - own_ms) / 1000
 
     def _wall_clocks_ms(self) -> dict[int, int]:
         """Return the current Unix time according to each member that has reported recently."""

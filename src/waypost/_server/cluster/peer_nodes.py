@@ -24,7 +24,7 @@ from waypost._server.cluster.peer_calls import (
 )
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
-from waypost._server.engine.etcd.external_log import EtcdLogs
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.node import Node
@@ -63,7 +63,7 @@ class Cluster:
         snapshots: SnapshotStore | None,
         addresses: dict[int, str],
         *,
-        external_logs: EtcdLogs,
+        external_logs: EtcdOnDemand,
         on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None,
         clock: Callable[[], int],
         random: Callable[[], float],

@@ -47,17 +47,11 @@ from waypost._server.cluster.peer_health import missing_members
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.cluster.second_registry import ClaimGuard, claimed_error, is_implicit
 from waypost._server.cluster.watched_disk import WatchedDisk
-from waypost._server.engine.etcd.admission import require_secret
-from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
-from waypost._server.engine.etcd.layout import keys_of
-from waypost._server.engine.etcd.log_setup import find_epoch
-from waypost._server.engine.etcd.preflight import require_private
-from waypost._server.engine.etcd.recovery import discard_failed_entry
-from waypost._server.engine.etcd.restores import read_registry_id
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
-from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.cluster_version import InitialVersion, own_build
 from waypost._server.registry.no_peers import NoPeers
@@ -192,6 +186,14 @@ async def _open_over_etcd(
     Only a node without a secret creates a missing registry. An empty replacement for a secured
     registry would look healthy, but would lack all tokens and permanent instances.
     """
+    from waypost._server.engine.etcd.admission import require_secret
+    from waypost._server.engine.etcd.layout import keys_of
+    from waypost._server.engine.etcd.log_setup import find_epoch
+    from waypost._server.engine.etcd.preflight import require_private
+    from waypost._server.engine.etcd.recovery import discard_failed_entry
+    from waypost._server.engine.etcd.restores import read_registry_id
+    from waypost._server.interop.etcd.client import EtcdClient
+
     etcd = config.etcd
     if config.must_be_secured:
         await require_private(etcd, "start this node with --insecure")
@@ -206,7 +208,7 @@ async def _open_over_etcd(
     # A new id for every process lets the peers distinguish it from an earlier one with this name.
     hello = _hello(config, node, cluster, generate_nid(), has_disk=False)
     me = Participant(min(epoch.members), node, hello)
-    external_logs = EtcdLogs(me, etcd, config.settings)
+    external_logs = EtcdOnDemand(me, etcd, config.settings)
     boot, member_time = Boot(epoch=epoch), MemberTime(clock)
     engine = _engine(
         config, boot, me.nid, epoch.lineage, 0, None, node, member_time, external_logs, on_fatal
@@ -248,6 +250,8 @@ async def _open_over_etcd(
 
 
 def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
+    from waypost._server.engine.etcd.admission import require_secret
+
     try:
         require_secret(node)
     except Invalid as error:
@@ -350,7 +354,7 @@ def _open(
         applied = boot.snap.index
         member_time = MemberTime(clock)
         hello = _hello(config, node, identity.cluster, me, has_disk=True)
-        external_logs = EtcdLogs(Participant(me, node, hello), config.etcd, config.settings)
+        external_logs = EtcdOnDemand(Participant(me, node, hello), config.etcd, config.settings)
         engine = _engine(
             config, boot, me, lineage, applied, storage, node, member_time, external_logs, on_fatal
         )
@@ -429,7 +433,7 @@ def _engine(
     storage: Storage | None,
     node: Node,
     member_time: MemberTime,
-    external_logs: EtcdLogs | None,
+    external_logs: EtcdOnDemand | None,
     on_fatal: Callable[[BaseException], None],
 ) -> MemberEngine:
     settings = config.settings

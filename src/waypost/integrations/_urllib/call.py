@@ -15,7 +15,8 @@ from typing import Any
 from urllib.error import URLError
 from urllib.parse import urlsplit
 
-from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import shorter
 from waypost._calls.loops import SyncCall

@@ -14,7 +14,8 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, hdrs
 
-from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import (
     Balancer,
     CallRouter,

@@ -17,7 +17,8 @@ from aiohttp import ClientTimeout
 from aiohttp.connector import Connection
 from yarl import URL
 
-from waypost._balance import ServicePool, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.pool import ServicePool
 from waypost._calls.call import shorter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.loops import AsyncCall

@@ -11,7 +11,8 @@ from typing import Any, Final
 import grpc
 from grpc import StatusCode
 
-from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._balance.retries import SHORTEST_S, FailureKind, Return, Wait
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter

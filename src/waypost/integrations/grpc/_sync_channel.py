@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 import grpc
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
 from waypost._calls.loops import SyncCall

@@ -11,7 +11,7 @@ from typing import Any, Self
 import grpc
 from grpc.aio import AioRpcError, Metadata
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
 from waypost._calls.loops import AsyncCall

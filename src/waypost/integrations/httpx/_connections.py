@@ -15,7 +15,7 @@ from time import monotonic
 from typing import Any, Final
 from weakref import ref
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls import any_loop
 from waypost._calls.call import CONNECT_S, shorter
 from waypost._calls.reuse import is_too_old, reuse_of

@@ -15,7 +15,8 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 
 import msgspec
 
-from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import (
     Balancer,
     CallRouter,

@@ -10,7 +10,7 @@ import requests
 from requests.adapters import HTTPAdapter
 from urllib3 import exceptions
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import text_of

@@ -8,7 +8,8 @@ from typing import Any, Final, TypeVar
 from urllib3 import Timeout, exceptions
 from urllib3.connection import HTTPConnection
 
-from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import shorter, timeout_of_call
 from waypost._calls.loops import SyncCall

@@ -17,7 +17,7 @@ import msgspec
 import urllib3
 from urllib3 import Timeout, connection, connectionpool
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.call import shorter
 from waypost._calls.reuse import is_too_old, reuse_of
 from waypost._protocol.calls.call_target import TARGET_HEADER

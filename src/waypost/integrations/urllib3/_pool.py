@@ -8,7 +8,7 @@ from typing import Any, Final
 import urllib3
 from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry
 
-from waypost._balance import TrackedEndpoint
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import baggage_in, text_of, with_baggage

@@ -8,10 +8,11 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost._balance import DEFAULT_POLICY, POLICIES
+from waypost._balance.policy_names import POLICIES
 from waypost._client.consumer.live_views import LiveView
 from waypost._client.consumer.service import LiveService
 from waypost._os.client_thread import ClientLoop
+from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost.model import Query
 
 MS = 1_000_000

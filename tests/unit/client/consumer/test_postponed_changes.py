@@ -12,8 +12,9 @@ from tests.support.scripted_node import client_and_node
 from tests.unit.balance.records import record
 from tests.unit.client.records import change
 from waypost import Service
-from waypost._balance import PolicyName, ServicePool
+from waypost._balance.pool import ServicePool
 from waypost._client.consumer.live_views import POSTPONE_S
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.native import wire
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import Record

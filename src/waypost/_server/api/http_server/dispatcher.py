@@ -11,6 +11,7 @@ from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.access.identities import Grants
 from waypost._server.api.http_server.app import AtOnce, HttpApi
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER, refusal_page
+from waypost._server.api.http_server.disabled import UnloadedApi
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
 from waypost._server.api.http_server.request import ClientGone, Request
@@ -25,6 +26,7 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime.imports import import_in_thread
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
 
@@ -75,7 +77,7 @@ class ApiDispatcher:
         self._allow_query_token = allow_query_token
         self._registry = registry
         self._main = main
-        self._mounted = mounted
+        self._mounted = dict(mounted)
         self._hosts = hosts
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
@@ -117,6 +119,13 @@ class ApiDispatcher:
     async def serve(self, request: Request) -> None:
         """Authenticate a request, pass it to its API, and send the response."""
         api = self._api_for(request)
+        if type(api) is UnloadedApi:
+            try:
+                await import_in_thread(api.module)
+            except WaypostError as error:
+                request.respond(api.error_response(error))
+                return
+            api = self.mounted(_first_segment(request))
         if self._proxies.networks:
             self._unwrap(request)
         info = request.client.info
@@ -314,4 +323,14 @@ class ApiDispatcher:
             request.cancel()
 
     def _api_for(self, request: Request) -> AnyApi:
-        return self._mounted.get(request.path.lstrip("/").partition("/")[0], self._main)
+        return self._mounted.get(_first_segment(request), self._main)
+
+    def mounted(self, segment: str) -> AnyApi:
+        """Return the API for a first path segment, and build it if necessary."""
+        if type(api := self._mounted[segment]) is UnloadedApi:
+            api = self._mounted[segment] = api.build()
+        return api
+
+
+def _first_segment(request: Request) -> str:
+    return request.path.lstrip("/").partition("/")[0]

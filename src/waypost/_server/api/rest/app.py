@@ -8,6 +8,7 @@ returned as RFC 9457 problem documents.
 import copy
 import time
 from collections.abc import Awaitable
+from functools import cache, partial
 from typing import Final
 
 import msgspec
@@ -42,7 +43,8 @@ _SERVICE: Final = "[^/]++(?:/[^/]++)?"
 _NO_QUERY: Final = Parameters(b"", ())
 _NO_BODY: Final = (b"", b"{}", b"null")
 """The bodies that HTTP libraries send in place of none."""
-_OPENAPI: Final = document(OPERATIONS)
+_OPENAPI: Final = cache(partial(document, OPERATIONS))
+"""Returns the OpenAPI document, which takes a tenth of the start of a node to build."""
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
 

@@ -28,10 +28,10 @@ from waypost.model import (
 class RestState:
     """The state that all REST requests of one node share, regardless of their principal."""
 
-    def __init__(self, features: Features, openapi: bytes) -> None:
+    def __init__(self, features: Features, openapi: Callable[[], bytes]) -> None:
         self.features = features
         self.openapi = openapi
-        """The encoded OpenAPI document."""
+        """Returns the encoded OpenAPI document. The first call is slow."""
         self.metrics = HttpMetrics()
         self.streams = EventStreams(features.registry.node.observers.roles)
         self.address_tests = BackgroundTests(features.reachability)

@@ -1,11 +1,9 @@
 """Handlers for the web console's static files and its diagnostic and admin endpoints."""
 
 import asyncio
-import gzip
 from collections import deque
 from datetime import UTC, datetime
 from functools import cache
-from importlib import resources
 from itertools import islice
 from typing import Annotated, Any, Final, get_args
 
@@ -152,6 +150,8 @@ class AuditResponse(msgspec.Struct, frozen=True):
 
 @cache
 def _files(folder: str) -> dict[str, bytes]:
+    from importlib import resources
+
     return {
         each.name: each.read_bytes()
         for each in resources.files("waypost._server.api.rest").joinpath(folder).iterdir()
@@ -161,6 +161,8 @@ def _files(folder: str) -> dict[str, bytes]:
 
 @cache
 def _packed_library(name: str) -> bytes:
+    import gzip
+
     return gzip.compress(_files("console/vendor")[name], 6)
 
 

@@ -46,7 +46,7 @@ from waypost._server.api.rest.bodies import (
 )
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady, problem_of
-from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition
+from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.streams import EventStream
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL
@@ -56,6 +56,7 @@ from waypost._server.registry.operations.incarnations import validate_incarnatio
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.runtime.chunking import cooperatively, in_slices, is_large, json_array, pause
+from waypost._server.runtime.imports import import_in_thread
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import UnknownCheck, UnknownService, WaypostError, with_cause
 from waypost.model import (
@@ -356,13 +357,16 @@ async def metrics(call: Call) -> Response:
     """Return the node's metrics in the Prometheus text format."""
     own = (*call.state.metrics.metrics(), metric("waypost_http_streams", call.state.streams.open))
     of_services = await call.features.diagnostics.service_metrics()
+    await import_in_thread("waypost._server.api.rest.exposition")
+    from waypost._server.api.rest.exposition import exposition
+
     text = await exposition([*call.registry.metrics.collect(), *of_services, *own])
     return BufferedResponse.of(text, 200, CONTENT_TYPE.encode())
 
 
 async def openapi(call: Call) -> Response:
     """Return the OpenAPI document."""
-    return BufferedResponse(200, _JSON, call.state.openapi)
+    return BufferedResponse(200, _JSON, await asyncio.to_thread(call.state.openapi))
 
 
 def conditions_of(call: Call, health: HealthFilter) -> Query:

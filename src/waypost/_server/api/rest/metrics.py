@@ -1,16 +1,11 @@
-"""REST request metrics and the Prometheus text format."""
+"""REST request metrics."""
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final
 
-import prometheus_client
-from prometheus_client.registry import Collector
-
 from waypost._server.registry.metrics import Metric, Samples, metric
-from waypost._server.runtime.chunking import pause
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -18,11 +13,6 @@ BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 
 
 The smallest buckets measure cached reads, and the largest measure writes that wait for a leader
 election.
-"""
-_SAMPLES_AT_ONCE: Final = 100
-"""The number of samples that prometheus-client renders in about 2 ms.
-
-It cannot pause, and the largest family would stall the event loop for 400 ms.
 """
 
 
@@ -56,38 +46,3 @@ class HttpMetrics:
             metric("waypost_http_requests_total", requests),
             metric("waypost_http_request_seconds", latencies),
         ]
-
-
-async def exposition(metrics: Iterable[Metric]) -> bytes:
-    """Render metrics in the Prometheus text format."""
-    texts: list[bytes] = []
-    for family in metrics:
-        for start in range(0, len(family.samples) or 1, _SAMPLES_AT_ONCE):
-            text = prometheus_client.generate_latest(_Part(family, start))
-            # The HELP and TYPE lines may appear only once for each family.
-            texts.append(text.split(b"\n", 2)[2] if start else text)
-            await pause()
-    return b"".join(texts)
-
-
-class _Part(Collector):
-    """Consecutive samples of one metric family."""
-
-    def __init__(self, family: Metric, start: int) -> None:
-        self._family = family
-        self._samples = family.samples[start : start + _SAMPLES_AT_ONCE]
-
-    def collect(self) -> list[prometheus_client.Metric]:
-        name, kind = self._family.name, self._family.kind
-        part = prometheus_client.Metric(name.removesuffix("_total"), self._family.help, kind)
-        for labels, value in self._samples:
-            if kind != "histogram":
-                part.add_sample(name, labels, value)
-            else:
-                part.add_sample(
-                    f"{name}_bucket" if "le" in labels else f"{name}_sum", labels, value
-                )
-            if labels.get("le") == "+Inf":
-                others = {label: text for label, text in labels.items() if label != "le"}
-                part.add_sample(f"{name}_count", others, value)
-        return [part]

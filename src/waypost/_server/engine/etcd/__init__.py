@@ -7,5 +7,5 @@ Suggested reading order:
 - ``log_setup`` creates the keys, and ``log_reader`` reads the log at startup.
 - ``snapshots`` compacts the log.
 - ``node_leases`` tracks live nodes, and ``expirer`` expires the sessions of lost nodes.
-- ``external_log`` connects all of these to a node's engine.
+- ``external_log`` connects all of these to a node's engine, and ``on_demand`` loads it.
 """

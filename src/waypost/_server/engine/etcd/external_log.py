@@ -33,7 +33,6 @@ from waypost._consensus.core.contract import (
     KIND_BATCH,
     KIND_SEAL,
     Boot,
-    Nid,
     Ns,
     Outcome,
     SnapshotMeta,
@@ -51,22 +50,20 @@ from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import Found
 from waypost._server.engine.etcd.log_setup import clear, open_epoch, require_usable_prefix
 from waypost._server.engine.etcd.node_leases import NodeLeases
+from waypost._server.engine.etcd.participant import ANYWAY, Participant
 from waypost._server.engine.etcd.preflight import preflight, require_private
 from waypost._server.engine.etcd.recovery import log_loss
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient, load_grpc
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.registry.node import Node
 from waypost._server.runtime.tasks import cancel_all
-from waypost._server.transport.peer_frames import PeerHello
 from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
 ENDPOINTS: Final = "endpoints"
 PREFIX: Final = "prefix"
-ANYWAY: Final = "anyway"
 ETCD: Final = "etcd"
 """The name of the epoch setting that stores the etcd cluster id."""
 TURN_S: Final = 2.0
@@ -85,16 +82,6 @@ _RETRY_S: Final = 0.5
 
 Retrying immediately would add load to an etcd cluster that may already be overloaded.
 """
-
-
-class Participant(msgspec.Struct, frozen=True):
-    """The local node's identity in an etcd epoch."""
-
-    nid: Nid
-    """The member id that the core uses. A diskless node is not in the epoch, so it borrows one."""
-    node: Node
-    hello: PeerHello
-    """The node's identity toward its peers, which has the node's own id."""
 
 
 class EtcdEpoch:

@@ -6,12 +6,12 @@ Collecting reports does not require a leader, so it also works during an outage.
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from statistics import median
 from time import monotonic
 from typing import Final, Literal
 
 import msgspec
 
+from waypost._balance._averages import median
 from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.disk_space import DiskSpace

@@ -222,6 +222,7 @@ async def test_unused_indexes_of_remote_services_are_freed(
     monkeypatch.setattr(spill_over, "UNUSED_S", 0)
     a, b, _ = await network.pair()
     path = "ConsulState.timed_indexes"
+    await a.request("/v1/status/leader")  # The first request builds the API.
     before = sizes(a)[path]
     await b.register("job", "only", host="127.0.0.1")
     await wait_for_hosts(a, "/v1/health/service/job", "1")
