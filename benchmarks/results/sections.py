@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from benchmarks import capacity, deployed, etcd, failover, hosting, load, overload, servers
+from benchmarks import capacity, deployed, etcd, failover, hosting, load, overload, quiet, servers
 from benchmarks.against import ROOT, Build
 from benchmarks.balancing.__main__ import p99_ms
 from benchmarks.calls import LIBRARIES, mutual_tls, parts, proxy
@@ -81,6 +81,10 @@ def _native(rounds: int) -> Pages:
     return {RESULTS: format_comparison(alternate(sides, rounds), {})[0]}
 
 
+def _quiet(rounds: int) -> Pages:
+    return {RESULTS: format_comparison(*quiet.measure(ETCD, _etcd_name(), rounds))[0]}
+
+
 def _fleet(rounds: int) -> Pages:
     results, targets = costs.measure([HERE], CLIENTS["costs"], rounds)
     ours = Table("A Python client with a registration and a watch", {"Cost": results[OURS]}, {})
@@ -120,7 +124,10 @@ def _mtls(rounds: int) -> Pages:
 
 
 def _hosting(rounds: int) -> Pages:
-    return _tables(*hosting.compare({"Added by `waypost run`": sys.executable}, rounds))
+    pythons = {"Added by `waypost run`": sys.executable}
+    if baseline := os.environ.get("WAYPOST_BENCH_BASELINE"):
+        pythons[f"Added by the {quiet.BASELINE}"] = baseline
+    return _tables(*hosting.compare(pythons, rounds))
 
 
 def _balancing(rounds: int) -> Pages:
@@ -172,6 +179,7 @@ def _overload(rounds: int) -> Pages:
 SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "throughput": (_throughput, 5),
     "native": (_native, 3),
+    "quiet": (_quiet, 5),
     "fleet": (_fleet, 3),
     "capacity": (_capacity, 3),
     "calls": (_calls, 3),
