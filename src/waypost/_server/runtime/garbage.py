@@ -33,9 +33,12 @@ clients would grow for hours, until its heap had doubled.
 _YOUNG_THRESHOLD: Final = 10_000
 """The threshold for automatic collections, which only matters during one long callback."""
 _NEVER: Final = 2**31 - 1
-_CHECK_S: Final = 1.0
+_CHECK_S: Final = 2.5
 _CHECK_EVERY: Final = 5
-"""The time and the young collections between measurements of the heap, which take 1 ms each."""
+"""The time and the young collections between checks of the heap.
+
+A check can end in a cheap full collection, so this limits those to 1% of the time.
+"""
 _CHEAP_S: Final = 0.02
 """The expected pause below which a full collection counts as cheap."""
 _BLOCK_S: Final = 0.3e-6

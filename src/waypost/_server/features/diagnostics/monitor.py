@@ -48,9 +48,11 @@ _SAMPLE_NS: Final = 1_000_000_000
 """The interval between samples of a counter, which bounds the number of samples in the window."""
 _SCAN_STEPS: Final = 5_000
 """The number of instances to examine per tick, which takes about 10 ms."""
+_CHUNK_STEPS: Final = 250
+"""The number of instances between two looks at the clock, each of which costs as much as one."""
 _STEPS_PER_SERVICE: Final = 10
 """The number of instances that take as long to examine as the rest of a service's state."""
-_SCAN_PAUSE_TICKS: Final = 2
+_SCAN_PAUSE_TICKS: Final = 3
 """The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
 _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
@@ -154,10 +156,10 @@ class Monitor:
 
     def _scan_for_a_tick(self) -> Iterator[None]:
         # Work faster if there is a backlog, so that the set of changed services stays bounded.
-        for is_done in islice(self._scan, _SCAN_STEPS + len(self._changed) // 10):
-            if is_done:
-                return
+        for _ in range(0, _SCAN_STEPS + len(self._changed) // 10, _CHUNK_STEPS):
             yield
+            if any(islice(self._scan, _CHUNK_STEPS)):
+                return
 
     def _scan_changed(self) -> Iterator[bool | None]:
         """Judge the services that may have changed, in small steps. Yield True to end a tick."""
