@@ -162,6 +162,12 @@ def test_forwarded_signal_keeps_the_program_registered(
     assert not any(map(is_alive, program.pids()))
 
 
+def test_exit_code_survives_an_ignored_sigchld(cli: Cli, server: str) -> None:
+    ignoring = "env", "--ignore-signal=CHLD", *WAYPOST
+
+    assert cli.spawn("run", "brief", "--", "false", server=server, command=ignoring).code == 1
+
+
 @pytest.mark.parametrize("name", ["HUP", "USR1", "QUIT"])
 def test_fatal_signal_deregisters_and_sets_the_exit_code(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program, name: str

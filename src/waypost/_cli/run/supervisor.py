@@ -88,6 +88,7 @@ def _supervise(
     """Run the supervisor in the forked process, then exit without running exit handlers."""
     try:
         adopt_orphans()
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, the exit code is lost.
         own_env = dict(os.environ)
         try:
             program = _start(command, env, mask)

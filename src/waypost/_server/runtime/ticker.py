@@ -65,10 +65,12 @@ class Ticker:
         # Use the event loop's clock, because tests may fake the node's clock.
         now_s = self._loop.time()
         gap_s, self._awake_s = now_s - self._awake_s, now_s
-        # A stall may have begun at any time during the sleep, so the leases get the whole gap.
+        # A stall may have begun at any time during the sleep, so a long one counts as the whole
+        # gap. A short one does not, or no lease would ever expire on a busy node.
+        is_long = gap_s - TICK_S > STALL_S
         if gap_s > STALL_S:
-            self._on_stall(int(gap_s * 1e9))
-        if gap_s - TICK_S > STALL_S:
+            self._on_stall(int((gap_s if is_long else gap_s - TICK_S) * 1e9))
+        if is_long:
             self.stalls += 1
             log.warning(
                 "The event loop stalled for %.1f s. All leases are extended by that time.", gap_s

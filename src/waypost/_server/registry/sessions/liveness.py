@@ -181,8 +181,8 @@ class Liveness:
         """Return the time of the next ``tick`` that must not wait for the node's periodic work."""
         if self._was_cut_off:
             return FOREVER
-        is_sweeping = self._writes.leads and self._writes.catalog.services.silent
-        return min(self.sessions.next_due_ns, now_ns + _SWEEP_STEP_NS if is_sweeping else FOREVER)
+        sweep_ns = now_ns + _SWEEP_STEP_NS if self._sweeper.is_running else FOREVER
+        return min(self.sessions.next_due_ns, sweep_ns)
 
     def end_outage(self, now_ns: int) -> None:
         """Restart all leases if the node has regained its quorum since the last call."""

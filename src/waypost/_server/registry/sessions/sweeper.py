@@ -42,6 +42,11 @@ class Sweeper:
         self._searched: Revision = 0
         """The revision up to which ``_latest`` covers the history."""
 
+    @property
+    def is_running(self) -> bool:
+        """True if a pass has begun, and needs further ticks."""
+        return self._pass is not None
+
     def stop(self) -> None:
         """Forget the running pass, because this node does not lead, or its catalog was replaced."""
         self._pass, self._due_ms, self._latest = None, 0, {}

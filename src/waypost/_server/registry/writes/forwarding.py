@@ -43,11 +43,11 @@ RESPONSE_TIMEOUT_NS: Final = 2_000_000_000
 
 A commit in a healthy cluster takes much less time.
 """
-STALL_NS: Final = 500_000_000
+STALL_NS: Final = 750_000_000
 """The gap between two ticks above which this node's event loop is considered stalled.
 
 The node cannot read responses during a stall, so the stall does not count toward timeouts. The
-value is ten times the tick interval, which is well above normal jitter.
+value is three times the tick interval, which is well above normal jitter.
 """
 UNDER_WAY_MAX: Final = 16
 """The maximum number of ``Forward`` frames that may be waiting for the leader's response.

@@ -269,11 +269,14 @@ class WriteQueue:
                 repeatable.items.append(item)
         if repeatable.items:
             self.forwarding.take_back(repeatable)
-            # Use one timer for all rejected batches. With a timer per batch, each timer would
-            # resend all pending writes, and their rejections would start even more timers.
-            if not self._is_retry_due:
-                self._is_retry_due = True
-                self._timers.call_later(RETRY_S, self._retry)
+            self._schedule_retry()
+
+    def _schedule_retry(self) -> None:
+        # Use one timer for all rejected batches. With a timer per batch, each timer would
+        # resend all pending writes, and their rejections would start even more timers.
+        if not self._is_retry_due:
+            self._is_retry_due = True
+            self._timers.call_later(RETRY_S, self._retry)
 
     def _retry(self) -> None:
         self._is_retry_due = False
@@ -290,6 +293,7 @@ class WriteQueue:
             forwarding.forwarded(peer_frames.decode_forwarded(body), revision)
         else:
             forwarding.forward_failed(peer_frames.decode_forward_failed(body))
+            self._schedule_retry()
 
     def _take_forward(self, src: int, message: Forward) -> None:
         """Add a follower's writes to the open batch, or reject them."""
