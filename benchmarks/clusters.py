@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from benchmarks.servers import PYTHON
-from waypost._cli.demo.ports import free_ports
+from waypost._net.free_ports import free_ports
 
 C = TypeVar("C", bound="Cluster")
 NAMES = ("a", "b", "c")

@@ -15,7 +15,7 @@ from pathlib import Path
 import uvloop
 
 from benchmarks.frames import per_second
-from waypost._cli.demo.ports import free_ports
+from waypost._net.free_ports import free_ports
 from waypost._protocol.access.connection_string import parse_connection_string
 
 PYTHON = sys.executable

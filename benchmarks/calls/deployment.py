@@ -18,7 +18,7 @@ from benchmarks.deployed.servers import Processes
 from benchmarks.fleet.processes import Clients
 from benchmarks.servers import ours
 from tests.support.downloads import installed
-from waypost._cli.demo.ports import free_ports
+from waypost._net.free_ports import free_ports
 
 SMALL, MEDIUM, LARGE = 3, 20, 1_000
 HOSTS = [f"127.2.{high}.{low}" for high in range(15) for low in range(1, 101)]

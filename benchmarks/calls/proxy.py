@@ -19,7 +19,7 @@ from benchmarks.idle import processor_ns
 from benchmarks.rounds import Figures
 from tests.support.clients.xds.programs import GRPC_GO
 from tests.support.downloads import go_program, installed
-from waypost._cli.demo.ports import free_ports
+from waypost._net.free_ports import free_ports
 
 CONNECTIONS = 32
 """The connections while the CPU time is measured. The latency is that of a single connection."""

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from benchmarks import load, tls
 from benchmarks.clusters import NAMES, wait_for
 from benchmarks.etcd import base64_of
-from waypost._cli.demo.ports import free_ports
+from waypost._net.free_ports import free_ports
 from waypost._protocol.access.connection_string import parse_connection_string
 
 CONNECTIONS = 100

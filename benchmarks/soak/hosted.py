@@ -26,7 +26,7 @@ import waypost
 from benchmarks.clusters import wait_for
 from benchmarks.deployed import servers
 from benchmarks.servers import PYTHON
-from waypost._cli.demo.ports import free_ports
+from waypost._net.free_ports import free_ports
 
 REPLICAS = 3
 CHANGES_PER_S = 6

@@ -27,11 +27,11 @@ import pytest
 from tests.virtual.clocks import running
 from tests.virtual.network import Socket, TcpSocket, UdpSocket
 from waypost._cli import options
-from waypost._cli.demo import ports
 from waypost._client import core
 from waypost._client.consumer import consumer_core
 from waypost._client.provider import own_host
 from waypost._consensus.storage import disk
+from waypost._net import free_ports as ports
 from waypost._net.host_names import is_ip_address
 from waypost._os import rng
 from waypost._os.client_thread import ClientLoop

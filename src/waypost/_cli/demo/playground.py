@@ -14,10 +14,10 @@ from typing import Final
 import httpx2
 
 import waypost
-from waypost._cli.demo.ports import free_ports
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen
 from waypost._cli.ui import PageServer, RegistryHttp
+from waypost._net.free_ports import free_ports
 from waypost._net.host_port import split_host_port
 from waypost._os.rng import random
 from waypost.errors import WaypostError
