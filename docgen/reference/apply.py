@@ -7,7 +7,13 @@ from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
 from waypost._cli.apply.files import value_text
-from waypost._cli.apply.tables import INNER_TABLES, TABLES, ConfigurationFile, ServiceTable
+from waypost._cli.apply.tables import (
+    INNER_TABLES,
+    TABLES,
+    ConfigurationFile,
+    JobTable,
+    ServiceTable,
+)
 from waypost._protocol.durations import DURATION_PATTERN
 from waypost.model._limits import ENTRIES_MAX, REQUEST_BYTES_MAX
 
@@ -25,7 +31,8 @@ def page() -> Iterator[str]:
     """Yield the blocks of the page."""
     yield "# Files for `waypost apply`"
     yield (
-        "These TOML files [keep the configuration in Git](../how-to/gitops.md). Any file may have "
+        "These TOML files [keep the configuration in Git](../how-to/gitops.md), and "
+        "[start an application](../how-to/up.md). Any file may have "
         "any of the following tables. A key that is missing has its default, and an unknown key is "
         'an error. A duration is a string such as `"500ms"`, `"2m"` or `"1h30m"`. Put quotes '
         'around a name with a slash or a dot, as in `[services."staging/orders"]`.'
@@ -43,6 +50,7 @@ def page() -> Iterator[str]:
         if cls is ServiceTable:
             for key, inner in INNER_TABLES.items():
                 yield from _section(f"{kind}.NAME.{key}", inner)
+            yield from _section("jobs.NAME", JobTable)
 
 
 def _section(title: str, cls: type) -> Iterator[str]:
@@ -70,6 +78,8 @@ def _type(kind: types.Type) -> str:
             return "duration" if is_duration else _type(kind.type)
         case types.LiteralType():
             return " or ".join(code(value_text(value)) for value in kind.values)
+        case types.UnionType():
+            return " or ".join(map(_type, kind.types))
         case types.CollectionType():
             return f"list of {_type(kind.item_type)}s"
         case _:

@@ -222,6 +222,34 @@ def test_team_takes_an_offered_entry_and_renames_its_source(site: Site) -> None:
         assert "1 taken over" in site.apply(ORDERS, "--take-over", by="shop", file=file).out
 
 
+def test_pipeline_applies_programs_unless_their_grants_change(site: Site) -> None:
+    web = 'source = "for pipeline"\n[services.web.run]\ncommand = "./secret"\ncalls = ["db"]\n'
+    site.run("allow", "pipeline", "--operate", "*")
+    site.apply(web)
+
+    site.apply(web + "[services.db]", "--take-over", "--prune", by="pipeline")
+    refused = site.send("apply", web.replace('"db"', '"db", "ads"'), by="pipeline")
+
+    assert (refused.code, "Only an admin" in refused.err) == (4, True)
+    assert "a.toml: services.web.run" in refused.err
+    site.apply(web.replace('"db"', '"db", "ads"'))
+    site.apply(web.replace('"db"', '"db", "ads"'), "--prune", by="pipeline")
+    assert (site.names(), "web" in site.names("identities")) == (["web"], True)
+    assert "secret" not in site.run("export").out
+    without_web = 'source = "for pipeline"\n[services]'
+    assert "Let an admin prune" in site.apply(without_web, "--prune", by="pipeline").err
+
+
+def test_program_replaces_an_identity_from_allow_only_on_request(site: Site) -> None:
+    site.run("allow", "backup", "--viewer")
+
+    refused = site.send("apply", '[jobs.backup]\ncommand = "true"')
+
+    assert (refused.code, "jobs.backup: The identity exists" in refused.err) == (4, True)
+    site.apply('[jobs.backup]\ncommand = "true"', "--take-over")
+    assert "viewer" not in site.run("export").out
+
+
 def test_tokens_survive_a_change_and_end_with_the_entry(site: Site) -> None:
     assert "waypost rotate shop" in site.apply(TEAMS).err
     assert site.names(by="shop") == []

@@ -58,6 +58,7 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
 def apply(path: Path, server: str, **options: Any) -> int | None:
     """Declare the services, namespaces, identities and trust rules in a file or a directory.
 
+    Each program in the files gets an identity that may register it and call its dependencies.
     The registry makes all changes or none, and a second run changes nothing. Running rollouts
     and the splits that you have set stay as they are. See docs/how-to/gitops.md.
     """
@@ -104,7 +105,7 @@ async def _send(
     except Unavailable:
         read_configuration(path, "any")  # An invalid file is reported even without a registry.
         raise
-    source, written, empty_files = read_configuration(path, namespace)
+    source, written, empty_files, _ = read_configuration(path, namespace)
     if prune and empty_files:
         raise Invalid(
             f"{empty_files[0]} declares no entries, as if its template had failed. Repair or "
@@ -119,7 +120,7 @@ async def _send(
     try:
         result = await request_configuration(server, request)
     except (Denied, Invalid, Rejected) as error:
-        raise _with_file(error, written) from None
+        raise with_file(error, written) from None
     has_changes = any(change.is_write for change in result.changes)
     if is_json_chosen():
         changes = differences.as_json(wanted, result)
@@ -137,7 +138,7 @@ async def _send(
     return exits.NOT_AS_WANTED if has_changes and action == "diff" else exits.OK
 
 
-def _with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Written]) -> Exception:
+def with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Written]) -> Exception:
     """Replace the key at the start of a node's error with its place in the files."""
     for key, (_, place) in written.items():
         if error.message.startswith(prefix := f"{key_text(key)}: "):

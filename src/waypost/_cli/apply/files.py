@@ -5,15 +5,20 @@ import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from waypost._cli.apply.programs import FileProgram, program_of
 from waypost._cli.apply.tables import (
     DURATIONS,
     INNER_TABLES,
+    OPTIONS,
     TABLES,
+    JobTable,
     RolloutTable,
+    RunTable,
+    ServiceTable,
     Table,
     calls_table,
     entry_of,
@@ -48,6 +53,11 @@ class Written(NamedTuple):
     """The file and the key as it is spelled there."""
 
 
+_K = TypeVar("_K")
+_T = TypeVar("_T", bound=msgspec.Struct)
+_V = TypeVar("_V", Written, FileProgram)
+
+
 class Configuration(NamedTuple):
     """The contents of a file, or of all files below a directory."""
 
@@ -55,6 +65,8 @@ class Configuration(NamedTuple):
     entries: dict[EntryKey, Written]
     empty_files: list[Path]
     """The files that have no table, not even an empty one."""
+    programs: dict[str, FileProgram]
+    """The programs by their full names."""
 
 
 def read_configuration(path: Path, namespace: str) -> Configuration:
@@ -63,19 +75,81 @@ def read_configuration(path: Path, namespace: str) -> Configuration:
     if not files:
         raise Invalid(f"{path} has no .toml files. Check the path.")
     source, entries, empty_files = "", dict[EntryKey, Written](), list[Path]()
+    programs = dict[str, FileProgram]()
     for file in files:
         document = _parse(file)
         if "source" in document:
             source = _source_of(file, document.pop("source"), source)
         if not document:
             empty_files.append(file)
+        jobs = document.pop("jobs", {})
         for key, written in _entries_of(file, document, namespace):
-            if (first := entries.setdefault(key, written)) is not written:
-                raise Invalid(
-                    f"{written.place}: The entry is already declared in {first.place}. Remove one."
-                )
+            _add_once(entries, key, written)
+        for program in _programs_of(file, document.get("services", {}), jobs):
+            _add_once(programs, qualified(program.name, namespace).lower(), program)
+    owners = dict[str, FileProgram]()
+    for program in programs.values():
+        _add_once(owners, _add_identity(entries, program, namespace), program)
     # With a fixed default or a base name, unrelated files would prune each other's entries.
-    return Configuration(source or str(path.resolve()), entries, empty_files)
+    return Configuration(source or str(path.resolve()), entries, empty_files, programs)
+
+
+def read_program(file: Path, name: str) -> FileProgram:
+    """Return one program of a file, or raise ``Invalid``."""
+    document = _parse(file)
+    found = _programs_of(file, document.get("services", {}), document.get("jobs", {}))
+    programs = {each.name: each for each in found}
+    if name not in programs:
+        problem = f"{file} has no program {name!r}." if name else "--file needs a NAME."
+        fix = f" Choose from {', '.join(programs)}." if programs else " Add [services.NAME.run]."
+        raise Invalid(problem + (did_you_mean(name, programs) or fix))
+    return programs[name]
+
+
+def _add_once(found: dict[_K, _V], key: _K, value: _V) -> None:
+    if (first := found.setdefault(key, value)) is not value:
+        raise Invalid(f"{value.place}: The entry is already declared in {first.place}. Remove one.")
+
+
+def _programs_of(file: Path, services: Any, jobs: Any) -> Iterator[FileProgram]:
+    def program(key: tuple[str, ...], table: RunTable, *, has_mtls: bool = False) -> FileProgram:
+        try:
+            place, is_job = f"{file}: {key_text(key)}", key[0] == "jobs"
+            return program_of(file, key[1], place, table, is_job=is_job, has_mtls=has_mtls)
+        except Invalid as error:
+            raise _invalid(file, (*key, *error.field.split(".", 1)), error.message) from None
+
+    for name, values in _tables_in(file, "services", services).items():
+        service = _convert(file, ("services", name), values, ServiceTable)
+        if service.run is not msgspec.UNSET:
+            has_mtls = service.mtls is not msgspec.UNSET
+            yield program(("services", name, "run"), service.run, has_mtls=has_mtls)
+    for name, values in _tables_in(file, "jobs", jobs).items():
+        yield program(("jobs", name), _convert(file, ("jobs", name), values, JobTable))
+
+
+def _add_identity(entries: dict[EntryKey, Written], program: FileProgram, namespace: str) -> str:
+    """Add a program's identity, or extend the one under ``[identities]``. Return its name."""
+    try:
+        name, grants = program.identity(namespace)
+        written, place = entries.get(("identities", name), (grants, program.place))
+        assert isinstance(written, Grants)
+        if written.namespace != namespace:
+            raise Invalid(f"{place} has another namespace than its program. Use the same one.")
+        if written.admin:
+            raise Invalid(f"The program would share the admin identity in {place}. Rename one.")
+        both = {key: getattr(written, key) + getattr(grants, key) for key in ("register", "calls")}
+        grants = validate_grants(msgspec.structs.replace(written, **both))
+    except Invalid as error:
+        raise Invalid(f"{program.place}: {error.message}") from None
+    entries["identities", name] = Written(grants, place)
+    return name
+
+
+def _tables_in(file: Path, kind: str, tables: Any) -> dict[str, Any]:
+    if not isinstance(tables, dict):
+        raise _invalid(file, (kind,), f"The value is not a table. Write [{kind}.NAME].")
+    return cast("dict[str, Any]", tables)
 
 
 def _source_of(file: Path, value: object, earlier: str) -> str:
@@ -116,11 +190,10 @@ def _entries_of(
     for written_kind, tables in document.items():
         kind: EntryKind | None = next((each for each in TABLES if each == written_kind), None)
         if kind is None:
-            hint = did_you_mean(written_kind, [*TABLES, "source"]) or f" Use {', '.join(TABLES)}."
+            known = *TABLES, "jobs"
+            hint = did_you_mean(written_kind, [*known, "source"]) or f" Use {', '.join(known)}."
             raise _invalid(file, (written_kind,), f"The table is unknown.{hint}")
-        if not isinstance(tables, dict):
-            raise _invalid(file, (kind,), f"The value is not a table. Write [{kind}.NAME].")
-        for name, values in document[kind].items():
+        for name, values in _tables_in(file, kind, tables).items():
             table = _convert(file, (kind, name), values, TABLES[kind])
             full = qualified(name, namespace) if kind == "services" else name
             try:
@@ -134,7 +207,7 @@ def _invalid(file: Path, key: tuple[str, ...], message: str) -> Invalid:
     return Invalid(f"{file}: {key_text(key)}: {message}", field=key_text(key))
 
 
-def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[Table]) -> Table:
+def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[_T]) -> _T:
     try:
         return msgspec.convert(values, kind)
     except msgspec.ValidationError as error:
@@ -144,7 +217,7 @@ def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[Table]
         hint = _fix_for(unknown[1], (*key, *inner), INNER_TABLES[inner[0]] if inner else kind)
         raise _invalid(file, (*key, *inner, unknown[1]), f"The key is unknown.{hint}")
     if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
-        raise _invalid(file, (*key, missing[1]), "The key is missing. Add it.")
+        raise _invalid(file, (*key, *inner, missing[1]), "The key is missing. Add it.")
     problem = re.sub(r"`(\w+)`", lambda word: _TYPES.get(word[1], word[0]), problem)
     is_duration = bool(inner) and inner[-1] in DURATIONS
     fix = 'Write a duration with its unit, such as "30s".' if is_duration else _REFERENCE
@@ -156,6 +229,9 @@ def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> 
     known = kind.__struct_fields__
     if unknown == "source":
         return " Move it above the first table."
+    if key[0] == "jobs" and unknown in OPTIONS:
+        table = key_text(("services", key[1], "run"))
+        return f" A job serves nothing, so move the program to [{table}]."
     homes = [
         f"[{key_text((*key[:2], name))}]"
         for name, inner in INNER_TABLES.items()

@@ -4,12 +4,15 @@ The JSON Schema and the reference page are generated from these structs.
 """
 
 import os
-from typing import Annotated, Any, Final
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, cast
 
+import click
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict, replace
 
+from waypost._cli.run_options import options_by_key
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
 from waypost._protocol.calls.call_settings import (
@@ -40,8 +43,21 @@ from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 _PLAN: Final = RolloutPlan()
 _PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
 _CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
-DURATIONS: Final = (*_PLAN_DURATIONS, *_CALL_DURATIONS, "lifetime", "leeway")
+OPTIONS: Final = options_by_key()
+_JOB_OPTIONS: Final = (
+    "version",
+    "zone",
+    "lane",
+    "allow_host",
+    "upstream_ca",
+    "access_log",
+    "no_patch",
+)
+_RUN_DURATIONS: Final = [key for key, option in OPTIONS.items() if option.type.name == "duration"]
+DURATIONS: Final = (*_PLAN_DURATIONS, *_CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
 """The keys whose values are durations."""
+REPLICAS_MAX: Final = 50
+"""The number of replicas above which a value is probably a mistake, because each needs 30 MB."""
 _RULE_KEYS: Final = {
     "issuer": "issuer",
     "audience": "audience",
@@ -200,6 +216,70 @@ class CallsTable(_Table, frozen=True, kw_only=True):
     ] = UNSET
 
 
+class _ProgramTable(_Table, frozen=True, kw_only=True):
+    command: Annotated[
+        str | _Names,
+        _about(
+            "The program and its arguments, as a line with quotes or as a list. No shell runs it, "
+            "but $PORT and other variables are replaced."
+        ),
+    ]
+    directory: Annotated[str, _about("The program's working directory, relative to the file.")] = (
+        "."
+    )
+    env: Annotated[
+        dict[str, str | int], _about("Further variables, whose values may use other variables.")
+    ] = {}
+    replicas: Annotated[
+        int, Meta(ge=1, le=REPLICAS_MAX), _about("The number of copies that 'waypost up' starts.")
+    ] = 1
+    upstreams: Annotated[
+        dict[str, str | int],
+        _about(
+            "The variables with the addresses of the services that the program calls through the "
+            "proxy. A key that is a number is a fixed port on 127.0.0.1."
+        ),
+    ] = {}
+    calls: Annotated[
+        _Names, _about("The further services that the program may call, by name from Python.")
+    ] = ()
+
+
+def _with_options(name: str, doc: str, keys: Iterable[str]) -> type[_ProgramTable]:
+    """Return a table that also has a key for some options of ``waypost run``."""
+
+    def type_of(option: click.Option) -> Any:
+        kinds: dict[str, Any] = {"integer": int, "float": float, "pair": dict[str, str | int]}
+        if option.is_flag:
+            return bool
+        return kinds.get(option.type.name.split()[0]) or (str | _Names if option.multiple else str)
+
+    def about(option: click.Option) -> Meta:
+        text = f"As {option.opts[0]}. {str(option.help).replace(' Can be repeated.', '')}"
+        return _duration(text) if option.type.name == "duration" else _about(text)
+
+    fields = [
+        (key, Annotated[type_of(OPTIONS[key]) | UnsetType, about(OPTIONS[key])], UNSET)
+        for key in keys
+    ]
+    table = msgspec.defstruct(
+        name, fields, bases=(_ProgramTable,), namespace={"__doc__": doc}, frozen=True, kw_only=True
+    )
+    return cast("type[_ProgramTable]", table)
+
+
+if TYPE_CHECKING:
+    RunTable: TypeAlias = _ProgramTable
+    JobTable: TypeAlias = _ProgramTable
+else:
+    RunTable = _with_options(
+        "RunTable", "The program of a service, for 'waypost up' and 'waypost run --file'.", OPTIONS
+    )
+    JobTable = _with_options(
+        "JobTable", "A program that serves nothing, such as a job or a queue worker.", _JOB_OPTIONS
+    )
+
+
 class ServiceTable(_Table, frozen=True, kw_only=True):
     """A service that is expected to exist, even while it has no instances."""
 
@@ -224,6 +304,9 @@ class ServiceTable(_Table, frozen=True, kw_only=True):
     ] = UNSET
     rollout: Annotated[RolloutTable | UnsetType, _about("The plan for rollouts.")] = UNSET
     calls: Annotated[CallsTable | UnsetType, _about("The settings for all callers.")] = UNSET
+    run: Annotated[RunTable | UnsetType, _about("The program, which the registry never sees.")] = (
+        UNSET
+    )
 
 
 class NamespaceTable(_Table, frozen=True, kw_only=True):
@@ -296,6 +379,7 @@ class ConfigurationFile(_Table, frozen=True):
         | UnsetType
     ) = UNSET
     services: dict[str, ServiceTable] = {}
+    jobs: dict[str, JobTable] = {}
     namespaces: dict[str, NamespaceTable] = {}
     identities: dict[str, IdentityTable] = {}
     trust: dict[str, TrustTable] = {}
@@ -310,6 +394,7 @@ TABLES: Final[dict[EntryKind, type[Table]]] = {
 }
 """The type of the entries of each kind, in the order of an export."""
 INNER_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
+    "run": RunTable,
     "calls": CallsTable,
     "rollout": RolloutTable,
 }

@@ -7,7 +7,6 @@ The time before the program starts prolongs every restart, so the client is impo
 """
 
 import os
-import re
 import signal
 import socket
 import sys
@@ -18,11 +17,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
+from click.core import ParameterSource
 
-from waypost._cli.options import Word, duration, is_given
-from waypost._cli.proxy import access_log_variables, announcement, proxy_options, serving
-from waypost._cli.run.register import instance_options, settings_of
+from waypost._cli.options import is_given
+from waypost._cli.proxy import access_log_variables, announcement, serving
+from waypost._cli.run.register import settings_of
 from waypost._cli.run.supervisor import die_of, fork_supervisor
+from waypost._cli.run_options import HELP_GROUPS, run_options
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     LANE_VARIABLE,
@@ -39,18 +40,19 @@ from waypost._proxy.outbound.upstreams import (
     Upstream,
     loopback_exemptions,
     open_fixed,
+    open_in_pair,
     open_in_variable,
 )
 from waypost._serving import channel
-from waypost._serving.settings import DRAIN_S, STREAM_S, InstanceSettings, service_of
+from waypost._serving.settings import DRAIN_S, InstanceSettings, service_of
 from waypost._serving.sockets import open_ready_port
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
-from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, library_of
 from waypost.model import validate_lane
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from waypost._cli.apply.programs import FileProgram
     from waypost._cli.run.child import Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]
@@ -58,10 +60,17 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _Sockets = Iterable[socket.socket]
-_LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
-STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""
+
+
+class _Launch(NamedTuple):
+    """A program to start."""
+
+    command: Sequence[str]
+    env: dict[str, str]
+    """The variables to add to its environment."""
+    directory: Path | None
 
 
 class _Inbound(NamedTuple):
@@ -71,28 +80,43 @@ class _Inbound(NamedTuple):
     open_paths: Sequence[str]
 
 
-def _validate_paths(_: click.Context, _option: object, paths: tuple[str, ...]) -> tuple[str, ...]:
-    for path in paths:
-        if not re.fullmatch(r"/[!-)+-~]{0,1000}", path):
-            raise click.BadParameter(
-                f"{path!r} is not a path. Write one exact path without wildcards, such as /metrics."
-            )
-    return paths
-
-
 class _RunCommand(click.Command):
     """Splits the arguments at ``--``. Click alone would take the program for the optional NAME."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
+        program = None if ctx.resilient_parsing else self._read_file(ctx, args[:end])
         rest = super().parse_args(ctx, args[:end])
-        ctx.params["command"] = command = tuple(args[end + 1 :])
-        if (rest or not any(command[:1])) and not ctx.resilient_parsing:
+        command = tuple(args[end + 1 :])
+        ctx.params |= {"command": command, "program": program}
+        if (rest or not (program or any(command[:1]))) and not ctx.resilient_parsing:
             ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
         return rest
 
+    def _read_file(self, ctx: click.Context, args: list[str]) -> "FileProgram | None":
+        """Return the program of ``--file``, and make its options the defaults."""
+        given = self.make_parser(ctx).parse_args(args)[0]
+        if not isinstance(file := given.get("file"), str) or "help" in given:
+            return None
+        from waypost._cli.apply.files import read_program
+
+        name = given.get("name")
+        program = read_program(Path(file), name if isinstance(name, str) else "")
+        ctx.default_map = program.options
+        return program
+
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return [*super().collect_usage_pieces(ctx), "-- CMD..."]
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        records = {each.opts[-1]: each.get_help_record(ctx) for each in self.get_params(ctx)}
+        groups = {
+            title: [records.pop(name) for name in names.split()]
+            for title, names in HELP_GROUPS.items()
+        }
+        for title, rows in ({"Options": list(records.values())} | groups).items():
+            with formatter.section(title):
+                formatter.write_dl([each for each in rows if each])
 
 
 @click.command(
@@ -102,81 +126,18 @@ class _RunCommand(click.Command):
 )
 @click.argument("name", required=False)
 @click.option(
-    "--port", type=int, help="The port to register. [default: the one that the program listens on]"
+    "--file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    expose_value=False,
+    help="Take the program and its options from NAME's table in this file, such as services.toml. "
+    "Other options, and a program after --, override the file.",
 )
-@click.option(
-    "--upstream",
-    multiple=True,
-    metavar="VARIABLE|SERVICE:PORT",
-    help="Let the program call a service through a local port. In a variable, a free port replaces "
-    "a host such as orders.waypost. For fixed ports, see 'waypost proxy'. Can be repeated.",
-)
-@proxy_options
-@click.option(
-    "--mtls",
-    is_flag=True,
-    help="Accept calls with mutual TLS, through a proxy at the instance's address. The program "
-    "should listen on 127.0.0.1. Every caller is admitted until 'waypost secure NAME --enforce'.",
-)
-@click.option(
-    "--mtls-port",
-    type=click.IntRange(0, 65535),
-    metavar="PORT",
-    help="The port of that proxy, or 0 for a free one. A program that listens on all addresses "
-    "needs it. [default: the program's port]",
-)
-@click.option(
-    "--open",
-    "open_paths",
-    multiple=True,
-    metavar="PATH",
-    callback=_validate_paths,
-    help="A path, such as /metrics, that anyone may GET in plaintext while mutual TLS is enforced. "
-    "Can be repeated.",
-)
-@click.option(
-    "--linger",
-    type=duration,
-    default="500ms",
-    show_default=True,
-    help="The minimum time that the program keeps running after the drain, to serve "
-    "clients that poll (see docs/how-to/instances.md). The last instance skips the default.",
-)
-@click.option(
-    "--stop-signal",
-    type=Word(STOP_SIGNALS, case_sensitive=False),
-    metavar="SIGNAL",
-    help="The signal that stops the program gracefully, if not TERM. Use QUIT for nginx and "
-    "php-fpm, or WINCH for Apache.",
-)
-@click.option(
-    "--drain",
-    type=duration,
-    default=f"{DRAIN_S:g}s",
-    show_default=True,
-    help="How long a stop waits for the requests in flight. Without this option or --load-from, a "
-    f"response that is streaming gets {STREAM_S:g}s.",
-)
-@click.option(
-    "--load-from",
-    metavar="PATH",
-    default="",
-    help="The path of the llama.cpp, vLLM or SGLang metrics, such as /metrics. Instances "
-    "with long queues then receive less traffic, and a shutdown waits until the queue is "
-    "empty.",
-)
-@click.option(
-    "--no-patch",
-    type=Word([*_LIBRARIES, "all"]),
-    multiple=True,
-    metavar="LIBRARY",
-    help=f"Leave a Python library unchanged: {', '.join(_LIBRARIES)} or all. Can be repeated. "
-    f"[default: ${NO_PATCH_VARIABLE}]",
-)
-@instance_options
+@run_options
 def run(
     name: str | None,
     command: tuple[str, ...],
+    program: "FileProgram | None",
     stop_signal: str | None,
     load_from: str,
     no_patch: tuple[str, ...],
@@ -190,7 +151,7 @@ def run(
 
     The instance is registered once it accepts connections, and drained before the program stops. A
     Python program can also call hosts such as orders.waypost, and any other program can with
-    --upstream. Without NAME, the program only calls.
+    --upstream. Without NAME, the program only calls. With --file, CMD comes from the file.
 
     \b
     Exit codes: that of the program, or 126 or 127 if it cannot be run.
@@ -204,7 +165,12 @@ def run(
         )
     os.environ |= access_log_variables(options)  # This covers the proxy and the program.
     env = _environment(options, no_patch)
-    if name is None and not upstream:
+    if program is not None:
+        program = program._replace(command=command or program.command)
+        upstream = *program.options["upstream"], *upstream
+        env |= _variables_of(program, options)
+        name = None if program.is_job else name
+    elif name is None and not upstream:
         return _replace(command, env)
     for_proxy = {
         key: options.pop(key) for key in ("allow_host", "upstream_ca", "access_log")
@@ -216,13 +182,17 @@ def run(
             raise click.UsageError("A permanent instance would outlive --mtls. Remove --ttl 0.")
     upstreams = _open_upstreams(upstream, env)
     sockets = [each for opened in upstreams for each in opened.sockets]
+    if program is not None:
+        env |= program.expanded_env(os.environ | env)
+        command = program.expanded_command(os.environ | env)
+    launch = _Launch(command, env, program and program.directory)
     if settings is None:
-        follow = _start_caller(command, env, sockets)
+        follow = _start_caller(launch, sockets)
     else:
         number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
         inbound = _Inbound(mtls_port, open_paths) if mtls else None
-        follow = _start_provider(command, env, sockets, settings, number, load_from, inbound)
-    caller = name or os.environ.get("WAYPOST_SERVICE") or Path(command[0]).stem
+        follow = _start_provider(launch, sockets, settings, number, load_from, inbound)
+    caller = name or (os.environ | env).get("WAYPOST_SERVICE") or Path(command[0]).stem
 
     import asyncio
 
@@ -231,12 +201,28 @@ def run(
 
     log_warnings()
     with serving(upstreams, caller, for_proxy) if upstreams else nullcontext() as proxy:
-        program = asyncio.run(follow if proxy is None else _follow_beside(proxy.ended, follow))
-    if isinstance(program, OSError):
-        return report_failed_start(command[0], program)
-    if sys.platform != "win32" and (status := program.ended.result()) < 0:
+        result = asyncio.run(follow if proxy is None else _follow_beside(proxy.ended, follow))
+    if isinstance(result, OSError):
+        return report_failed_start(command[0], result)
+    if sys.platform != "win32" and (status := result.ended.result()) < 0:
         die_of(-status)  # Shells and systemd treat an exit code differently.
-    return program.exit_code
+    return result.exit_code
+
+
+def _variables_of(program: "FileProgram", options: dict[str, Any]) -> dict[str, str]:
+    """Return the variables for a program of a file, and add its port to ``options``."""
+    env = {"PWD": str(program.directory)}
+    if program.is_job:
+        env["WAYPOST_SERVICE"] = program.name
+    else:
+        from waypost._net.free_ports import free_ports
+
+        port = str(options["port"] or os.environ.get("PORT") or free_ports(1)[0])
+        os.environ["PORT"] = port  # The search for the program's port reads it too.
+        if program.uses_port and port.isdecimal():
+            options["port"] = int(port)
+            click.get_current_context().set_parameter_source("port", ParameterSource.DEFAULT_MAP)
+    return env | program.expanded_upstreams(os.environ | env)
 
 
 async def _follow_beside(proxy_ended: "Future[None]", follow: Awaitable[_T]) -> _T:
@@ -261,7 +247,9 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
         if lane := env.get(LANE_VARIABLE) or os.environ.get(LANE_VARIABLE):
             validate_lane(lane)
         env |= loopback_exemptions(os.environ)
-    for text in dict.fromkeys(texts):
+    waiting = list(dict.fromkeys(texts))
+    while waiting:
+        text, known = waiting.pop(0), os.environ | env
         if "=" in text:
             raise click.UsageError(
                 "--upstream takes only the name of a variable. Set the variable before the "
@@ -269,8 +257,12 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
             )
         if ":" in text:
             upstreams.append(open_fixed(text))
+        elif waiting and known.get(waiting[0], "").isdecimal():
+            env[text], env[waiting[0]], pair = open_in_pair(text, waiting[0], known)
+            upstreams.append(pair)
+            del waiting[0]
         else:
-            env[text], opened = open_in_variable(text, os.environ)
+            env[text], opened = open_in_variable(text, known)
             upstreams += opened
     for each in upstreams:
         with suppress(OSError):
@@ -278,9 +270,9 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
     return upstreams
 
 
-def _start_caller(command: Sequence[str], env: dict[str, str], sockets: _Sockets) -> "_Follow":
+def _start_caller(launch: _Launch, sockets: _Sockets) -> "_Follow":
     """Start a program that is not registered."""
-    start = _start(command, env, sockets)
+    start = _start(launch, sockets)
 
     from waypost._cli.client_log import log_events
     from waypost._cli.run.child import follow_unregistered
@@ -290,8 +282,7 @@ def _start_caller(command: Sequence[str], env: dict[str, str], sockets: _Sockets
 
 
 def _start_provider(
-    command: Sequence[str],
-    env: dict[str, str],
+    launch: _Launch,
     sockets: _Sockets,
     settings: InstanceSettings,
     stop_signal: int,
@@ -304,9 +295,9 @@ def _start_provider(
     ready_socket = open_ready_port(port) if (port := settings.ready_port()) else None
     os.environ.pop(READY_PORT_VARIABLE, None)
     listener, address = channel.listen()
-    env |= {"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name}
-    env |= channel.variable_for(service_of(settings.name), address)
-    start = _start(command, env, filter(None, (*sockets, listener, ready_socket)))
+    launch.env.update({"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name})
+    launch.env.update(channel.variable_for(service_of(settings.name), address))
+    start = _start(launch, filter(None, (*sockets, listener, ready_socket)))
 
     from waypost._cli.run.program_server import ProgramServer
     from waypost._cli.run.provider import RunCommand
@@ -320,13 +311,13 @@ def _start_provider(
     return RunCommand(server, ready_socket, stop_signal).run(start)
 
 
-def _start(command: Sequence[str], env: dict[str, str], sockets: _Sockets) -> "Start":
+def _start(launch: _Launch, sockets: _Sockets) -> "Start":
     """Start the program as a child that does not hold the ``sockets`` of this process."""
     if sys.platform == "win32":
         from waypost._cli.run.windows import start_program
 
-        return lambda _: start_program(command, env)
-    supervisor = fork_supervisor(command, env, sockets)
+        return lambda _: start_program(*launch)
+    supervisor = fork_supervisor(*launch, sockets)
 
     from waypost._cli.run.child import follow_program
 

@@ -61,6 +61,7 @@ class ProtectedServer(ProgramServer):
         """``port`` is that of ``--mtls-port``, or None for the number of the program's port."""
         super().__init__(settings, listener, secret, load_from)
         self._port, self._open_paths, self._is_due = port, open_paths, asyncio.Event()
+        self._may_be_bypassed = port is not None
         self._loop = new_event_loop()
         self._loop.set_exception_handler(LoopErrors())
         self._running: tuple[ConsumerCore, InboundProxy] | None = None
@@ -191,12 +192,9 @@ class ProtectedServer(ProgramServer):
         self.changed.set()
 
     def _bind(self, host: str, program_port: int) -> socket.socket:
+        if self._port is None and is_loopback(host):  # The program has its own port there.
+            self._port = 0
         port = program_port if self._port is None else self._port
-        if is_loopback(host) and port == program_port:
-            raise Invalid(
-                f"The instance's address is {host}, where the program has the port {port}. Pass "
-                "another port with --mtls-port, or 0 for a free one."
-            )
         try:
             listener = socket.create_server((host, port), family=address_family(host))
         except OSError as error:
@@ -214,7 +212,7 @@ class ProtectedServer(ProgramServer):
         assert program is not None
         sockets = {program, *await asyncio.to_thread(lambda: listeners_of(descendants()))}
         exposed = {each.port: each.host or "0.0.0.0" for each in sockets if not each.is_private}
-        if program.port in exposed and self._port is None:
+        if program.port in exposed and not self._may_be_bypassed:
             raise Invalid(
                 f"The program listens on {join_host_port(exposed[program.port], program.port)}, "
                 "which bypasses --mtls. Make it listen on 127.0.0.1, or pass --mtls-port and close "

@@ -5,6 +5,7 @@ program does not listen on ``--port`` itself, that port belongs to a proxy or a 
 """
 
 import asyncio
+import os
 import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -138,7 +139,7 @@ class ProgramServer(ObservedServer):
         return monotonic() > self._began_s + WARN_S
 
     async def _guess(self, stated: Listening | None) -> Listening | str:
-        """Return the program's only address, or the reason why there is none."""
+        """Return the program's only address or the one in ``$PORT``, or else the obstacle."""
         if stated is not None and stated.port:
             return stated
         before = await self._open_addresses(stated)
@@ -147,6 +148,8 @@ class ProgramServer(ObservedServer):
         ports = sorted({each.port for each in addresses})
         if self.listening and self.listening in addresses:  # The server has restarted.
             addresses = before = {self.listening}
+        elif named := {each for each in addresses if str(each.port) == os.environ.get("PORT")}:
+            addresses = before = named
         elif len(ports) > 1:
             return f"it has the ports {', '.join(map(str, ports))}. Choose one with --port."
         if addresses and addresses == before and await accepts(found := preferred(addresses)):

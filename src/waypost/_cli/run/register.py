@@ -1,107 +1,21 @@
-"""The ``waypost register`` command, and the options that it shares with ``waypost run``."""
+"""The ``waypost register`` command, and the settings that it shares with ``waypost run``."""
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
 import waypost
 from waypost._cli.options import (
-    address_option,
-    distinct_keys,
-    duration,
     is_given,
-    json_option,
-    namespace_option,
-    pair,
-    with_options,
 )
-from waypost._client.settings.variables import HOST_VARIABLE, READY_PORT_VARIABLE, VERSION_VARIABLE
+from waypost._cli.run_options import instance_options
 from waypost._os.concealed import conceal, reveal
 from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_wildcard
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
     from waypost._serving.settings import InstanceSettings
-
-instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
-    click.option(
-        "--host",
-        help=f"The host that consumers connect to. [default: ${HOST_VARIABLE}, or an address of "
-        "this machine]",
-    ),
-    click.option(
-        "--ready-port",
-        type=click.IntRange(1, 65535),
-        metavar="PORT",
-        help="Respond on this port with 200 while the instance is ready, and otherwise with 503. "
-        f"[default: ${READY_PORT_VARIABLE}, or none]",
-    ),
-    click.option(
-        "--id", help="The instance id. [default: derived from the machine and the address]"
-    ),
-    click.option(
-        "--weight", type=float, help="The instance's share of traffic relative to other instances."
-    ),
-    click.option(
-        "--tag", "tags", multiple=True, help="A tag that consumers can filter by. Can be repeated."
-    ),
-    click.option(
-        "--meta",
-        type=pair,
-        callback=distinct_keys,
-        metavar="KEY=VALUE",
-        multiple=True,
-        help="A metadata entry. Can be repeated.",
-    ),
-    click.option(
-        "--zone",
-        default="",
-        help="Register in this zone, and prefer it for a program's calls. [default: $WAYPOST_ZONE]",
-    ),
-    click.option(
-        "--version",
-        envvar=VERSION_VARIABLE,
-        default="",
-        help=f"The version of the service. [env: {VERSION_VARIABLE}]",
-    ),
-    click.option(
-        "--lane",
-        default="",
-        help="Register in this lane, and mark a program's calls with it. [default: $WAYPOST_LANE]",
-    ),
-    click.option(
-        "--ttl",
-        type=duration,
-        default="10s",
-        show_default=True,
-        help="How long the registration lasts without a heartbeat. With 0, it never expires.",
-    ),
-    click.option(
-        "--check",
-        "checks",
-        multiple=True,
-        metavar="KIND[=TARGET]",
-        help="Add a health check: http=/PATH, tcp, grpc or grpc=SERVICE. To check another "
-        "address, use :PORT, HOST:PORT or a full URL as the target. Can be repeated.",
-    ),
-    click.option(
-        "--check-interval",
-        type=duration,
-        default="10s",
-        show_default=True,
-        help="The time between health checks.",
-    ),
-    click.option(
-        "--check-timeout",
-        type=duration,
-        default="0",
-        help="The timeout of each health check. [default: 10s, or the interval if shorter]",
-    ),
-    namespace_option,
-    address_option,
-    json_option,
-)
 
 
 @click.command(short_help="Register an address as an instance.")

@@ -21,7 +21,8 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -35,7 +36,10 @@ _Mask = set[int | signal.Signals]
 
 
 def fork_supervisor(
-    command: Sequence[str], env: Mapping[str, str], unused: Iterable[socket.socket]
+    command: Sequence[str],
+    env: Mapping[str, str],
+    directory: Path | None,
+    unused: Iterable[socket.socket],
 ) -> socket.socket:
     """Fork a supervisor that starts the program, and return a socket connected to the supervisor.
 
@@ -50,7 +54,7 @@ def fork_supervisor(
     if os.fork() == 0:
         for each in ours, *unused:
             each.close()
-        _supervise(theirs, command, env, mask)
+        _supervise(theirs, partial(_start, command, env, directory, mask))
     theirs.close()
     return ours
 
@@ -82,16 +86,14 @@ def kill_children() -> None:
                 os.waitpid(pid, 0)
 
 
-def _supervise(
-    wrapper: socket.socket, command: Sequence[str], env: Mapping[str, str], mask: _Mask
-) -> NoReturn:
+def _supervise(wrapper: socket.socket, start: Callable[[], "subprocess.Popen[bytes]"]) -> NoReturn:
     """Run the supervisor in the forked process, then exit without running exit handlers."""
     try:
         adopt_orphans()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, the exit code is lost.
         own_env = dict(os.environ)
         try:
-            program = _start(command, env, mask)
+            program = start()
         except OSError as error:
             _report(wrapper, f"failed {error.errno}")
         else:
@@ -105,7 +107,7 @@ def _supervise(
 
 
 def _start(
-    command: Sequence[str], env: Mapping[str, str], mask: _Mask
+    command: Sequence[str], env: Mapping[str, str], directory: Path | None, mask: _Mask
 ) -> "subprocess.Popen[bytes]":
     """Start the program with the signal mask ``mask``."""
     # With these variables, systemd names the process that it has started.
@@ -121,6 +123,7 @@ def _start(
     os.environ.update(env)
     return subprocess.Popen(
         command,
+        cwd=directory,
         close_fds=False,  # The wrapper's own descriptors are not inheritable.
         process_group=0,
         preexec_fn=prepare,  # noqa: PLW1509  (this process has one thread)

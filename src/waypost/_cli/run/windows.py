@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Container, Mapping, Sequence
+from pathlib import Path
 from typing import Final
 
 from waypost._cli.terminal import warn
@@ -64,17 +65,21 @@ class WindowsProgram:
         await self.ended
 
 
-async def start_program(command: Sequence[str], env: Mapping[str, str]) -> WindowsProgram:
+async def start_program(
+    command: Sequence[str], env: Mapping[str, str], directory: Path | None
+) -> WindowsProgram:
     """Start the program, with ``env`` added to its environment.
 
     Raises:
         OSError: The program cannot be run.
     """
-    _end_descendants_at_exit()
+    end_descendants_at_exit()
+    # CreateProcess finds only .exe files, and prefers the directory of this interpreter.
+    in_directory = directory and shutil.which(str(directory / command[0]))
     process = await asyncio.create_subprocess_exec(
-        # CreateProcess finds only .exe files, and prefers the directory of this interpreter.
-        shutil.which(command[0]) or command[0],
+        in_directory or shutil.which(command[0]) or command[0],
         *command[1:],
+        cwd=directory,
         env={**os.environ, **env},
         creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
     )
@@ -87,14 +92,14 @@ def run_in_foreground(command: Sequence[str], env: Mapping[str, str]) -> int:
     Raises:
         OSError: The program cannot be run.
     """
-    _end_descendants_at_exit()
+    end_descendants_at_exit()
     for number in signal.SIGINT, signal.SIGBREAK:  # The console also sends them to the program.
         signal.signal(number, lambda _number, _frame: None)
     program = shutil.which(command[0]) or command[0]
     return ctypes.c_int32(subprocess.call([program, *command[1:]], env={**os.environ, **env})).value
 
 
-def _end_descendants_at_exit() -> None:
+def end_descendants_at_exit() -> None:
     """Join a job that kills its processes when this process, which holds its only handle, exits."""
     job = ctypes.c_void_p(_kernel.CreateJobObjectW(None, None))
     limits = ctypes.create_string_buffer(_LIMITS_BYTES)

@@ -103,11 +103,36 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
     if not upstreams:
         problem = "has no URL or HOST:PORT under .waypost" if value else "is not set"
         raise Invalid(
-            f"The variable ${name} {problem}. Set it to a URL such as http://orders.waypost, or "
-            f"choose a port on {LOOPBACK}, as in --upstream orders:9000 or tcp://redis:6379.",
+            f"The variable ${name} {problem}. Set it to a URL such as http://orders.waypost. If it "
+            "has only a host, name the variable with the port in the next --upstream.",
             field="upstream",
         )
     return value, upstreams
+
+
+def open_in_pair(
+    host_name: str, port_name: str, env: Mapping[str, str]
+) -> tuple[str, str, Upstream]:
+    """Listen for a service whose host and port are in two variables, and return their new values.
+
+    The host may have a scheme, which only selects the protocol.
+    """
+    match = _IN_VARIABLE.fullmatch(env.get(host_name, ""))
+    if match is None or match["user"] or match["port"]:
+        raise Invalid(
+            f"The variable ${host_name} must have only a host, because ${port_name} has the port. "
+            "Set it to a host such as http://orders.waypost or redis.waypost.",
+            field="upstream",
+        )
+    _validate_host(host := match["host"].lower())
+    scheme, listener = (match["scheme"] or "").lower(), _listen(LOOPBACK, 0)
+    upstream = Upstream(scheme, host, int(env[port_name]) or None, [listener])
+    return LOOPBACK, str(listener.getsockname()[1]), upstream
+
+
+def services_in(value: str) -> list[str]:
+    """Return the services that the value of a variable names, or raise ``Invalid``."""
+    return [_validate_host(match["host"].lower()) for match in _IN_VARIABLE.finditer(value)]
 
 
 def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
@@ -122,13 +147,14 @@ def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _validate_host(host: str) -> None:
+def _validate_host(host: str) -> str:
+    """Return the service of a host under .waypost. In the long form, a first label is a tag."""
     candidates, _ = parse_service_host(host.removesuffix(".waypost"))
     if not candidates:
         raise Invalid(
             f"{host} names a machine. Name a service, as in orders.waypost.", field="upstream"
         )
-    validate_service(candidates[0].service)
+    return validate_service(candidates[:2][-1].service)
 
 
 def _has_ipv6() -> bool:

@@ -151,7 +151,10 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
 def _needed_grant(key: EntryKey) -> str:
     kind, name = key
     if kind in ("identities", "trust"):
-        return "Only an admin may declare identities and trust rules. Use an admin token."
+        return (
+            "Only an admin may add or change an identity, its grants or a trust rule. Let an admin "
+            "apply this change."
+        )
     pattern = name if kind == "services" else f"{name}/*"
     return f"The entry needs the grant 'operate' for {pattern!r}. Ask an admin for that grant."
 

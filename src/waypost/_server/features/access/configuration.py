@@ -87,7 +87,11 @@ class ConfigurationOperations:
         command = await self._validated(request.configuration, applicant)
         if isinstance(changes := plan(self._node.catalog, command, applicant), Refused):
             raise error_of(changes)
-        result = replace(self._result(command, changes), warnings=self._evidence_warnings(command))
+        self._refuse_silent_replacement(command, changes)
+        warnings = self._evidence_warnings(command) + self._unpruned(
+            request.configuration, applicant
+        )
+        result = replace(self._result(command, changes), warnings=warnings)
         writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
             command = await self._admit(command, writes, is_diff=request.action == "diff")
@@ -102,6 +106,29 @@ class ConfigurationOperations:
         if "trust" in kinds:
             await self._identities.purge_revoked()
         return replace(result, warnings=result.warnings + await self._warnings(command, writes))
+
+    def _refuse_silent_replacement(self, command: Apply, changes: list[EntryChange]) -> None:
+        """Protect an identity from 'waypost allow', whose name a program may have by accident."""
+        for change in () if command.takes_over else changes:
+            is_replaced = (change.kind, change.action) == ("identities", "change")
+            has_source = change.key in self._node.catalog.declarations.sources
+            if is_replaced and not has_source and change.name not in WITHOUT_TOKEN:
+                raise Rejected(
+                    f"{key_text(change.key)}: The identity exists with other grants, and no file "
+                    "has declared it. Pass --take-over to replace them, and keep its token."
+                )
+
+    def _unpruned(self, configuration: Apply, applicant: Applicant) -> list[str]:
+        """Return a warning if a pipeline's prune leaves identities behind."""
+        sources = self._node.catalog.declarations.sources
+        is_left = (
+            name not in configuration.identities and source.name == configuration.source
+            for (kind, name), source in sources.items()
+            if kind == "identities"
+        )
+        if applicant.grants.admin or not configuration.prunes or not any(is_left):
+            return []
+        return ["An identity that is no longer in the files keeps its grants. Let an admin prune."]
 
     async def _refusal_of(self, command: Apply, changes: list[EntryChange]) -> str:
         """Return the message that lists the clients or callers that would be cut off, or ""."""
@@ -124,7 +151,10 @@ class ConfigurationOperations:
                     raise Invalid("The entry appears twice. Remove one.", field="name")
                 if isinstance(entry, DeclaredService) and applicant.may_read((key[0], name)):
                     entry = self._with_stored_urls(name, entry)
-            entries[key[0], name] = entry
+            # A file's programs bring their identities along, which must not stop a pipeline.
+            is_unchanged = key[0] == "identities" and entry == self._shown((key[0], name), None)
+            if applicant.grants.admin or not (is_unchanged and applicant.grants.operate):
+                entries[key[0], name] = entry
         return configuration.with_entries(entries)
 
     def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:

@@ -1,0 +1,172 @@
+"""The programs of a file, which are its ``run`` tables and its jobs.
+
+A program's identity and grants follow from its table. Its command and its variables stay local.
+"""
+
+import re
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+from string import Template
+from typing import Any, Final, NamedTuple
+
+from msgspec import UNSET
+
+from waypost._cli.apply.tables import OPTIONS, RunTable
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.identities import Grants, validate_identity
+from waypost._protocol.calls.destinations import full_host_of
+from waypost._proxy.outbound.upstreams import services_in
+from waypost.errors import Invalid
+from waypost.model import qualified, validate_service
+
+_SHELL_SYNTAX: Final = re.compile(r"&&?|\|\|?|;|\d?>>?(&\d)?|<")
+_VARIABLE: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_FIXED: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?([\w./-]+)")
+
+
+class FileProgram(NamedTuple):
+    """A program as a file describes it."""
+
+    name: str
+    """The name as it is written in the file."""
+    place: str
+    """The file and the key of the table."""
+    is_job: bool
+    command: tuple[str, ...]
+    directory: Path
+    env: dict[str, str]
+    replicas: int
+    upstreams: dict[str, str]
+    """The value of each variable that leads to the proxy."""
+    dependencies: dict[str, str]
+    """The services that the program calls, each with the key that names it."""
+    options: dict[str, Any]
+    """The values for the parameters of ``waypost run``."""
+
+    @property
+    def uses_port(self) -> bool:
+        """Whether the program is told to listen on ``$PORT``."""
+        texts = *self.command, *self.env.values()
+        return any("PORT" in Template(each).get_identifiers() for each in texts)
+
+    def expanded_upstreams(self, known: Mapping[str, str]) -> dict[str, str]:
+        return _expanded(self.upstreams, {**known, **self.expanded_env(known)})
+
+    def expanded_env(self, known: Mapping[str, str]) -> dict[str, str]:
+        return _expanded(self.env, known)
+
+    def expanded_command(self, known: Mapping[str, str]) -> tuple[str, ...]:
+        return tuple(Template(word).safe_substitute(known) for word in self.command)
+
+    def identity(self, namespace: str) -> tuple[str, Grants]:
+        """Return the name and the grants of the program's identity, or raise ``Invalid``."""
+        name = qualified(self.name, namespace).lower().replace("/", ".")
+        if name in WITHOUT_TOKEN:
+            raise Invalid(f"The identity {name!r} is that of clients without a token. Rename it.")
+        grants = Grants(
+            register=() if self.is_job else (self.name,),
+            calls=tuple(self.dependencies),
+            namespace=namespace,
+        )
+        return name, validate_identity(name, grants)
+
+
+def _expanded(values: Mapping[str, str], known: Mapping[str, str]) -> dict[str, str]:
+    return {name: Template(value).safe_substitute(known) for name, value in values.items()}
+
+
+def program_of(
+    file: Path, name: str, place: str, table: RunTable, *, is_job: bool, has_mtls: bool = False
+) -> FileProgram:
+    """Convert a table. The ``field`` of an ``Invalid`` error is the key inside the table."""
+    options: dict[str, Any] = {"mtls": True} if has_mtls else {}
+    for key, option in OPTIONS.items():
+        value: Any = getattr(table, key, UNSET)
+        if key == "meta" and value is not UNSET:
+            value = [f"{each}={text}" for each, text in value.items()]
+        elif key == "upstream_ca" and value is not UNSET:
+            value = str(file.parent / value)
+        if value is not UNSET:
+            options[str(option.name)] = [value] if option.multiple and type(value) is str else value
+    env = {key: str(value) for key, value in table.env.items()}
+    upstreams = {key: str(value) for key, value in table.upstreams.items() if not key.isdecimal()}
+    if twice := sorted(env.keys() & upstreams.keys()):
+        raise Invalid("The variable is also in upstreams. Remove one.", field=f"env.{twice[0]}")
+    if not is_job and env.get("PORT", "").isdecimal():
+        message = f"Waypost sets this variable. Write port = {env['PORT']} beside the command."
+        raise Invalid(message, field="env.PORT")
+    options["upstream"], dependencies = _read_upstreams(table.upstreams)
+    try:
+        dependencies |= {validate_service(each): "calls" for each in table.calls}
+    except Invalid as error:
+        raise Invalid(error.message, field="calls") from None
+    directory = (file.parent / table.directory).absolute()
+    command, replicas = _words_of(table.command), table.replicas
+    return FileProgram(
+        name, place, is_job, command, directory, env, replicas, upstreams, dependencies, options
+    )
+
+
+def _words_of(command: str | tuple[str, ...]) -> tuple[str, ...]:
+    try:
+        words = tuple(shlex.split(command) if isinstance(command, str) else command)
+    except ValueError as error:
+        raise Invalid(f"{error}. Correct the quotes, or write a list.", field="command") from None
+    if not any(words[:1]):
+        raise Invalid("The command is empty. Name a program.", field="command")
+    if _VARIABLE.fullmatch(words[0].partition("=")[0]) and "=" in words[0]:
+        raise Invalid("The command begins with a variable. Move that to env.", field="command")
+    if isinstance(command, str) and any(map(_SHELL_SYNTAX.fullmatch, words)):
+        raise Invalid("No shell runs the command. Write \"sh -c '...'\".", field="command")
+    return words
+
+
+def _read_upstreams(upstreams: Mapping[str, str | int]) -> tuple[list[str], dict[str, str]]:
+    """Return the values of ``--upstream``, and the services that they name."""
+    texts, services = list[str](), dict[str, str]()
+    values = [str(each).strip() for each in upstreams.values()]
+    for key, before, value, after in zip(
+        upstreams, ["", *values], values, [*values[1:], ""], strict=False
+    ):
+        field = f"upstreams.{key}"
+        try:
+            if key.isdecimal():
+                texts.append(f"{value}:{key}")
+                named = _services_at_port(value, int(key))
+            else:
+                texts.append(key)
+                named = _services_in_variable(value, before, after)
+        except Invalid as error:
+            raise Invalid(error.message, field=field) from None
+        services |= dict.fromkeys(named, field)
+    return texts, services
+
+
+def _services_at_port(value: str, port: int) -> list[str]:
+    if not (0 < port < 65_536 and (match := _FIXED.fullmatch(value))):
+        raise Invalid(
+            'A fixed port leads to a service. Write 9000 = "orders" or 6379 = "tcp://redis".'
+        )
+    return services_in(match[2] if match[2].endswith(".waypost") else full_host_of(match[2]))
+
+
+def _services_in_variable(value: str, before: str, after: str) -> list[str]:
+    if value.isdecimal():
+        if not _is_host(before):
+            raise Invalid(
+                "A port alone leads nowhere. Put it right after the variable with the host."
+            )
+        return []
+    if not (services := services_in(value)):
+        raise Invalid(
+            'The value has no host under .waypost. Write "http://orders.waypost" or '
+            '"orders.waypost:3550", or move the variable to env.'
+        )
+    if _is_host(value) and "://" not in value and not after.isdecimal():
+        raise Invalid("The host has no port. Add one, or let the variable with the port follow.")
+    return services
+
+
+def _is_host(value: str) -> bool:
+    return bool(_FIXED.fullmatch(value)) and value.lower().endswith(".waypost")
