@@ -65,6 +65,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_ctrl_c_is_delivered_once_after_the_drain",
         "test_killing_the_wrapper_ends_the_program[workers]",
     ),
+    "system/cli/test_up.py": (
+        "test_only_the_named_dependency_may_be_called",
+        "test_failed_start_shows_the_output_and_stops_the_others",
+        "test_nothing_survives_a_killed_command",
+    ),
     # The local proxy
     "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call",),
     "system/cli/test_failing_calls.py": (),

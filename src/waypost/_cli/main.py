@@ -26,6 +26,7 @@ from waypost.errors import WaypostError, did_you_mean, redacted
 
 GROUPS: Final = {
     "Get started": {
+        "up": "waypost._cli.up.command:up",
         "serve": "waypost._cli.serve.command:serve",
         "run": "waypost._cli.run.command:run",
         "proxy": "waypost._cli.proxy:proxy",
@@ -79,6 +80,7 @@ GROUPS: Final = {
 """The import path of each subcommand, in the groups and the order of ``--help``."""
 COMMANDS: Final = {name: path for group in GROUPS.values() for name, path in group.items()}
 SERVER_COMMANDS: Final = {
+    "up": "Start a whole application from one file.",
     "serve": "Run a registry node.",
     "agent": "Serve the Consul API, DNS and xDS on this machine.",
     "snapshot": "Save, inspect and restore backups.",

@@ -27,6 +27,10 @@ FOUND_BY_THE_SCHEMA = {
     "services = 1": "services: The value is not a table.",
     "services.a = 1": "services.a: Expected a table, got an integer.",
     "services.a.min_instance = 1": "services.a.min_instance: The key is unknown. Did you mean",
+    "services.a.run.port = 1": "services.a.run.command: The key is missing.",
+    'services.a.run = {command = "a", replica = 2}': "services.a.run.replica: The key is",
+    'services.a.command = "a"': "services.a.command: The key is unknown. Move it to",
+    'jobs.a = {command = "a", port = 1}': "jobs.a.port: The key is unknown. A job serves nothing",
     "services.a.min_instances = true": "services.a.min_instances: Expected an integer",
     "services.a.min_instances = -1": "services.a.min_instances: The minimum",
     'services."b/a".rollout.hold = "soon"': "services.\"b/a\".rollout.hold: 'soon' is not",
@@ -52,6 +56,15 @@ FOUND_BY_THE_SCHEMA = {
     f"trust.a = {{ {RULE}, admin = true }}": "trust.a.admin: The key is unknown.",
 }
 FOUND_BY_THE_COMMAND = {
+    'services.a.run = {command = "a", env.PORT = 80}': "services.a.run.env.PORT: Waypost sets",
+    'jobs."a/b".command = "a"\njobs."a.b".command = "a"': 'jobs."a.b": The entry is already',
+    'jobs.a.command = "a"\nidentities.a.admin = true': "jobs.a: The program would share the admin",
+    'jobs.a.command = "a && b"': "jobs.a.command: No shell runs the command.",
+    'jobs.a.command = "A=1 a"': "jobs.a.command: The command begins with a variable.",
+    'jobs.a = {command = "a", upstreams.B = "http://b"}': "jobs.a.upstreams.B: The value has no",
+    'jobs.a = {command = "a", upstreams.B = "b.waypost"}': "jobs.a.upstreams.B: The host has no",
+    'jobs.a = {command = "a", upstreams.B = 80}': "jobs.a.upstreams.B: A port alone leads nowhere.",
+    'jobs.a.command = "a"\nservices.a.run.command = "a"': "jobs.a: The entry is already declared",
     "[services.a": "The file is not valid TOML.",
     'services."a~lane" = {}': 'services."a~lane": The name includes a lane.',
     "services.a = {}\nservices.A = {}": "services.A: The entry is already declared in",
@@ -121,8 +134,27 @@ def test_every_grant_and_option_of_a_plan_has_a_key() -> None:
     assert set(Grants.__struct_fields__) == set(IdentityTable.__struct_fields__)
 
 
-def test_examples_in_the_guide_are_valid(tmp_path: Path) -> None:
-    guide = (ROOT / "docs/how-to/gitops.md").read_text("utf-8")
+def test_grants_follow_from_the_dependencies(tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text("""
+        identities.web = { calls = ["ads"], keys = ["web/*"] }
+        jobs.report = { command = "a", upstreams.6379 = "tcp://redis" }
+        [services.web.run]
+        command = "a"
+        upstreams = { DB = "pg://u@primary.db.service.waypost", URL = "http://cart.waypost" }
+        calls = ["prices"]
+    """)
+
+    entries = {key: each.entry for key, each in read_configuration(tmp_path, "").entries.items()}
+
+    web, report = entries.pop(("identities", "web")), entries.pop(("identities", "report"))
+    assert web == Grants(register=("web",), calls=("ads", "cart", "db", "prices"), keys=("web/*",))
+    assert report == Grants(calls=("redis",))
+    assert list(entries) == [("services", "web")]
+
+
+@pytest.mark.parametrize("page", ["gitops", "up"])
+def test_examples_in_the_guide_are_valid(page: str, tmp_path: Path) -> None:
+    guide = (ROOT / f"docs/how-to/{page}.md").read_text("utf-8")
     examples = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)
 
     assert examples

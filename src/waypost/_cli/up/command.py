@@ -1,0 +1,241 @@
+"""Starts the programs of a file in the order of their calls, and stops them in reverse."""
+
+import asyncio
+import logging
+import os
+import shlex
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterable
+from itertools import cycle
+from pathlib import Path
+from typing import Final
+
+import click
+
+from waypost._cli import exits, output
+from waypost._cli.apply.files import Configuration, read_configuration
+from waypost._cli.options import json_option
+from waypost._cli.terminal import echo, visible, warn
+from waypost._cli.ui import PageServer, RegistryHttp
+from waypost._cli.up import plan
+from waypost._cli.up.registry import DEVELOPER, LocalRegistry
+from waypost._cli.up.replicas import Replica, say
+from waypost._cli.up.workspace import Workspace
+from waypost._client.settings import variables
+from waypost._net.free_ports import free_ports
+from waypost._net.host_port import join_host_port
+from waypost._os import signals
+from waypost._os.supervision import END_S_MAX
+from waypost._protocol.access.mutual_tls import has_mutual_tls
+from waypost.errors import Invalid
+from waypost.model import NO_PORT, Instance
+
+DEFAULT_FILE: Final = "services.toml"
+FAILED: Final = 1
+_BUSY_POLL_S, _IDLE_POLL_S = 0.02, 0.2
+"""How often to look at the replicas while they start or stop, and in between."""
+_JOB_START_S: Final = 1.0
+"""How long a job must run to count as started. It has no port that could show that."""
+_REMINDER_S: Final = 5.0
+"""The time between two lines about the programs that the command is waiting for."""
+_STOP_S_MAX: Final = 60.0
+"""How long a stop may take before the rest is killed. It covers two default drains."""
+_COLORS: Final = "cyan", "green", "yellow", "magenta", "blue"
+_OF_OTHER_REGISTRIES: Final = (
+    "WAYPOST",
+    "WAYPOST_SERVICE",
+    "NOTIFY_SOCKET",
+    variables.HOST_VARIABLE,
+    variables.LANE_VARIABLE,
+    variables.NAMESPACE_VARIABLE,
+    variables.READY_PORT_VARIABLE,
+    variables.REGISTER_VARIABLE,
+)
+"""The variables of the user's shell that must not apply to this application."""
+
+
+@click.command(short_help="Start a whole application from one file.")
+@click.argument("file", default=DEFAULT_FILE, type=click.Path(dir_okay=False, path_type=Path))
+@json_option
+def up(file: Path) -> int:
+    """Start a secured registry and every program in FILE, until you press Ctrl-C.
+
+    FILE is services.toml by default. A program starts after the services that it calls. The command
+    is for development and CI on one machine, so it builds nothing and restarts nothing. See
+    docs/how-to/up.md.
+
+    \b
+    Exit codes: 0 stopped, 1 a program has failed or was never ready, 64 invalid file.
+    """
+    if not file.exists():
+        raise Invalid(f"{file} does not exist. Name a file, or write one as in docs/how-to/up.md.")
+    for name in _OF_OTHER_REGISTRIES:
+        os.environ.pop(name, None)
+    configuration = read_configuration(file, "")
+    plan.check(file, configuration)
+    # The node would report every service as down until it has started.
+    logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
+    with Workspace() as workspace, LocalRegistry(workspace.folder) as registry:
+        application = _Application(file.absolute(), configuration, workspace, registry)
+        asyncio.run(registry.configure(configuration))
+        return application.run()
+
+
+class _Application:
+    def __init__(
+        self,
+        file: Path,
+        configuration: Configuration,
+        workspace: Workspace,
+        registry: LocalRegistry,
+    ) -> None:
+        self._file, self._registry, programs = file, registry, configuration.programs
+        self._prerequisites = plan.prerequisites(programs)
+        self._replicas = [
+            Replica(service, program, number + 1, workspace)
+            for service, program in programs.items()
+            for number in range(program.replicas)
+        ]
+        width = max(len("waypost"), *(len(each.name) for each in self._replicas))
+        colors = dict(zip(programs, cycle(_COLORS)))
+        for each in self._replicas:
+            each.prefix = click.style(each.name.ljust(width), colors[each.service])
+        self._prefix = click.style("waypost".ljust(width), bold=True)
+        self._ports = dict(zip(self._replicas, free_ports(len(self._replicas)), strict=True))
+        cache = {"CACHE_DIRECTORY": str(workspace.folder / "cache")}
+        self._env = {"PYTHONUNBUFFERED": "1", **os.environ, **cache}
+        self._signals, self._reminded_s = 0, time.monotonic()
+        for number in (*signals.STOP, *signals.HANGUP):
+            if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # For nohup.
+                signal.signal(number, self._count_signal)
+
+    def run(self) -> int:
+        """Run the application until a signal or a failed start, and return the exit code."""
+        try:
+            failed = self._start()
+            is_good = failed is None and not self._signals and self._serve()
+        finally:
+            self._stop()
+        if failed is None:
+            return exits.OK if is_good else FAILED
+        warn(
+            f"{failed.name} {failed.ending} before the application was ready. Its last output was:"
+        )
+        for line in failed.last_lines:
+            say(failed.prefix, line)
+        return FAILED
+
+    def _count_signal(self, _number: int, _frame: object) -> None:
+        self._signals += 1
+
+    def _start(self) -> Replica | None:
+        """Start all replicas, and return one that has failed, if any."""
+        while not self._signals and (waiting := [e for e in self._replicas if not e.is_ready]):
+            unready = {each.service for each in waiting}
+            for each in self._replicas:
+                if each.started_s is None and not self._prerequisites[each.service] & unready:
+                    self._start_replica(each)
+                elif each.poll() and (each.status or not each.program.is_job):
+                    return each
+                elif each.started_s is not None and not each.is_ready:
+                    self._look_at(each, each.started_s)
+            self._remind("Waiting for {}.", (each for each in waiting if each.is_running))
+            time.sleep(_BUSY_POLL_S)
+        return None
+
+    def _start_replica(self, replica: Replica) -> None:
+        env = self._env | {"WAYPOST": self._registry.login_of(replica.program.identity("")[0])}
+        if not replica.program.is_job:
+            env["PORT"] = str(self._ports[replica])
+        say(self._prefix, f"Starting {replica.name}.")
+        replica.start(self._file, env)
+
+    def _look_at(self, replica: Replica, started_s: float) -> None:
+        if replica.program.is_job:
+            replica.is_ready = not replica.is_running or time.monotonic() - started_s > _JOB_START_S
+        else:
+            found = self._registry.find_instance(replica.service, replica.instance_id)
+            if isinstance(found, str):
+                replica.obstacle = visible(found.rstrip(". "))
+            else:
+                replica.is_ready, replica.obstacle = True, ""
+                replica.address = self._address_of(replica, found)
+
+    def _address_of(self, replica: Replica, instance: Instance) -> str:
+        """Return the address at which a browser reaches the program, or "" if none is known."""
+        if not has_mutual_tls(instance):
+            return "" if instance.port == NO_PORT else join_host_port(instance.host, instance.port)
+        port = replica.program.options.get("port") or self._ports[replica]
+        return f"127.0.0.1:{port}" if plan.is_in_use(port) else ""
+
+    def _serve(self) -> bool:
+        """Print the addresses, wait for a signal, and return False if any program has crashed."""
+        login = self._registry.login_of(DEVELOPER)
+        with PageServer(0, RegistryHttp(login)) as console:
+            threading.Thread(target=console.serve_forever, args=[_IDLE_POLL_S], daemon=True).start()
+            self._print_summary(console.link, login)
+            while not self._signals and any(each.is_running for each in self._replicas):
+                time.sleep(_IDLE_POLL_S)
+                for each in filter(Replica.poll, self._replicas):
+                    each.wait_for_output(_IDLE_POLL_S)
+                    say(self._prefix, f"{each.name} {each.ending}. It is not restarted.")
+            console.shutdown()
+        # A program that obeys a user's own SIGTERM has not crashed.
+        return all(each.status in (None, 0, -signal.SIGTERM) for each in self._replicas)
+
+    def _print_summary(self, console: str, login: str) -> None:
+        api = f"http://{self._registry.server.http_address}"
+        if not output.is_for_people():
+            replicas = [
+                {"name": e.name, "service": e.service, "address": e.address, "pid": e.pid}
+                for e in self._replicas
+            ]
+            ready = {"replicas": replicas, "console": console, "http": api, "WAYPOST": login}
+            output.print_json({"event": "ready", **ready})
+            return
+        echo("")
+        rows = ([e.name, e.address or "-", str(e.pid)] for e in self._replicas)
+        output.print_table(["PROGRAM", "ADDRESS", "PID"], rows)
+        export = (
+            f"$env:WAYPOST = '{login}'"
+            if sys.platform == "win32"
+            else f"export WAYPOST={shlex.quote(login)}"
+        )
+        echo(
+            "",
+            f"Console:          {console}",
+            f"HTTP API:         {api}",
+            f"Second terminal:  {export}",
+            "",
+            "The application is ready. Press Ctrl-C to stop it.",
+            "",
+        )
+
+    def _stop(self) -> None:
+        """Stop each program once its callers have exited. A further signal kills the rest."""
+        signals_before, ends_s = min(self._signals, 1), time.monotonic() + _STOP_S_MAX
+        self._reminded_s = time.monotonic()
+        if any(each.is_running for each in self._replicas):
+            say(self._prefix, "Stopping the programs, callers first.")
+        while running := [e for e in self._replicas if not e.poll() and e.is_running]:
+            called = {name for each in running for name in self._prerequisites[each.service]}
+            for each in running:
+                if self._signals > signals_before or time.monotonic() > ends_s:
+                    each.kill()
+                elif each.service not in called:
+                    each.stop()
+            stopping = (each for each in running if each.is_stopping)
+            self._remind("Waiting for {} to stop. Press Ctrl-C to kill all programs.", stopping)
+            time.sleep(_BUSY_POLL_S)
+        for each in self._replicas:
+            each.wait_for_output(END_S_MAX + 1)
+
+    def _remind(self, text: str, replicas: Iterable[Replica]) -> None:
+        if time.monotonic() - self._reminded_s > _REMINDER_S:
+            self._reminded_s = time.monotonic()
+            names = (f"{e.name} ({e.obstacle})" if e.obstacle else e.name for e in replicas)
+            if listed := ", ".join(names):
+                say(self._prefix, text.format(listed))

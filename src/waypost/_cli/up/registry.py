@@ -1,0 +1,95 @@
+"""The secured registry of ``waypost up``, which runs on a thread of the command."""
+
+import asyncio
+import secrets
+from pathlib import Path
+from typing import Final, Self
+
+from waypost._cli.apply.command import with_file
+from waypost._cli.apply.files import Configuration
+from waypost._client.admin import request_access, request_configuration
+from waypost._protocol.access.connection_string import connection_text
+from waypost._protocol.access.credentials import SECRET_BYTES
+from waypost._protocol.access.identities import EVERYTHING, Grants, sha256_of, token_of
+from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest
+from waypost._server.app import ServerThread
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.config import ServerConfig
+from waypost._server.pki.operator_token import operator_token
+from waypost.errors import Denied, Invalid, Rejected
+from waypost.model import Instance, lane_name
+
+DEVELOPER: Final = "waypost-up"
+"""The identity for a second terminal. It may also call, so that it can run any program."""
+
+
+class LocalRegistry:
+    """One node on free ports of loopback. Entering starts it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        node = NodeConfig(data_dir=str(folder / "data"), must_be_secured=True)
+        self._thread = ServerThread(ServerConfig(node=node, native_port=0, http_port=0))
+        self.server = self._thread.server
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._thread.stop()
+
+    def login_of(self, identity: str) -> str:
+        """Return the value of ``$WAYPOST`` for an identity."""
+        return f"@{self._token_file(identity)}"
+
+    async def configure(self, configuration: Configuration) -> None:
+        """Apply a file, and create the tokens of its programs and of the developer."""
+        operator = self._connection_string(operator_token(self.server.node.operator_keys[0]))
+        entries = {key: each.entry for key, each in configuration.entries.items()}
+        # With the file's source, the admin would be pruned by the user's own 'waypost apply'.
+        developer = Apply(
+            DEVELOPER, identities={DEVELOPER: Grants(admin=True, calls=(EVERYTHING,))}
+        )
+        try:
+            for each in developer, Apply(configuration.source).with_entries(entries):
+                await request_configuration(operator, ConfigurationRequest("apply", each))
+        except (Denied, Invalid, Rejected) as error:
+            raise with_file(error, configuration.entries) from None
+
+        async def create_token(identity: str) -> None:
+            token = token_of(secrets.token_bytes(SECRET_BYTES))
+            await request_access(
+                operator, AccessRequest("rotate", identity, sha256=sha256_of(token))
+            )
+            (file := self._token_file(identity)).touch(0o600)
+            file.write_text(f"WAYPOST={self._connection_string(token)}\n")
+
+        names = DEVELOPER, *(each.identity("")[0] for each in configuration.programs.values())
+        await asyncio.gather(*map(create_token, names))
+
+    def find_instance(self, service: str, instance_id: str) -> Instance | str:
+        """Return a usable instance of a service or of its lanes, or else the obstacle."""
+
+        async def find() -> Instance | str:
+            catalog = self.server.node.catalog
+            lanes = (lane_name(service, each) for each in catalog.services.lanes.get(service, ()))
+            for name in service, *lanes:
+                if (record := catalog.find(name, instance_id)) is None:
+                    continue
+                if record.health in ("passing", "warning"):
+                    return record.instance
+                checks = catalog.checks.own((name, instance_id))
+                outputs = (each.output for each in checks if each.status != "passing")
+                return f"it is {record.health}. {' '.join(outputs).strip() or record.why}"
+            return "it is not registered yet."
+
+        return self._thread.submit(find()).result()
+
+    def _connection_string(self, token: str) -> str:
+        return connection_text(token, [self.server.native_address], self.server.node.fingerprint)
+
+    def _token_file(self, identity: str) -> Path:
+        return self._folder / f"{identity}.token"

@@ -1,0 +1,119 @@
+"""One copy of a program under ``waypost up``, which is a process of ``waypost run --file``."""
+
+import signal
+import subprocess
+import sys
+import threading
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic
+from typing import IO, Final
+
+import click
+
+from waypost._cli.apply.programs import FileProgram
+from waypost._cli.up.workspace import Workspace
+
+_LAST_LINES: Final = 15
+"""The number of lines that are repeated after a failure, which fits the end of a traceback."""
+_LINE_BYTES_MAX: Final = 64 << 10
+"""The length at which a line is split, so that an endless line cannot fill the memory."""
+
+
+def say(prefix: str, text: str) -> None:
+    """Print one line on stderr, in one piece. A closed terminal is not an error."""
+    with suppress(OSError, ValueError):
+        click.echo(f"{prefix} | {text}", err=True)
+
+
+class Replica:
+    """A process that may not have started yet.
+
+    Attributes:
+        address: The program's address, once it is ready.
+        obstacle: The reason why the replica is not ready, if one is known.
+        status: The exit code or the negated signal, once ``poll`` has seen the process end.
+    """
+
+    def __init__(
+        self, service: str, program: FileProgram, number: int, workspace: Workspace
+    ) -> None:
+        self.service, self.program, self._workspace = service, program, workspace
+        name = service.replace("/", ".")
+        self.name = name if program.replicas == 1 else f"{name}-{number}"
+        self.instance_id: str = program.options.get("id", self.name)
+        self.prefix, self.address, self.obstacle = self.name, "", ""
+        self.is_ready = self.is_stopping = False
+        self.started_s: float | None = None
+        self.status: int | None = None
+        self.last_lines = deque[str](maxlen=_LAST_LINES)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._reader: threading.Thread | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None and self.status is None
+
+    @property
+    def pid(self) -> int | None:
+        return None if self._process is None else self._process.pid
+
+    @property
+    def ending(self) -> str:
+        """The way in which the process has ended, as a predicate."""
+        if self.status is not None and self.status < 0:
+            return f"was killed by signal {-self.status}"
+        return f"exited with code {self.status}" if self.status else "has finished"
+
+    def start(self, file: Path, env: Mapping[str, str]) -> None:
+        options = [] if self.program.is_job else ["--id", self.instance_id]
+        if "mtls_port" in self.program.options:
+            options += "--mtls-port", "0"  # Only other machines need a fixed one.
+        command = "-P", "-m", "waypost", "run", "--file", str(file), *options, self.program.name
+        self._process = subprocess.Popen(
+            [sys.executable, *command],
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            # Ctrl-C must reach only 'waypost up', which stops the callers first.
+            start_new_session=True,
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
+        )
+        self._workspace.note(self._process.pid, is_running=True)
+        self.started_s = monotonic()
+        self._reader = threading.Thread(target=self._copy, args=[self._process.stdout], daemon=True)
+        self._reader.start()
+
+    def poll(self) -> bool:
+        """Return True, only once, when the process has ended."""
+        if self._process is None or not self.is_running or self._process.poll() is None:
+            return False
+        self.status = self._process.returncode
+        self._workspace.note(self._process.pid, is_running=False)
+        return True
+
+    def stop(self) -> None:
+        """Let ``waypost run`` drain the instance, and stop the program."""
+        if self._process is not None and not self.is_stopping:
+            self.is_stopping, self.obstacle = True, ""
+            with suppress(OSError):
+                self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
+
+    def kill(self) -> None:
+        if self._process is not None:
+            self.is_stopping = True
+            self._process.kill()
+
+    def wait_for_output(self, timeout_s: float) -> None:
+        """Wait until the program and its descendants have closed their output."""
+        if self._reader is not None:
+            self._reader.join(timeout_s)
+
+    def _copy(self, output: IO[bytes]) -> None:
+        with output:
+            while line := output.readline(_LINE_BYTES_MAX):
+                self.last_lines.append(text := line.decode(errors="replace").rstrip("\r\n"))
+                say(self.prefix, text)

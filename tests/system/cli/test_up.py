@@ -1,0 +1,215 @@
+"""Tests for ``waypost up`` and ``waypost run --file``, with real programs."""
+
+import os
+import re
+import signal
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+import pytest
+
+from tests.support.ports import free_port
+from tests.support.processes import Cli, Process, is_alive
+from tests.support.waiting import TIMEOUT_S, poll_until
+
+SERVER = """
+import os, socket, sys, urllib.error, urllib.request
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        text = f"{os.getpid()} {os.environ.get('WAYPOST_VERSION')} {os.environ.get('COLOR')}"
+        if url := os.path.expandvars(self.headers.get("call", "")):
+            try:
+                text = urllib.request.urlopen(url).read().decode()
+            except Exception as error:
+                text = f"failed: {error}"
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+print("listening")
+port = sys.argv[1] if sys.argv[1:] else os.environ["PORT"]
+server = ThreadingHTTPServer(("127.0.0.1", int(port)), Handler)
+debugger = socket.create_server(("127.0.0.1", 0))
+server.serve_forever()
+"""
+SERVE = 'command = "python server.py $PORT"'
+WEB_AND_ORDERS = f"""
+[services.web.run]
+{SERVE}
+upstreams = {{ HOST = "http://orders.waypost", ORDERS_PORT = 80 }}
+
+[services.orders]
+mtls = "enforced"
+
+[services.orders.run]
+{SERVE}
+replicas = 2
+version = "1"
+env = {{ COLOR = "red" }}
+"""
+Up = Callable[[str], Process]
+
+
+@pytest.fixture
+def up(cli: Cli) -> Iterator[Up]:
+    """Return a function that writes the file, and starts the command."""
+    (cli.directory / "server.py").write_text(SERVER)
+    (temporary := cli.directory / "tmp").mkdir()
+    cli.env["TMPDIR"] = str(temporary)
+    cli.env["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{cli.env['PATH']}"
+
+    def start(text: str) -> Process:
+        (file := cli.directory / "services.toml").write_text(text)
+        return stack.enter_context(cli.start("up", str(file)))
+
+    with ExitStack() as stack:
+        yield start
+
+
+def _replicas(process: Process) -> dict[str, Any]:
+    return {each["name"]: each for each in process.wait_for_event("ready")["replicas"]}
+
+
+def _get(replica: Any, call: str = "") -> str:
+    return httpx.get(f"http://{replica['address']}", headers={"call": call}, timeout=TIMEOUT_S).text
+
+
+def test_only_the_named_dependency_may_be_called(up: Up, cli: Cli) -> None:
+    process = up(f"{WEB_AND_ORDERS}\n[services.ads.run]\n{SERVE}")
+    replicas, server = _replicas(process), process.wait_for_event("ready")["WAYPOST"]
+    seen = set[str]()
+
+    def has_reached_both() -> bool:
+        seen.add(_get(replicas["web"], "http://$HOST:$ORDERS_PORT/"))
+        return len(seen) == 2
+
+    poll_until(has_reached_both, lambda: f"both replicas respond: {seen}")
+    assert all(each.endswith(" 1 red") for each in seen)
+    assert _get(replicas["ads"], "http://orders.waypost/").startswith("failed")
+    instance = cli.run("resolve", "orders", server=server).json["instances"][0]
+    assert httpx.get(f"http://{instance['host']}:{instance['port']}").status_code == 403
+
+
+def test_dependencies_start_first_and_stop_last(up: Up, cli: Cli) -> None:
+    process = up(WEB_AND_ORDERS)
+    _replicas(process)
+
+    process.send_signal(signal.SIGINT)
+    result = process.wait()
+
+    lines = [" ".join(each.split()) for each in result.err.splitlines()]
+    assert lines.index("orders-2 | listening") < lines.index("waypost | Starting web.")
+    stops = [each.split()[0] for each in lines if "deregistered" in each.lower()]
+    assert (result.code, stops[0], len(stops)) == (0, "web", 3), result
+    assert list((cli.directory / "tmp").iterdir()) == []
+
+
+def test_cycle_starts_together_and_a_job_declares_no_service(up: Up, cli: Cli) -> None:
+    process = up(f"""
+        [services.a.run]\n{SERVE}\ncalls = ["b"]
+        [services.b.run]\n{SERVE}\ncalls = ["a"]
+        [jobs.once]
+        command = ["python", "-c", "import urllib.request as r; print(r.urlopen('$URL').status)"]
+        upstreams.URL = "http://a.waypost"
+    """)
+    server = process.wait_for_event("ready")["WAYPOST"]
+
+    process.wait_for_stderr("| 200")
+    assert cli.run("diff", str(cli.directory / "services.toml"), "--prune", server=server).code == 0
+    assert "services.once" not in cli.run("export", server=server).out
+    assert process.stop().code == 0
+
+
+def test_failed_start_shows_the_output_and_stops_the_others(up: Up) -> None:
+    process = up(f"""
+        [services.db.run]\n{SERVE}
+        [services.web.run]
+        command = ["python", "-c", "raise SystemExit('The password is wrong.')"]
+        calls = ["db"]
+    """)
+
+    result = process.wait()
+
+    assert (result.code, result.out) == (1, "")
+    assert "deregistered" in result.err.lower()
+    assert "The password is wrong." in result.err.partition("web exited with code 1")[2]
+
+
+def test_failing_check_is_named_while_the_command_waits(up: Up) -> None:
+    process = up(f'[services.web.run]\n{SERVE}\ncheck = "tcp=:{free_port()}"')
+
+    process.expect(lambda: re.search(r"Waiting for web \(.*refused", process.err), "it says why")
+
+    assert process.stop().code == 1
+
+
+def test_port_in_the_variable_is_preferred_to_other_open_ports(up: Up) -> None:
+    process = up('[services.web]\nmtls = "enforced"\nrun.command = "python server.py"')
+
+    assert _get(_replicas(process)["web"]).endswith(" None None")
+
+
+def test_later_crash_is_reported_and_the_rest_keeps_running(up: Up) -> None:
+    replicas = _replicas(process := up(WEB_AND_ORDERS))
+
+    os.kill(int(_get(replicas["orders-1"]).split()[0]), signal.SIGKILL)
+
+    process.wait_for_stderr("orders-1 was killed by signal 9")
+    assert _get(replicas["web"], "http://orders.waypost/") == _get(replicas["orders-2"])
+    assert process.stop().code == 1
+
+
+def test_nothing_survives_a_killed_command(up: Up, cli: Cli) -> None:
+    _replicas(process := up(f"[services.web.run]\n{SERVE}"))
+    descendants = [each.pid for each in psutil.Process(process.pid).children(recursive=True)]
+
+    process.kill()
+
+    poll_until(lambda: not any(map(is_alive, descendants)), "all processes have ended")
+    assert list((cli.directory / "tmp").iterdir()) == []
+
+
+def test_options_of_run_override_the_file(up: Up, cli: Cli) -> None:
+    server, port = up(WEB_AND_ORDERS).wait_for_event("ready")["WAYPOST"], free_port()
+    file = str(cli.directory / "services.toml")
+    options = "--version", "2", "--port", str(port), "--id", "canary"
+
+    with cli.start("run", "--file", file, "orders", *options, server=server, cwd="/") as canary:
+        canary.wait_for_stderr("Waypost registered")
+
+        assert _get({"address": f"127.0.0.1:{port}"}).endswith(" 2 red")
+        instances = cli.run("resolve", "orders", server=server).json["instances"]
+        assert [each["version"] for each in instances if each["id"] == "canary"] == ["2"]
+
+
+MISTAKES = {
+    "[services.a]": "has no program",
+    '[services.a.run]\ncommand = "./missing"': "services.a.run.command: Cannot find the program",
+    f'[services.a.run]\n{SERVE}\ndirectory = "b"': "services.a.run.directory: ",
+    f'[services.web.run]\n{SERVE}\ncalls = ["wbe"]': "run.calls: The file has no service 'wbe'",
+    f"[services.a.run]\n{SERVE}\nport = 1\nreplicas = 2": "run.port: Several replicas cannot",
+    f"[services.a.run]\n{SERVE}\nport = BUSY": "services.a.run.port: The port",
+    f'[services.a.run]\n{SERVE}\ncheck = "ping"': "services.a.run.check",
+    f'[services.a.run]\n{SERVE}\nopen = "/metrics"': "services.a.run",
+}
+
+
+@pytest.mark.parametrize("text", MISTAKES)
+def test_mistake_is_named_before_anything_starts(up: Up, text: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        result = up(text.replace("BUSY", str(busy.getsockname()[1]))).wait()
+
+    assert (result.code, "services.toml" in result.err, "Starting" in result.err) == (
+        64,
+        True,
+        False,
+    )
+    assert MISTAKES[text] in result.err
