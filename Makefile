@@ -92,8 +92,9 @@ $(VENV)/.shop: $(VENV)/.package examples/shop/requirements.txt
 	$(INSTALL) --requirement examples/shop/requirements.txt
 	@touch $@
 
-shop: $(VENV)/.shop  ## Run the example system in examples/shop until Ctrl-C
-	@$(BIN)/python examples/shop/shop.py up
+shop: $(VENV)/.shop  ## Run the example system in examples/shop until Ctrl-C (needs Node.js)
+	@rm -rf examples/shop/.run
+	@. $(BIN)/activate && exec waypost up examples/shop/services.toml
 
 docs: $(VENV)/.docs  ## Build the documentation site in site/
 	$(BIN)/zensical build --clean --strict

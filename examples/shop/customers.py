@@ -9,8 +9,8 @@ import httpx
 
 PAUSE_S = 0.04
 """Ten to twenty orders per second let a rollout decide quickly, and use little CPU."""
-REPORT_S = 2
-"""Often enough to see the effect of a command."""
+REPORT_S = 5
+"""Often enough to see the effect of a command, without hiding the other programs' output."""
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-// The shipping service (Node) quotes a fee. It calls the catalog through 'waypost run --upstream'.
+// The shipping service (Node) quotes a fee. It calls the catalog through the local proxy.
 
 import { createServer } from "node:http";
 

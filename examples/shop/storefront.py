@@ -1,6 +1,5 @@
 """The storefront (FastAPI) takes orders. It calls the other services by name."""
 
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from uuid import UUID
@@ -38,9 +37,8 @@ async def place_order(order_id: UUID, order: Order) -> dict[str, str | int]:
     if response.status_code == 404:
         raise HTTPException(404, "The product does not exist.")
     cents = response.raise_for_status().json()["cents"] * order.quantity
-    if shipping := os.environ.get("SHIPPING_URL"):
-        quote = await app.state.http.get(f"{shipping}/quote", params=order.model_dump())
-        cents += quote.raise_for_status().json()["cents"]
+    quote = await app.state.http.get("http://shipping.waypost/quote", params=order.model_dump())
+    cents += quote.raise_for_status().json()["cents"]
 
     charge = payments.messages.ChargeRequest(order=str(order_id), cents=cents)
     try:
