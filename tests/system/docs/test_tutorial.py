@@ -22,12 +22,13 @@ pytestmark = pytest.mark.timeout(600)
 
 TUTORIAL = (ROOT / "docs/tutorials/quickstart.md").read_text()
 README = (ROOT / "README.md").read_text()
+README_TABLES = re.findall(r"(?ms)^```toml\n(.*?)^```", README)
 SECURED_NODE = """
 waypost cluster secret --output secret
 waypost serve --data-dir data --secret-file secret --https-port 8501 &
 until waypost status --data-dir data; do sleep 1; done
-waypost allow me --admin --data-dir data --output me.env
-export WAYPOST=@me.env
+waypost allow me --admin --data-dir data --output me.token
+export WAYPOST=@me.token
 """
 STATIC_ORDERS = """
 mkdir items && echo 'green tea' > items/1
@@ -69,7 +70,7 @@ END
 chmod +x worker
 """
 DENIED_CALLER = """
-waypost allow orders --calls prices --output orders.env
+waypost allow orders --calls prices --output orders.token
 cat > caller.py <<END
 import pathlib, time, httpx
 def call(url):
@@ -88,7 +89,7 @@ for url in urls:
         time.sleep(1)
     print(text)
 END
-waypost run --server @orders.env --upstream stock:9000 -- python caller.py &
+waypost run --server @orders.token --upstream stock:9000 -- python caller.py &
 until [ -e called ]; do kill -0 $!; sleep 0.2; done
 """
 # Prometheus's own port serves as the metrics of both tagged instances.
@@ -113,14 +114,22 @@ with websockets.sync.client.connect(os.environ["CHAT_URL"]) as chat:
 END
 """
 ORDERS_1_0 = """
-waypost allow orders --register orders --resolve orders --output orders.waypost
+waypost allow orders --register orders --resolve orders --output orders.token
 printf 'import fastapi\\napp = fastapi.FastAPI()\\n' > orders.py
-WAYPOST=@orders.waypost waypost run orders --version 1.0 -- uvicorn orders:app --port 8000 &
+WAYPOST=@orders.token waypost run orders --version 1.0 -- uvicorn orders:app --port 8000 &
 old=$!
 waypost ready orders --version 1.0
 """
 PRINT_VERSIONS = """
 echo "[offered $(waypost resolve orders | grep -oP '"version": ?"\\K[^"]+' | sort | xargs)]"
+"""
+UP = """
+waypost up > ready.json 2> up.log &
+until [ -s ready.json ]; do kill -0 $! || { cat up.log; exit 1; }; sleep 0.2; done
+"""
+UP_UNTIL_CTRL_C = """
+until grep Responses up.log; do kill -0 $!; sleep 0.2; done
+kill -INT $! && wait $!
 """
 STOP_OLD = "kill $old; wait $old || true\n"
 
@@ -158,7 +167,7 @@ def test_tutorial_rolls_back_and_alerts_without_a_failed_call(tmp_path: Path) ->
     installed("prometheus", "prometheus")
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
     page = TUTORIAL.replace("\nwaypost status\n", '\nwaypost status || echo "[status $?]"\n')
-    install, *steps = _steps(page)
+    install, *steps = _steps(page.replace("\nwaypost up\n", UP + UP_UNTIL_CTRL_C))
     assert "pip install" in install  # The tests' own environment replaces this step.
 
     output = _run(steps, tmp_path)
@@ -167,7 +176,8 @@ def test_tutorial_rolls_back_and_alerts_without_a_failed_call(tmp_path: Path) ->
     assert "round_robin" in output
     assert "The deploy failed with exit code 5." in output
     assert "fails more often" in output
-    assert re.findall(r"(?m)^ +\d+ (\d{3} .*)", output) == ['200 {"cents":900}']
+    assert "customer | Responses by status: {200: 50}" in output
+    assert re.search(r"(?m)^Responses by status: \{200: \d+\}$", output)
     assert "\nWaypostServiceDown\n" in output
     assert "[status 5]" in output
 
@@ -176,40 +186,39 @@ def test_chinese_tutorial_has_the_same_steps() -> None:
     assert _steps((ROOT / "docs/zh/quickstart.md").read_text()) == _steps(TUTORIAL)
 
 
+def _save_files_of_the_readme(directory: Path) -> None:
+    for name, text in re.findall(r"(?s)\sas `(\w+\.\w+)`:\n\n```(?:python|js)\n(.*?)```", README):
+        (directory / name).write_text(text)
+    (directory / "services.toml").write_text(README_TABLES[0])
+
+
 def test_readme_sets_a_policy_and_calls_from_node(tmp_path: Path) -> None:
     installed("node", "nodejs")
-    for name, text in re.findall(r"(?s)\sas `(\w+\.\w+)`[^\n]*\n\n```\w+\n(.*?)```", README):
-        (tmp_path / name).write_text(text)
-    serve, orders, _, node, *_ = re.findall(r"(?m)^waypost .*", README)
-    [apply] = re.findall(r"`(waypost apply .*?)`", README)
+    _save_files_of_the_readme(tmp_path)
+    [apply], [url] = re.findall(r"`(waypost apply .*?)`", README), re.findall(r"<(http.*)>", README)
     script = f"""
-        {serve} &
-        {orders} &
-        until waypost resolve orders | grep passing; do sleep 0.2; done
+        export WAYPOST=$(grep -o '@[^"]*token' ready.json)
+        echo '{README_TABLES[1]}' >> services.toml
         {apply} > /dev/null
-        {node}
+        curl -fsS {url}
         waypost describe orders
+        kill $! && wait $!
     """
 
-    output = _run([script], tmp_path)
+    output = _run([UP, script], tmp_path)
 
-    assert "{ name: 'tea' }" in output
+    assert '{"name":"tea"}' in output
     assert "round_robin" in output
 
 
 def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
-    [allow] = re.findall(r"`(waypost allow .*?)`", README)
-    [variable] = re.findall(r"`(WAYPOST=.*?)`", README)
+    _save_files_of_the_readme(tmp_path)
     script = f"""
-        register() {{ waypost register $1 --host 127.0.0.1 --port 9 --ttl 0; }}
-        register prices
-        register bills
-        {allow}
-        export {variable}
-        register orders
-        waypost resolve prices
-        register prices || echo "[refused $?]"
-        waypost resolve bills || echo "[refused $?]"
+        {_steps(README)[-1].strip()} &
+        until waypost resolve orders | grep passing; do kill -0 $!; sleep 0.2; done
+        export WAYPOST=@orders.token
+        waypost register web --host 127.0.0.1 --port 9 --ttl 0 || echo "[refused $?]"
+        waypost resolve web || echo "[refused $?]"
     """
 
     assert _run([SECURED_NODE, script], tmp_path).count("[refused 4]") == 2
@@ -223,7 +232,7 @@ def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
 
     output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *_steps(recipes)], tmp_path)
 
-    assert re.findall("green tea|PONG", output) == ["green tea", "green tea", "PONG"]
+    assert re.findall("green tea|PONG", output) == [*["green tea"] * 3, "PONG"]
 
 
 def test_database_guide_connects_and_switches_to_a_standby(tmp_path: Path) -> None:

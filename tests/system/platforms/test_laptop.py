@@ -73,37 +73,27 @@ def test_imitation_of_macos_is_active(machine: Machine) -> None:
     assert (program.finish(), program.err) == ("darwin False\n", "")
 
 
-@pytest.fixture
-def default_ports() -> Iterator[None]:
-    """Keep the README's ports apart from other tests. Only root on Linux runs those in parallel."""
-    if sys.platform == "linux" and os.geteuid() == 0:
-        from tests.support.namespaces import private_loopback
-
-        with private_loopback():
-            yield
-    else:
-        yield
-
-
-@pytest.mark.usefixtures("default_ports")
 @pytest.mark.parametrize("system", sorted({SYSTEM, sys.platform}))
 def test_readme_example_works_unchanged(machine: Machine) -> None:
     readme = (ROOT / "README.md").read_text("utf-8")
-    serve = re.findall(r"^waypost (serve .*)", readme, re.MULTILINE)[0]
-    run, call, _node = re.findall(r"^waypost (run .*)", readme, re.MULTILINE)
+    [call] = re.findall(r"^waypost (run .*)", readme, re.MULTILINE)
+    [without_node] = re.findall(r"(?s)# services.toml\n(.*?)\[services.web", readme)
+    (machine.directory / "services.toml").write_text(without_node)
     provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
     (machine.directory / "orders.py").write_text(provider)
     (machine.directory / "call.py").write_text(consumer)
     programs = [str(Path(sys.executable).parent), sysconfig.get_path("scripts")]
     machine.env["PATH"] = os.pathsep.join([*programs, machine.env["PATH"]])
 
-    machine.waypost(*serve.split()).wait_for_event("ready")
-    server = machine.waypost(*run.split())
-    server.expect(lambda: "It found uvicorn" in server.err, "the hook has registered the server")
+    up = machine.waypost("up")
+    machine.env["WAYPOST"] = up.wait_for_event("ready")["WAYPOST"]
+    up.expect(lambda: "It found uvicorn" in up.err, "the hook has registered the server")
 
-    assert len(machine.json("resolve", "orders")["instances"]) == 1
+    assert len(machine.json("resolve", "orders")["instances"]) == 2
     machine.env["PYTHONWARNINGS"] = "error"
     assert machine.waypost(*call.split()).finish() == "{'name': 'tea'}\n"
+    up.press_ctrl_c()
+    up.finish()
 
 
 HOOKED = """
