@@ -1,9 +1,9 @@
 """Check that hosted programs and the proxy level off: ``python -m benchmarks.soak.hosted``.
 
-A server and a consumer run under 'waypost run', beside 'waypost proxy' and a secured node. They
-call two services over HTTP and TCP. Instances with new ids, ports and versions keep replacing
-the oldest ones. The run passes if the calls succeed, and if the memory, threads and
-descriptors of no process grow during the second half. It requires Linux.
+Two servers with mutual TLS and a consumer run under 'waypost run', beside 'waypost proxy' and a
+secured node. They call three more services over HTTP, gRPC and TCP, whose instances keep being
+replaced by ones with new ids, ports and versions. The run passes if the calls succeed, and if the
+memory, threads and descriptors of no process grow during the second half. It requires Linux.
 """
 
 import argparse
@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
@@ -26,6 +26,7 @@ import waypost
 from benchmarks.clusters import wait_for
 from benchmarks.deployed import servers
 from benchmarks.servers import PYTHON
+from benchmarks.soak.programs import serve_grpc
 from waypost._net.free_ports import free_ports
 
 REPLICAS = 3
@@ -119,14 +120,26 @@ def _start(
         processes.callback(_kill_children, process)
         return process
 
-    front, *ports = free_ports(5)
+    front, *ports = free_ports(8)
     urls = {"to the server": "http://front.waypost", "by name": "http://web.waypost"}
-    ways = "the proxy, HTTP", "the proxy, TCP", "--upstream, HTTP", "--upstream, TCP"
-    urls |= {f"through {w}": f"http://127.0.0.1:{p}" for w, p in zip(ways, ports, strict=True)}
-    watched["proxy"] = start(f"proxy web:{ports[0]} tcp://raw:{ports[1]}")
+    ways: tuple[str, ...] = (
+        "the proxy, HTTP",
+        "the proxy, TCP",
+        "--upstream, HTTP",
+        "--upstream, TCP",
+    )
+    ways += "the proxy, gRPC", "the proxy, mutual TLS, gRPC", "the proxy, mutual TLS, TCP"
+    for way, port in zip(ways, ports, strict=True):
+        urls[f"through {way}"] = f"{'grpc' if way.endswith('gRPC') else 'http'}://127.0.0.1:{port}"
+    urls |= {"by name, gRPC": "grpc://rpc.waypost", "to the gRPC server": "grpc://back.waypost"}
+    watched["proxy"] = start(
+        f"proxy web:{ports[0]} tcp://raw:{ports[1]} rpc:{ports[4]} back:{ports[5]} "
+        f"tcp://front:{ports[6]}"
+    )
     uvicorn = f"-m uvicorn programs:app --no-access-log --port {front}"
-    parents = {"server": start("run front --", PYTHON, *uvicorn.split())}
-    wait_for(lambda: "registered front/" in _log(processes), "the server")
+    parents = {"server": start("run front --mtls --", PYTHON, *uvicorn.split())}
+    parents["gRPC server"] = start("run back --mtls --", PYTHON, "programs.py")
+    wait_for(lambda: _log(processes).count("with mutual tls") == len(parents), "the servers")
     upstreams = f"--upstream web:{ports[2]} --upstream tcp://raw:{ports[3]}"
     consumer = PYTHON, "programs.py", "calls", *urls.values()
     parents["consumer"] = start(f"run {upstreams} --", *consumer)
@@ -152,18 +165,18 @@ async def _churn(
 ) -> dict[str, list[Usage]]:
     """Replace an instance and sample all processes in each step."""
     samples = {name: list[Usage]() for name in watched}
-    running = deque[tuple[web.ServerRunner, list[waypost.Registration]]]()
+    running = deque[tuple[AsyncExitStack, list[waypost.Registration]]]()
     began_s, per_minute = time.monotonic(), 60 * CHANGES_PER_S
     async with waypost.connect(address, cache_dir=None) as registry:
         for number in range(round(minutes * per_minute) + 1):
             running.append(await _serve(registry, number))
             if len(running) > REPLICAS:
-                runner, registrations = running.popleft()
+                listeners, registrations = running.popleft()
                 for registration in registrations:
                     await registration.deregister()
-                await runner.cleanup()
+                await listeners.aclose()
                 if number % CRASH_EVERY == 0:
-                    await running[0][0].cleanup()
+                    await running[0][0].aclose()
             # The consumer reuses its connections, so its calls reach too few of the new addresses.
             # Two more connections to each TCP port reach most of them.
             await asyncio.gather(*map(_connect, tcp_urls * 2))
@@ -193,7 +206,7 @@ async def _connect(url: str) -> None:
 
 async def _serve(
     registry: waypost.Registry, number: int
-) -> tuple[web.ServerRunner, list[waypost.Registration]]:
+) -> tuple[AsyncExitStack, list[waypost.Registration]]:
     async def respond(_: web.BaseRequest) -> web.Response:
         return web.Response(text="ok")
 
@@ -201,9 +214,13 @@ async def _serve(
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     host, port = runner.addresses[0]
-    return runner, [
-        await registry.register(name, id=f"i{number}", host=host, port=port, version=f"v{number}")
-        for name in ("web", "raw")
+    grpc_server, grpc_port = await serve_grpc()
+    listeners = AsyncExitStack()
+    listeners.push_async_callback(runner.cleanup)
+    listeners.push_async_callback(grpc_server.stop, 1)
+    return listeners, [
+        await registry.register(name, id=f"i{number}", host=host, port=each, version=f"v{number}")
+        for name, each in (("web", port), ("raw", port), ("rpc", grpc_port))
     ]
 
 

@@ -1,6 +1,7 @@
-"""The server and the consumer of ``benchmarks.soak.hosted``. Neither imports Waypost.
+"""The servers and the consumer of ``benchmarks.soak.hosted``. None of them imports Waypost.
 
 The consumer's arguments are its log of calls and the URLs to call.
+Without arguments, this module serves gRPC.
 """
 
 import asyncio
@@ -10,11 +11,12 @@ from typing import TextIO
 
 import aiohttp
 import fastapi
+import grpc
 import httpx
 import requests
 
 PAUSE_S = 0.04
-"""The pause between calls, which keeps the whole run below half of a core."""
+"""The pause between calls, which keeps the whole run below one core."""
 TIMEOUT_S = 10
 
 app, client = fastapi.FastAPI(), httpx.AsyncClient(timeout=TIMEOUT_S)
@@ -23,6 +25,24 @@ app, client = fastapi.FastAPI(), httpx.AsyncClient(timeout=TIMEOUT_S)
 @app.get("/items/{number}")
 async def item(number: int) -> str:
     return (await client.get(f"http://web.waypost/items/{number}")).raise_for_status().text
+
+
+async def serve_grpc() -> tuple[grpc.aio.Server, int]:
+    """Start a server that echoes each message, and return it with its port."""
+
+    async def echo(message: bytes, _: object) -> bytes:
+        return message
+
+    methods = {"Echo": grpc.unary_unary_rpc_method_handler(echo)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("soak", methods)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    return server, port
+
+
+async def serve_grpc_forever() -> None:
+    server, _ = await serve_grpc()
+    await server.wait_for_termination()
 
 
 async def consume(log: TextIO, urls: list[str]) -> None:
@@ -40,16 +60,27 @@ async def consume(log: TextIO, urls: list[str]) -> None:
     async def with_new_connection(url: str) -> int:
         return requests.get(url, timeout=TIMEOUT_S).status_code
 
+    targets = (each.removeprefix("grpc://") for each in urls if each.startswith("grpc://"))
+    channels = {target: grpc.aio.insecure_channel(target) for target in targets}
+
+    async def with_grpc(url: str) -> int:
+        echo = channels[url.split("/")[2]].unary_unary("/soak/Echo")
+        return int(await echo(b"200", timeout=TIMEOUT_S))
+
     calls = product((with_aiohttp, with_httpx, with_new_connection), urls)
     for number, (get, url) in enumerate(cycle(calls)):
         try:
-            result = str(await get(f"{url}/items/{number}"))
-        except (OSError, aiohttp.ClientError, httpx.HTTPError) as error:
+            call = with_grpc if url.startswith("grpc://") else get
+            result = str(await call(f"{url}/items/{number}"))
+        except (OSError, aiohttp.ClientError, httpx.HTTPError, grpc.RpcError) as error:
             result = type(error).__name__
         print(url, result, file=log, flush=True)
         await asyncio.sleep(PAUSE_S)
 
 
 if __name__ == "__main__":
-    with open(sys.argv[1], "a") as file:
-        asyncio.run(consume(file, sys.argv[2:]))
+    if len(sys.argv) == 1:
+        asyncio.run(serve_grpc_forever())
+    else:
+        with open(sys.argv[1], "a") as file:
+            asyncio.run(consume(file, sys.argv[2:]))
