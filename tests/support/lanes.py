@@ -27,7 +27,7 @@ class Staging:
 
     def token(self, identity: str) -> str:
         """Return the value of ``$WAYPOST`` for an identity."""
-        return f"@{self.directory / identity}.env"
+        return f"@{self.directory / identity}.token"
 
     def env(self, identity: str) -> dict[str, str]:
         return self.cli.env_for(self.token(identity))

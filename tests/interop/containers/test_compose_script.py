@@ -64,7 +64,7 @@ def test_deploy_fails_only_for_a_crash_or_a_rejection(tmp_path: Path) -> None:
         run(f"{NODE} up --wait --no-build")
         declare = "cat >/tmp/orders.toml; waypost apply /tmp/orders.toml"
         run(f"{NODE} exec -T waypost sh -c '{declare}' <orders.toml")
-        line = run(f"{NODE} exec -T waypost waypost allow orders </dev/null | tee waypost.env")
+        line = run(f"{NODE} exec -T waypost waypost allow orders </dev/null | tee orders.token")
         env["WAYPOST"] = line.strip().removeprefix("WAYPOST=").replace("@waypost:", "@127.0.0.1:")
         scripts.expect(deploy, "1.0")
 

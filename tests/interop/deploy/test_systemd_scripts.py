@@ -56,7 +56,7 @@ class Machine:
         self._directory = directory
         self._shell = ["nsenter", f"--target={pid}", "--all", "env", "-i", f"--chdir={directory}"]
         self._shell += [f"PATH={sys.prefix}/bin:{os.environ['PATH']}", f"HOME={directory}"]
-        self._shell += ["WAYPOST=@/etc/orders/waypost.env", "sh", "-ec"]
+        self._shell += ["WAYPOST=@/etc/orders/orders.token", "sh", "-ec"]
 
     def run(self, command: str) -> scripts.Outcome:
         return subprocess.run([*self._shell, command], capture_output=True, text=True, check=False)
@@ -108,7 +108,7 @@ def machine(cgroup: Path, tmp_path: Path) -> Iterator[Machine]:
         )
         setup = (
             "unset WAYPOST; waypost apply orders.toml --data-dir data;"
-            "waypost allow orders --output /etc/orders/waypost.env --data-dir data"
+            "waypost allow orders --output /etc/orders/orders.token --data-dir data"
         )
         node.expect(lambda: not machine.run(setup).returncode, "it accepted the plan")
         # pytest shows this after a failure.

@@ -98,7 +98,7 @@ def test_gunicorn_worker_of_another_user_logs_in(
     (staging.directory / "gunicorn.conf.py").write_text("import program; program.outcome()")
     address = f"127.0.0.1:{free_port()}"
     line = f"run -- {sys.executable} -m gunicorn program:app --preload --user nobody -b {address}"
-    server = "@staging.env" if is_file else token
+    server = "@staging.token" if is_file else token
     with staging.cli.start(
         *line.split(), server=server, cwd=staging.directory, own_group=True
     ) as process:
@@ -129,6 +129,6 @@ def test_child_without_the_variable_does_not_inherit_the_file(staging: Staging, 
 
 def test_own_file_is_found_from_another_directory(staging: Staging) -> None:
     command = shlex.split("run -- sh -c 'echo $WAYPOST'")
-    result = staging.cli.spawn(*command, server="@staging.env", cwd=staging.directory)
+    result = staging.cli.spawn(*command, server="@staging.token", cwd=staging.directory)
 
     assert result.out.strip() == staging.token("staging")

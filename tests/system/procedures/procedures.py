@@ -57,7 +57,7 @@ def give_access(m: GuideMachines) -> None:
     allow, _ = commands("Register a service with a token")
     m.wait_for_health()
     m.run("b", allow)
-    m.service = Path("orders.waypost").read_text().strip()
+    m.service = Path("orders.token").read_text().strip()
     m.admin = m.call("a", "allow", "ann", "--admin").out.strip()
     m.register("first")
 
@@ -321,7 +321,7 @@ def retire_service(m: GuideMachines) -> None:
 def admit_and_revoke_teammate(m: GuideMachines) -> None:
     allow, revoke = commands("Give teammates access")
     m.run("a", allow)
-    bob = re.sub(r"@[^#]*", f"@{m.hosts['a']}", Path("bob.waypost").read_text().strip())
+    bob = re.sub(r"@[^#]*", f"@{m.hosts['a']}", Path("bob.token").read_text().strip())
     m.run("d", "waypost list services", server=bob)
     m.run("a", revoke)
     m.run("d", "waypost list services", server=bob, code=4)
