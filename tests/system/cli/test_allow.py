@@ -105,6 +105,7 @@ def test_calls_grants_the_own_name_and_only_the_named_services(cli: Cli, admin: 
 def test_job_calls_and_resolves_but_registers_nothing(cli: Cli, admin: str) -> None:
     allowed = cli.run("allow", "job", "--calls", "prices", "--no-register", server=admin)
     job = allowed.out.strip().removeprefix("WAYPOST=")
+    assert cli.run("secure", "--enforce", server=admin).code == 0
 
     assert "lacks permission" not in cli.run("resolve", "prices", server=job).err
     assert "lacks permission" in cli.run("resolve", "stock", server=job).err

@@ -125,7 +125,8 @@ def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path
     assert (full["state"], full["declared"]["source"]) == ("degraded", "shop")
     assert [each["id"] for each in full["instances"]] == ["o1", "o2"]
     assert [*full["lanes"]] == ["fix-42"]
-    assert (full["hidden"], [*limited["hidden"]]) == ({}, ["checks", "callers", "actors"])
+    assert full["hidden"] == {}
+    assert [*limited["hidden"]] == ["checks", "callers", "routes", "actors"]
     assert [each["kind"] for each in limited["problems"]] == ["ServiceDegraded"]
     screen = cli.show("describe", "orders", server=reader).out
     for text in "minimum is 3", "source: shop", "fix-42, 1 of 1", "may not see the checks", "o1":

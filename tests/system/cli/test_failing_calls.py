@@ -12,12 +12,13 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
 from http.client import HTTPConnection
+from typing import Any
 
 import pytest
 
 from tests.support.ports import free_port
 from tests.support.processes import Cli
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, poll_until
 
 APP = """
 def app(environ, start):
@@ -51,10 +52,12 @@ def test_server_hook_reports_the_failing_route(cli: Cli, server: str, port: int)
             path = f"/orders/{number}/{'pay' if number < 3 else 'show'}?token=secret"
             urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT_S).close()
 
-    ends_s = time.monotonic() + TIMEOUT_S
-    while not (routes := json.loads(cli.run("status", server=server).out)["routes"]):
-        assert time.monotonic() < ends_s
-        time.sleep(0.1)
+    def shown() -> list[dict[str, Any]]:
+        return cli.run("status", server=server).json["routes"]
+
+    # The failures may arrive in two reports.
+    poll_until(lambda: sum(each["failures"] for each in shown()) == 3)
+    routes = shown()
     assert [(each["route"], each["instances"]) for each in routes] == [
         ("GET /orders/*/pay", ["shop-1"])
     ]

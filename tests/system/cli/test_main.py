@@ -30,7 +30,7 @@ def test_version_imports_no_heavy_module() -> None:
 
 
 def test_client_commands_import_no_server_module() -> None:
-    servers = ("serve", "agent", "demo")
+    servers = ("serve", "agent", "demo", "up")
     clients = [COMMANDS[name] for name in COMMANDS if name not in servers]
     modules = {command.partition(":")[0] for command in clients}
     code = f"import waypost._client.connect, {', '.join(sorted(modules))}"

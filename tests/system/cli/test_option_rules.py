@@ -29,7 +29,7 @@ register: --port --host --id --weight --tag --meta --version --ttl
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
     --stop-signal --check --check-interval --load-from --lane --ready-port --no-patch
     --mtls --mtls-port --open --check-timeout --zone --upstream --allow-host --upstream-ca
-    --access-log
+    --access-log --file
 proxy: --access-log --host --name --allow-host --upstream-ca
 resolve: --one --health --lane --tag --zone --meta --version
 list services: --site
@@ -113,7 +113,7 @@ def test_rules_name_only_existing_options() -> None:
         ("run --linger 0 -- no-such-program", "--linger"),
         ("register a --port 1 --meta k=1 --meta k=2", "--meta"),
         ("override a b --remove --weight 0", "--weight"),
-        ("secure --back --anyway", "--anyway"),
+        ("secure --back --enforce", "--enforce"),
         ("serve --backup-dir backups", "--backup-dir"),
         ("serve --join 127.0.0.1:1", "--join"),
         ("serve --without dns,eureka --dns-forward 127.0.0.1", "--dns-forward"),

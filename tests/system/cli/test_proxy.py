@@ -124,7 +124,7 @@ FAULTY = """
 import os
 from waypost._cli.main import main
 from waypost._proxy.outbound.port import LocalPort
-LocalPort.close_unused = lambda _: os.path.exists(os.environ["FAULT"]) and 1 / 0
+LocalPort.sweep = lambda _: os.path.exists(os.environ["FAULT"]) and 1 / 0
 raise SystemExit(main())
 """
 

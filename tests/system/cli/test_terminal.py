@@ -22,7 +22,7 @@ from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.native import admin_wire, provider_wire, wire
-from waypost._protocol.native.diagnostics import ServiceHealth, TrafficList
+from waypost._protocol.native.diagnostics import FailingRoute, ServiceHealth, TrafficList
 from waypost._protocol.native.frames import encode_frame
 from waypost._protocol.problems import NodeProblem
 from waypost._server.transport import peer_frames
@@ -143,7 +143,11 @@ def hostile_node() -> Iterator[str]:
         HOSTILE, HOSTILE, HOSTILE, 1, True, HOSTILE, 1, 1, [member], HOSTILE
     )
     down = ServiceHealth("down" + HOSTILE, 0, 0, {}, state="down", why=HOSTILE)
-    inspected = {"states": [down], "traffic": TrafficList(False, {})}
+    route = FailingRoute(
+        service=HOSTILE, route=HOSTILE, version=HOSTILE, failures=1, statuses={HOSTILE: 1},
+        instances=[HOSTILE], has_more_instances=False, first_ms=1, last_ms=1,
+    )  # fmt: skip
+    inspected = {"states": [down], "traffic": TrafficList(False, {}), "routes": [route]}
     responses: dict[int, tuple[int, object]] = {
         wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(HOSTILE)])),
         wire.LIST: (
