@@ -295,7 +295,7 @@ def _version_text(shown: VersionShare) -> str:
 
 def _traffic_text(traffic: ServiceTraffic) -> str:
     if traffic.current is None:
-        return "unknown, because no consumer or provider has reported calls"
+        return "unknown, because no consumer or provider has reported calls in the past 30 s"
     return _figures_text(traffic.current)
 
 

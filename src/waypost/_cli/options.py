@@ -191,8 +191,9 @@ def _by_socket(data_dir: Path | None) -> str:
     except OSError as error:
         raise Unavailable(
             f"Cannot connect to the node's socket in {data_dir} ({error.strerror or error}). "
-            "Start the node, and run this command as root or as the node's user. For an open "
-            "registry, or a node that still waits for its cluster, use --server instead."
+            "Start the node, and run this command as root or as the node's user. For a node that "
+            "still waits for its cluster, use --server instead. A registry that listens only on "
+            "loopback is open and has no socket, unless it was started with --secret-file."
         ) from None
 
 

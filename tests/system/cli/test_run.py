@@ -105,6 +105,13 @@ def test_ambiguous_port_is_not_guessed(cli: Cli, server: str) -> None:
         assert "Waypost registered" not in process.stop().err
 
 
+def test_port_variable_chooses_among_several_ports(cli: Cli, server: str) -> None:
+    ports = [str(free_port()), str(free_port())]
+    arguments = "run", "chosen", "--", sys.executable, "-c", UNHOOKED, *ports
+    with cli.start(*arguments, server=server, env={"PORT": ports[0]}) as process:
+        process.wait_for_stderr(f"at 127.0.0.2:{ports[0]}.")
+
+
 @pytest.mark.parametrize("line", ["run", "run web --", "run web uvicorn app:app"])
 def test_program_must_follow_two_dashes(cli: Cli, line: str) -> None:
     assert "Put the program after --" in cli.run(*line.split()).err

@@ -214,7 +214,7 @@ class ProgramServer(ObservedServer):
 
     def _note_other_ports(self, found: Listening, ports: set[int]) -> None:
         others = tuple(sorted(ports - {found.port})[:_OTHER_PORTS_MAX])
-        if "port" in self.settings.options:
+        if "port" in self.settings.options or str(found.port) == os.environ.get("PORT"):
             others = ()
         if others and not self.other_ports:
             warn(

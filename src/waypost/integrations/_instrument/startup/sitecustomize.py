@@ -35,9 +35,9 @@ def _instrument():
         if os.environ.get("_WAYPOST_WARNED") != sys.executable:
             os.environ["_WAYPOST_WARNED"] = sys.executable  # Workers do not repeat the warning.
             sys.stderr.write(
-                "waypost: %s cannot load Waypost (%s), so it runs without hooks and cannot call "
-                "services by name. Install Waypost for it, with Python 3.11 or later.\n"
-                % (sys.executable, error)
+                "waypost: %s cannot load Waypost (%s), so it runs without hooks and can call "
+                "services only through upstreams. For calls by name, install Waypost for it, "
+                "with Python 3.11 or later.\n" % (sys.executable, error)
             )
 
 
