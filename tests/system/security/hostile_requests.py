@@ -13,6 +13,8 @@ import msgspec
 
 from tests.support.clients.xds import reports
 from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
+from waypost._protocol.access import mutual_tls
+from waypost._protocol.access.certificates import generate_key, signing_request
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
@@ -417,6 +419,21 @@ NATIVE: dict[int, list[object]] = {
     ],
     wire.STATUS: [None],
     wire.CERTIFICATE: [None, b"not a request"],
+    wire.SIGN: [
+        mutual_tls.SignRequest(request, service)
+        for request in (b"not a request", signing_request(generate_key(), mutual_tls.PURPOSE))
+        for service in ("", "orders", "odd", TEXT)
+    ],
+    wire.ADMISSION: [
+        (service, b"", ID, [{"name": name, "verdict": "plaintext", "ago_s": ago_s}], [port], ago_s)
+        for service in ("orders", "odd")
+        for name, ago_s, port in (("127.0.0.1", 0, 1), (TEXT, NUMBER_MAX, NUMBER_MAX))
+    ],
+    wire.PROTECTION: [
+        mutual_tls.ProtectionRequest(service, is_enforced, anyway=True)
+        for service in ("orders", "odd")
+        for is_enforced in (None, True, False)
+    ],
     wire.LOGIN: ["e30.e30.", TEXT],
     wire.PING: [None],
     wire.PONG: [None],

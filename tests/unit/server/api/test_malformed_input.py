@@ -278,6 +278,12 @@ NATIVE_CHECK = ["c", "", "http", "http://127.0.0.1:9/", 9_000, 0, 0, "GET", {"a"
         (wire.ACCESS, ["rotate", "a", [], b"y" * 32, 1]),
         (wire.AUDIT, 1),
         (wire.CERTIFICATE, b"x"),
+        (wire.SIGN, [b"x", "web"]),
+        (
+            wire.ADMISSION,
+            ["web", b"", "a", [{"name": "b", "verdict": "verified", "ago_s": 1}], [1]],
+        ),
+        (wire.PROTECTION, ["web", True, True]),
     ],
 )
 async def test_native_api_responds_to_every_request(
