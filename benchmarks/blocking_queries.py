@@ -195,7 +195,6 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
 
 def run(count: int, seconds: float) -> Result:
     """Run ``count`` queries for ``seconds``, and then disconnect all of them at once."""
-    logging.getLogger("waypost").setLevel(logging.ERROR)  # The providers do not listen.
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with our_cluster("raft") as cluster, asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -203,5 +202,6 @@ def run(count: int, seconds: float) -> Result:
 
 
 def main() -> None:
+    logging.getLogger("waypost").setLevel(logging.ERROR)  # The providers do not listen.
     for name, value in run(10_000, 120)._asdict().items():
         print(f"{name.replace('_', ' '):36}{value:12,.0f}")

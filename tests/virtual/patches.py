@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from datetime import datetime, tzinfo
 from queue import SimpleQueue
 from selectors import EVENT_READ
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 import greenlet
@@ -42,6 +43,7 @@ from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost._server.engine import member_engine
 from waypost._server.engine.disk_thread import DiskThread
+from waypost._server.runtime import imports
 
 if TYPE_CHECKING:
     from tests.virtual.world import Process
@@ -94,6 +96,9 @@ def apply(undo: ExitStack, seed: int) -> None:
     replace(asyncio, "run", lambda process, main: _ClientLoop(process).wait(main))
     replace(member_engine, "DiskThread", _Disk)
     replace(WatchedDisk, "watch", lambda *_: None)
+    # Whether a node has to wait for an import must not depend on the earlier tests.
+    patch.setattr(imports, "_started", {})
+    patch.setattr(imports, "sys", SimpleNamespace(modules=()))
 
     for name in {"fsync", "fdatasync"} & vars(os).keys():
         replace(os, name, lambda *_: None)
