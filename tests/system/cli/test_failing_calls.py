@@ -7,10 +7,8 @@ import socket
 import subprocess
 import sys
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing
 from http.client import HTTPConnection
 from typing import Any
 
@@ -48,9 +46,10 @@ def port(tmp_path_factory: pytest.TempPathFactory, server: str) -> Iterator[int]
 
 def test_server_hook_reports_the_failing_route(cli: Cli, server: str, port: int) -> None:
     for number in range(20):
-        with suppress(urllib.error.HTTPError):
-            path = f"/orders/{number}/{'pay' if number < 3 else 'show'}?token=secret"
-            urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT_S).close()
+        path = f"/orders/{number}/{'pay' if number < 3 else 'show'}?token=secret"
+        with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
+            connection.request("GET", path)
+            connection.getresponse().read()
 
     def shown() -> list[dict[str, Any]]:
         return cli.run("status", server=server).json["routes"]

@@ -29,7 +29,8 @@ import sys
 
 def test_it():
     loaded = {name for name in sys.modules if name.split(".")[0] == "waypost"}
-    assert loaded == {"waypost", "waypost.testing", "waypost.testing.plugin"}
+    loaded -= {"waypost", "waypost._installation"}
+    assert loaded == {"waypost.testing", "waypost.testing.plugin"}
     assert not {"uvloop", "msgspec", "httptools"} & set(sys.modules)
 """,
     )

@@ -86,7 +86,8 @@ def voters(status: str) -> set[tuple[str, ...]]:
 
 
 def main(directory: str) -> None:
-    first, other = blocks("Run it in production", pages=["README.md"]).splitlines()
+    lines = blocks("Run it in production", pages=["README.md"]).splitlines()
+    first, other = (line for line in lines if line.startswith("waypost serve"))
     with Machines(Path(directory), "abc") as m:
         machines = {name: Machine(m, name) for name in "abc"}
         terminals = {"a": machines["a"].serve(first)}

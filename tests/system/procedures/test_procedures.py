@@ -27,6 +27,8 @@ ELSEWHERE = {
     "Changes that cut off clients": "tests/unit/server/features/access/test_in_use.py",
     "Configure a node": "tests/system/operations/test_deploy_files.py",
     "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",
+    "Find the failing route": "tests/system/cli/test_failing_calls.py",
+    "Follow one call": "tests/system/cli/test_failing_calls.py",
     "Grow a cluster": "tests/system/cluster/test_learners.py",
     "Install Waypost": "tests/dist.py",
     "Keep tokens in files": "tests/system/cli/test_run_token.py",
