@@ -37,7 +37,7 @@ def test_no_page_shows_unrendered_markdown() -> None:
     # The site's parser is stricter than GitHub's about fences, and about the blank line before a
     # list or a table. Strict mode reports neither.
     unrendered = re.compile(
-        r"```|///[ <]|\[!WARNING|^ *(?:[-*|]|\d\.) .*|<code>(?:python|sh|console|text)\n",
+        r"```|(?<!:)///[ <]|\[!WARNING|^ *(?:[-*|]|\d\.) .*|<code>(?:python|sh|console|text)\n",
         re.MULTILINE,
     )
     for page in PAGES:
