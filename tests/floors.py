@@ -70,7 +70,7 @@ class Stage(NamedTuple):
 STAGES = (
     Stage(
         extras=(
-            *("proxy", "server", "consul", "etcd", "nacos", "xds", "zookeeper"),
+            *("proxy", "server", "consul", "etcd", "xds", "zookeeper"),
             *("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3"),
         ),
         tests=(
