@@ -76,7 +76,7 @@ class Response(Head, gc=False):
 _H_co = TypeVar("_H_co", bound=Head, covariant=True)
 
 
-class Part(msgspec.Struct, Generic[_H_co], frozen=True, gc=False):
+class Part(msgspec.Struct, Generic[_H_co], frozen=True):
     """The next part of a message. An interim response is a part that has only a head."""
 
     head: _H_co | None = None
