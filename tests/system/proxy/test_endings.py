@@ -30,7 +30,7 @@ pytestmark = on_both_loops
 def statuses(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return the statuses of the attempts that have ended, with "" for no failure."""
     seen: list[str] = []
-    monkeypatch.setattr(LiveService, "count", lambda *arguments: seen.append(arguments[-2]))
+    monkeypatch.setattr(LiveService, "count", lambda *arguments: seen.append(arguments[4]))
     return seen
 
 
