@@ -99,8 +99,11 @@ class Replica:
         """Let ``waypost run`` drain the instance, and stop the program."""
         if self._process is not None and not self.is_stopping:
             self.is_stopping, self.obstacle = True, ""
-            with suppress(OSError):
+            try:
                 self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
+            except (OSError, SystemError):  # Python 3.11 raises the second one on Windows.
+                say(self.prefix, "Killing the program, because it cannot be asked to stop.")
+                self.kill()
 
     def kill(self) -> None:
         if self._process is not None:
