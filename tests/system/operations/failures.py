@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx2
+import pytest
 
 import waypost
 from tests.support.etcd import ETCDCTL, EtcdServer
@@ -144,7 +145,7 @@ class Lab:
 
     def write(self, node: NodeProcess, count: int, size: int = 1) -> None:
         for _ in range(count):
-            self.request(node, "PUT", "/v1/kv/k", content=os.urandom(size))
+            self.request(node, "PUT", "/v1/kv/k", content=os.urandom(size)).raise_for_status()
 
     def break_disk(self, node: NodeProcess, fault: str) -> Callable[[], None]:
         """Start a fault of ``bad_disk.c``, and return a function that ends it."""
@@ -174,6 +175,7 @@ def with_fake_clocks(lab: Lab) -> None:
         f"LD_PRELOAD={library}",
         f"FAKETIME_TIMESTAMP_FILE={lab.folder / name}.clock",
         *("FAKETIME_CACHE_DURATION=1", "DONT_FAKE_MONOTONIC=1", "FAKETIME_FORCE_MONOTONIC_FIX=0"),
+        "NO_FAKE_STAT=1",  # A node would take the shifted times of its files for an upgrade.
     )
     for name in "abc":
         (lab.folder / f"{name}.clock").write_text("+0\n")
@@ -259,7 +261,8 @@ def use_up_disk(lab: Lab) -> Iterator[NodeProcess]:
 def fill_disk(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
     repair = lab.break_disk(node, "full")
-    poll_until(lambda: lab.write(node, 1, 400_000) or "DiskFull" in lab.problems(node))
+    with pytest.raises(httpx2.HTTPStatusError):
+        lab.write(node, 1_000, 400_000)
     yield node
     repair()
 

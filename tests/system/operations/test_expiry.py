@@ -50,8 +50,6 @@ def test_token_expires_in_real_time(lab: Lab) -> None:
     def require_left(lifetime_s: float) -> None:
         ignored = {"SlowDisk", "ClockSkew"}
         for node in nodes:
-            # Until a restarted node has caught up, it estimates the time from an older entry.
-            poll_until(lambda: lab.request(node, "GET", "/readyz").is_success)  # noqa: B023
             poll_until(lambda: lab.problems(node) - ignored == {"CredentialEnding"})  # noqa: B023
             latest_s = lifetime_s - (time.monotonic() - issued_s)
             assert latest_s - 20 < left_s(node) < latest_s + 1
@@ -125,8 +123,6 @@ def test_clock_jumps_affect_neither_backups_nor_leases(lab: Lab) -> None:
     backups = lab.folder / "backups"
     node = lab.single("--backup-dir", str(backups), "--backup-every", "1s")
     lab.register(node, "orders", ttl=600)
-    # libfaketime also shifts the times of files, which a later import would take for an upgrade.
-    assert lab.request(node, "GET", "/metrics").is_success
 
     for ahead_s in (YEAR_S, -YEAR_S):
         jump(lab, node, ahead_s)
