@@ -190,7 +190,32 @@ def test_options_of_run_override_the_file(up: Up, cli: Cli) -> None:
         assert [each["version"] for each in instances if each["id"] == "canary"] == ["2"]
 
 
+def test_env_builds_on_upstreams_and_keeps_calls_by_name(up: Up) -> None:
+    process = up(f"""
+        [services.orders.run]\n{SERVE}\nversion = "1"
+        [services.web.run]\n{SERVE}
+        upstreams = {{ HOST = "orders.waypost", ORDERS_PORT = 80 }}
+        env = {{ URL = "http://$HOST:$ORDERS_PORT/", PYTHONPATH = "lib" }}
+    """)
+    web = _replicas(process)["web"]
+
+    assert _get(web, "$URL").endswith(" 1 None")
+    assert _get(web, "http://orders.waypost/").endswith(" 1 None")
+
+
+@pytest.mark.parametrize("line", ['directory = "missing"', 'env.PASSWORD = "$UNSET"'])
+def test_run_names_the_key_that_does_not_fit_the_machine(cli: Cli, line: str) -> None:
+    (file := cli.directory / "services.toml").write_text(f'[jobs.a]\ncommand = "true"\n{line}')
+
+    result = cli.run("run", "--file", str(file), "a")
+
+    assert (result.code, f"jobs.a.{line.split(maxsplit=1)[0]}: " in result.err) == (64, True), (
+        result
+    )
+
+
 MISTAKES = {
+    '[services.a.run]\ncommand = "python $PROT"': "run.command: The variable $PROT is not set.",
     "[services.a]": "has no program",
     '[services.a.run]\ncommand = "./missing"': "services.a.run.command: Cannot find the program",
     f'[services.a.run]\n{SERVE}\ndirectory = "b"': "services.a.run.directory: ",

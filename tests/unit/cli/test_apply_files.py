@@ -10,7 +10,8 @@ import pytest
 
 from docgen.reference.apply import schema_text
 from tests.support.paths import ROOT
-from waypost._cli.apply.files import read_configuration
+from waypost._cli.apply.files import read_configuration, read_program
+from waypost._cli.apply.programs import FileProgram
 from waypost._cli.apply.tables import IdentityTable, RolloutTable
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.routing.rollout_plan import RolloutPlan
@@ -62,6 +63,7 @@ FOUND_BY_THE_COMMAND = {
     'jobs.a.command = "a && b"': "jobs.a.command: No shell runs the command.",
     'jobs.a.command = "A=1 a"': "jobs.a.command: The command begins with a variable.",
     'jobs.a = {command = "a", upstreams.B = "http://b"}': "jobs.a.upstreams.B: The value has no",
+    'jobs.a = {command = "a", upstreams.B = "host=b.waypost;port=1"}': "jobs.a.upstreams.B: The v",
     'jobs.a = {command = "a", upstreams.B = "b.waypost"}': "jobs.a.upstreams.B: The host has no",
     'jobs.a = {command = "a", upstreams.B = 80}': "jobs.a.upstreams.B: A port alone leads nowhere.",
     'jobs.a.command = "a"\nservices.a.run.command = "a"': "jobs.a: The entry is already declared",
@@ -150,6 +152,33 @@ def test_grants_follow_from_the_dependencies(tmp_path: Path) -> None:
     assert web == Grants(register=("web",), calls=("ads", "cart", "db", "prices"), keys=("web/*",))
     assert report == Grants(calls=("redis",))
     assert list(entries) == [("services", "web")]
+
+
+def _program(directory: Path, table: str) -> FileProgram:
+    (file := directory / "a.toml").write_text(f"[jobs.a]\ncommand = 'a'\n{table}")
+    return read_program(file, "a")
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("$SET/${SET}s", "set/sets"),
+        ("$EMPTY", ""),
+        ("${SET:-a} ${EMPTY:-b} ${UNSET:-c}${UNSET:-}", "set b c"),
+        ("$EARLIER", "set!"),
+        ("$$UNSET $1 $(date) $", "$UNSET $1 $(date) $"),
+    ],
+)
+def test_variables_are_replaced(text: str, value: str, tmp_path: Path) -> None:
+    program = _program(tmp_path, f"env = {{ EARLIER = '$SET!', A = '{text}' }}")
+
+    assert program.expanded_env({"SET": "set", "EMPTY": ""})["A"] == value
+
+
+@pytest.mark.parametrize("text", ["$UNSET", "${UNSET}", "${SET:?}"])
+def test_variable_is_never_passed_on_unreplaced(text: str, tmp_path: Path) -> None:
+    with pytest.raises(Invalid, match=r"jobs\.a\.env\.A: .*SET"):
+        _program(tmp_path, f"env.A = '{text}'").expanded_env({"SET": "set"})
 
 
 @pytest.mark.parametrize("page", ["gitops", "up"])

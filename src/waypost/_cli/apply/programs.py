@@ -7,7 +7,6 @@ import re
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
-from string import Template
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
@@ -16,12 +15,16 @@ from waypost._cli.apply.tables import OPTIONS, RunTable
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import Grants, validate_identity
 from waypost._protocol.calls.destinations import full_host_of
-from waypost._proxy.outbound.upstreams import services_in
+from waypost._proxy.outbound.upstreams import services_in, validate_host
 from waypost.errors import Invalid
 from waypost.model import qualified, validate_service
 
 _SHELL_SYNTAX: Final = re.compile(r"&&?|\|\|?|;|\d?>>?(&\d)?|<")
 _VARIABLE: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_EXPANSION: Final = re.compile(
+    rf"\$(?:\$|(?P<brace>\{{)?(?P<name>{_VARIABLE.pattern})(?(brace)(?P<rest>[^}}]*)\}}))", re.ASCII
+)
+"""Matches ``$$``, ``$NAME`` and ``${NAME}``. ``rest`` is the text after a name in braces."""
 _FIXED: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?([\w./-]+)")
 
 
@@ -48,16 +51,30 @@ class FileProgram(NamedTuple):
     def uses_port(self) -> bool:
         """Whether the program is told to listen on ``$PORT``."""
         texts = *self.command, *self.env.values()
-        return any("PORT" in Template(each).get_identifiers() for each in texts)
+        return any(each["name"] == "PORT" for text in texts for each in _EXPANSION.finditer(text))
 
     def expanded_upstreams(self, known: Mapping[str, str]) -> dict[str, str]:
-        return _expanded(self.upstreams, {**known, **self.expanded_env(known)})
+        known = {**known, **self.expanded_env({**known, **self.upstreams})}
+        return {k: self._expanded(f"upstreams.{k}", v, known) for k, v in self.upstreams.items()}
 
     def expanded_env(self, known: Mapping[str, str]) -> dict[str, str]:
-        return _expanded(self.env, known)
+        """Return the table's variables, each of which can use those before it."""
+        env = dict[str, str]()
+        for name, text in self.env.items():
+            env[name] = self._expanded(f"env.{name}", text, {**known, **env})
+        return env
 
     def expanded_command(self, known: Mapping[str, str]) -> tuple[str, ...]:
-        return tuple(Template(word).safe_substitute(known) for word in self.command)
+        return tuple(self._expanded("command", word, known) for word in self.command)
+
+    def require_directory(self) -> None:
+        """Raise ``Invalid`` unless the working directory exists on this machine."""
+        if not self.directory.is_dir():
+            raise self.invalid("directory", f"{self.directory} does not exist. Correct it.")
+
+    def invalid(self, key: str, message: str) -> Invalid:
+        """Return the error for a key of the table, or for the whole table if ``key`` is empty."""
+        return Invalid(f"{self.place}{key and '.'}{key}: {message}")
 
     def identity(self, namespace: str) -> tuple[str, Grants]:
         """Return the name and the grants of the program's identity, or raise ``Invalid``."""
@@ -71,9 +88,23 @@ class FileProgram(NamedTuple):
         )
         return name, validate_identity(name, grants)
 
+    def _expanded(self, key: str, text: str, known: Mapping[str, str]) -> str:
+        """Replace the variables in a text. An unset one is an error, because it may be a secret."""
 
-def _expanded(values: Mapping[str, str], known: Mapping[str, str]) -> dict[str, str]:
-    return {name: Template(value).safe_substitute(known) for name, value in values.items()}
+        def value_of(match: re.Match[str]) -> str:
+            name, rest = match["name"], match["rest"] or ""
+            if name is None:
+                return "$"
+            if rest.startswith(":-"):
+                return known.get(name) or rest.removeprefix(":-")
+            if name in known and not rest:
+                return known[name]
+            problem = f"The variable ${name} is not set. Set it,"
+            if rest:
+                problem = f"The text after ${{{name} is not supported. Remove it,"
+            raise self.invalid(key, f"{problem} write ${{{name}:-DEFAULT}}, or $$ for a literal $.")
+
+        return _EXPANSION.sub(value_of, text)
 
 
 def program_of(
@@ -148,7 +179,7 @@ def _services_at_port(value: str, port: int) -> list[str]:
         raise Invalid(
             'A fixed port leads to a service. Write 9000 = "orders" or 6379 = "tcp://redis".'
         )
-    return services_in(match[2] if match[2].endswith(".waypost") else full_host_of(match[2]))
+    return [validate_host(match[2] if match[2].endswith(".waypost") else full_host_of(match[2]))]
 
 
 def _services_in_variable(value: str, before: str, after: str) -> list[str]:
@@ -158,13 +189,17 @@ def _services_in_variable(value: str, before: str, after: str) -> list[str]:
                 "A port alone leads nowhere. Put it right after the variable with the host."
             )
         return []
+    if _is_host(value) and "://" not in value:
+        if not after.isdecimal():
+            raise Invalid(
+                "The host has no port. Add one, or let the variable with the port follow."
+            )
+        return [validate_host(value.lower())]
     if not (services := services_in(value)):
         raise Invalid(
-            'The value has no host under .waypost. Write "http://orders.waypost" or '
-            '"orders.waypost:3550", or move the variable to env.'
+            'The value has no URL or HOST:PORT under .waypost. Write "http://orders.waypost" or '
+            '"orders.waypost:3550". For other formats, see docs/how-to/up.md.'
         )
-    if _is_host(value) and "://" not in value and not after.isdecimal():
-        raise Invalid("The host has no port. Add one, or let the variable with the port follow.")
     return services
 
 

@@ -167,6 +167,7 @@ def run(
     env = _environment(options, no_patch)
     if program is not None:
         program = program._replace(command=command or program.command)
+        program.require_directory()
         upstream = *program.options["upstream"], *upstream
         env |= _variables_of(program, options)
         name = None if program.is_job else name
@@ -184,6 +185,7 @@ def run(
     sockets = [each for opened in upstreams for each in opened.sockets]
     if program is not None:
         env |= program.expanded_env(os.environ | env)
+        env["PYTHONPATH"] = python_path(env["PYTHONPATH"])
         command = program.expanded_command(os.environ | env)
     launch = _Launch(command, env, program and program.directory)
     if settings is None:
@@ -335,7 +337,7 @@ def _environment(options: Mapping[str, Any], no_patch: Sequence[str]) -> dict[st
         env[NO_PATCH_VARIABLE] = ",".join(no_patch)
     # An enclosing 'waypost run' may have set these variables.
     env |= {RUN_VARIABLE: " ", channel.CHANNEL_VARIABLE: ""}
-    return env | {"PYTHONPATH": python_path()}
+    return env | {"PYTHONPATH": python_path(os.environ.get("PYTHONPATH", ""))}
 
 
 def _without_secret(server: str) -> str:

@@ -1,5 +1,6 @@
 """Finds the mistakes in an application's file before anything starts, and orders its programs."""
 
+import os
 import re
 import shutil
 import socket
@@ -16,11 +17,14 @@ from waypost._cli.run.command import run
 from waypost._cli.run.register import settings_of
 from waypost._cli.terminal import sentence
 from waypost._client.settings.extras import require_proxy
+from waypost._client.settings.variables import VARIABLES
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 
 _PROBE_S: Final = 0.2
 """The timeout for a connection on loopback. Windows would take 2 s to refuse one."""
+_SET_AT_START: Final = "PORT", "PWD", "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARIABLES
+"""The variables that a program may get from Waypost, whose values are not known in advance."""
 
 
 def check(file: Path, configuration: Configuration) -> None:
@@ -34,11 +38,11 @@ def check(file: Path, configuration: Configuration) -> None:
             if "*" not in service and qualified(service, "") not in declared:
                 fix = f" If you start it yourself, add the empty table [services.{service}]."
                 problem = f"The file has no service {service!r}."
-                raise _invalid(program, key, problem + (did_you_mean(service, declared) or fix))
+                raise program.invalid(key, problem + (did_you_mean(service, declared) or fix))
         _check_options(file, program)
         _check_command(program)
         if program.replicas > 1 and "id" in program.options:
-            raise _invalid(program, "id", "Each replica needs its own id. Remove the key.")
+            raise program.invalid("id", "Each replica needs its own id. Remove the key.")
         for key, port in _fixed_ports(program):
             _check_port(program, key, port, owners)
 
@@ -57,10 +61,6 @@ def prerequisites(programs: Mapping[str, FileProgram]) -> dict[str, set[str]]:
     return {name: {e for e in others if name not in reached[e]} for name, others in reached.items()}
 
 
-def _invalid(program: FileProgram, key: str, message: str) -> Invalid:
-    return Invalid(f"{program.place}{key and '.'}{key}: {message}")
-
-
 def _check_options(file: Path, program: FileProgram) -> None:
     """Let ``waypost run`` parse the options, and spell its errors as the file does."""
     enforce_rules(run, "run")
@@ -77,10 +77,10 @@ def _check_options(file: Path, program: FileProgram) -> None:
         key = ""
         if isinstance(error, click.BadParameter):
             key = error.param.opts[0] if error.param else str(error.param_hint)
-        raise _invalid(program, _as_keys(key), _as_keys(sentence(error.message))) from None
+        raise program.invalid(_as_keys(key), _as_keys(sentence(error.message))) from None
     except Invalid as error:
         key = error.field if error.field in program.options else ""
-        raise _invalid(program, key, _as_keys(error.message)) from None
+        raise program.invalid(key, _as_keys(error.message)) from None
 
 
 def _as_keys(text: str) -> str:
@@ -89,15 +89,17 @@ def _as_keys(text: str) -> str:
 
 
 def _check_command(program: FileProgram) -> None:
-    if not program.directory.is_dir():
-        raise _invalid(program, "directory", f"{program.directory} does not exist. Correct it.")
+    program.require_directory()
+    known = {**dict.fromkeys(_SET_AT_START, ""), **os.environ}
+    known |= program.expanded_upstreams(known)
+    program.expanded_command(known | program.expanded_env(known))
     name = program.command[0]
     if "$" in name or "PATH" in program.env:
         return
     is_path = Path(name).name != name
     if not shutil.which(str(program.directory / name) if is_path else name):
         fix = "Build it, or correct the path." if is_path else "Install it, or check $PATH."
-        raise _invalid(program, "command", f"Cannot find the program {name!r}. {fix}")
+        raise program.invalid("command", f"Cannot find the program {name!r}. {fix}")
 
 
 def _fixed_ports(program: FileProgram) -> Iterator[tuple[str, int]]:
@@ -116,12 +118,12 @@ def _check_port(program: FileProgram, key: str, port: int, owners: dict[int, str
         "ready_port": "Pass it to 'waypost run' instead.",
     }.get(key, "Give the program the address in a variable instead.")
     if program.replicas > 1:
-        raise _invalid(program, key, f"Several replicas cannot share the port {port}. {fix}")
+        raise program.invalid(key, f"Several replicas cannot share the port {port}. {fix}")
     if (owner := owners.setdefault(port, place := f"{program.place}.{key}")) != place:
-        raise _invalid(program, key, f"The port {port} is also in {owner}. Choose another one.")
+        raise program.invalid(key, f"The port {port} is also in {owner}. Choose another one.")
     if is_in_use(port):
         message = f"The port {port} is in use. Stop the other program, or choose another port."
-        raise _invalid(program, key, message)
+        raise program.invalid(key, message)
 
 
 def is_in_use(port: int) -> bool:

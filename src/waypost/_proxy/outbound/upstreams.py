@@ -71,7 +71,7 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
     if not (host := match["name"]).endswith(".waypost"):
         validate_service(host)
         host = full_host_of(host)
-    _validate_host(host)
+    validate_host(host)
     port = int(match["port"])
     # Many clients try IPv6 first for "localhost", and some try nothing else.
     addresses = [address, "::1"] if address == LOOPBACK and port and _has_ipv6() else [address]
@@ -85,21 +85,19 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
     Raises:
         Invalid: The variable names no service. The message omits the value, which may be a secret.
     """
-    upstreams: list[Upstream] = []
+    value, upstreams = env.get(name, ""), list[Upstream]()
+    addresses = {each.start() for each in _addresses_in(value)}
 
     def replace(match: re.Match[str]) -> str:
-        before = match.string[: match.start()]
-        # For a host that stands alone, the program gets the port from elsewhere.
-        may_have_port = match["scheme"] or match["port"] or (upstreams and before.endswith(","))
-        if not may_have_port or _IN_QUERY.search(before):
+        if match.start() not in addresses:
             return match[0]
         scheme, port = (match["scheme"] or "").lower(), int(match["port"] or 0) or None
-        _validate_host(host := match["host"].lower())
+        validate_host(host := match["host"].lower())
         upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)]))
         prefix = match["scheme"] and f"{_LOCAL_SCHEMES.get(scheme, match['scheme'])}://"
         return f"{prefix or ''}{match['user'] or ''}{upstream.address}"
 
-    value = _IN_VARIABLE.sub(replace, env.get(name, ""))
+    value = _IN_VARIABLE.sub(replace, value)
     if not upstreams:
         problem = "has no URL or HOST:PORT under .waypost" if value else "is not set"
         raise Invalid(
@@ -124,7 +122,7 @@ def open_in_pair(
             "Set it to a host such as http://orders.waypost or redis.waypost.",
             field="upstream",
         )
-    _validate_host(host := match["host"].lower())
+    validate_host(host := match["host"].lower())
     scheme, listener = (match["scheme"] or "").lower(), _listen(LOOPBACK, 0)
     upstream = Upstream(scheme, host, int(env[port_name]) or None, [listener])
     return LOOPBACK, str(listener.getsockname()[1]), upstream
@@ -132,7 +130,19 @@ def open_in_pair(
 
 def services_in(value: str) -> list[str]:
     """Return the services that the value of a variable names, or raise ``Invalid``."""
-    return [_validate_host(match["host"].lower()) for match in _IN_VARIABLE.finditer(value)]
+    return [validate_host(match["host"].lower()) for match in _addresses_in(value)]
+
+
+def _addresses_in(value: str) -> list[re.Match[str]]:
+    """Return the addresses in a variable that a local port can replace."""
+    found = list[re.Match[str]]()
+    for match in _IN_VARIABLE.finditer(value):
+        before = value[: match.start()]
+        # For a host that stands alone, the program gets the port from elsewhere.
+        may_have_port = match["scheme"] or match["port"] or (found and before.endswith(","))
+        if may_have_port and not _IN_QUERY.search(before):
+            found.append(match)
+    return found
 
 
 def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
@@ -147,7 +157,7 @@ def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _validate_host(host: str) -> str:
+def validate_host(host: str) -> str:
     """Return the service of a host under .waypost. In the long form, a first label is a tag."""
     candidates, _ = parse_service_host(host.removesuffix(".waypost"))
     if not candidates:

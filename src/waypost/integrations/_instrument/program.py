@@ -12,14 +12,14 @@ RUN_VARIABLE = "_WAYPOST_RUN"
 _OPENTELEMETRY = "opentelemetry.instrumentation.auto_instrumentation"
 
 
-def python_path() -> str:
-    """Return a value for PYTHONPATH with which Python finds our ``sitecustomize`` first."""
+def python_path(own: str) -> str:
+    """Extend a program's own PYTHONPATH, so that Python finds our ``sitecustomize`` first."""
     paths = [os.path.join(os.path.dirname(__file__), "startup")]
     # OpenTelemetry removes itself from the variable, although it was meant for the program.
     if _OPENTELEMETRY in sys.modules:
         paths += sys.modules[_OPENTELEMETRY].__path__
-    if inherited := os.environ.get("PYTHONPATH"):
-        paths += inherited.split(os.pathsep)
+    if own:
+        paths += own.split(os.pathsep)
     return os.pathsep.join(dict.fromkeys(paths))
 
 
