@@ -83,6 +83,7 @@ def _get(replica: Any, call: str = "") -> str:
 
 
 def test_only_the_named_dependency_may_be_called(up: Up, cli: Cli) -> None:
+    cli.env["WAYPOST_VERSION"] = "of-the-shell"
     process = up(f"{WEB_AND_ORDERS}\n[services.ads.run]\n{SERVE}")
     replicas, server = _replicas(process), process.wait_for_event("ready")["WAYPOST"]
     seen = set[str]()
@@ -141,6 +142,21 @@ def test_failed_start_shows_the_output_and_stops_the_others(up: Up) -> None:
     assert (result.code, result.out) == (1, "")
     assert "deregistered" in result.err.lower()
     assert "The password is wrong." in result.err.partition("web exited with code 1")[2]
+
+
+def test_job_that_fails_after_loading_stops_the_others(up: Up) -> None:
+    process = up(f"""
+        [services.db.run]\n{SERVE}
+        [jobs.migrate]
+        command = ["python", "-c", "import time; time.sleep(1.5); exit('No such table.')"]
+        calls = ["*"]
+    """)
+
+    result = process.wait()
+
+    assert result.err.index("| listening") < result.err.index("Starting migrate.")
+    assert result.code == 1
+    assert "No such table." in result.err.partition("migrate exited with code 1 at the start")[2]
 
 
 def test_failing_check_is_named_while_the_command_waits(up: Up) -> None:

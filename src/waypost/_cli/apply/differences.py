@@ -62,7 +62,7 @@ def as_lines(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> It
     summary = ", ".join(parts) or "No changes"
     unchanged = count_text(counts["keep"], "entry is", "entries are")
     scope = wanted.namespace and f" in the namespace {wanted.namespace}"
-    yield f"{summary}. {unchanged} unchanged. The source is {wanted.source}{scope}."
+    yield f"{summary}. {unchanged} unchanged. The source is {wanted.source!r}{scope}."
 
 
 def _note(change: EntryChange, namespace: str) -> str:
@@ -77,10 +77,9 @@ def _note(change: EntryChange, namespace: str) -> str:
             return f"not in the files, but only {owner.identity} or an admin can prune it"
         case "stale":
             return "no longer in the files; --prune removes it"
-        case "keep" if owner is not None:
-            return f"belongs to {owner.name}, applied by {owner.identity or 'anyone'}"
         case _ if owner is not None:
-            return f"taken over from {owner.name}"
+            relation = "belongs to" if change.action == "keep" else "taken over from"
+            return f"{relation} {owner.name!r}, applied by {owner.identity or 'anyone'}"
         case _:
             return "only its source changes" if change.action == "take" else ""
 

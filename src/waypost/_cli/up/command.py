@@ -39,12 +39,17 @@ _BUSY_POLL_S, _IDLE_POLL_S = 0.02, 0.2
 """How often to look at the replicas while they start or stop, and in between."""
 _JOB_START_S: Final = 1.0
 """How long a job must run to count as started. It has no port that could show that."""
+_JOB_FAILS_S: Final = 10.0
+"""How long the failure of a job counts as a failed start, even after the application is ready.
+
+A program can take seconds to load, and waiting that long would delay every start.
+"""
 _REMINDER_S: Final = 5.0
 """The time between two lines about the programs that the command is waiting for."""
 _STOP_S_MAX: Final = 60.0
 """How long a stop may take before the rest is killed. It covers two default drains."""
 _COLORS: Final = "cyan", "green", "yellow", "magenta", "blue"
-_OF_OTHER_REGISTRIES: Final = (
+_IGNORED_VARIABLES: Final = (
     "WAYPOST",
     "WAYPOST_SERVICE",
     "NOTIFY_SOCKET",
@@ -53,6 +58,7 @@ _OF_OTHER_REGISTRIES: Final = (
     variables.NAMESPACE_VARIABLE,
     variables.READY_PORT_VARIABLE,
     variables.REGISTER_VARIABLE,
+    variables.VERSION_VARIABLE,
 )
 """The variables of the user's shell that must not apply to this application."""
 
@@ -72,7 +78,7 @@ def up(file: Path) -> int:
     """
     if not file.exists():
         raise Invalid(f"{file} does not exist. Name a file, or write one as in docs/how-to/up.md.")
-    for name in _OF_OTHER_REGISTRIES:
+    for name in _IGNORED_VARIABLES:
         os.environ.pop(name, None)
     configuration = read_configuration(file, "")
     plan.check(file, configuration)
@@ -115,15 +121,15 @@ class _Application:
     def run(self) -> int:
         """Run the application until a signal or a failed start, and return the exit code."""
         try:
-            failed = self._start()
-            is_good = failed is None and not self._signals and self._serve()
+            failed, is_good = self._start(), False
+            if failed is None and not self._signals:
+                failed = self._serve()
+                is_good = not any(each.has_crashed for each in self._replicas)
         finally:
             self._stop()
         if failed is None:
             return exits.OK if is_good else FAILED
-        warn(
-            f"{failed.name} {failed.ending} before the application was ready. Its last output was:"
-        )
+        warn(f"{failed.name} {failed.ending} at the start. Its last output was:")
         for line in failed.last_lines:
             say(failed.prefix, line)
         return FAILED
@@ -136,12 +142,12 @@ class _Application:
         while not self._signals and (waiting := [e for e in self._replicas if not e.is_ready]):
             unready = {each.service for each in waiting}
             for each in self._replicas:
-                if each.started_s is None and not self._prerequisites[each.service] & unready:
+                if each.pid is None and not self._prerequisites[each.service] & unready:
                     self._start_replica(each)
                 elif each.poll() and (each.status or not each.program.is_job):
                     return each
-                elif each.started_s is not None and not each.is_ready:
-                    self._look_at(each, each.started_s)
+                elif each.pid is not None and not each.is_ready:
+                    self._look_at(each)
             self._remind("Waiting for {}.", (each for each in waiting if each.is_running))
             time.sleep(_BUSY_POLL_S)
         return None
@@ -153,9 +159,9 @@ class _Application:
         say(self._prefix, f"Starting {replica.name}.")
         replica.start(self._file, env)
 
-    def _look_at(self, replica: Replica, started_s: float) -> None:
+    def _look_at(self, replica: Replica) -> None:
         if replica.program.is_job:
-            replica.is_ready = not replica.is_running or time.monotonic() - started_s > _JOB_START_S
+            replica.is_ready = not replica.is_running or replica.age_s > _JOB_START_S
         else:
             found = self._registry.find_instance(replica.service, replica.instance_id)
             if isinstance(found, str):
@@ -171,20 +177,25 @@ class _Application:
         port = replica.program.options.get("port") or self._ports[replica]
         return f"127.0.0.1:{port}" if plan.is_in_use(port) else ""
 
-    def _serve(self) -> bool:
-        """Print the addresses, wait for a signal, and return False if any program has crashed."""
+    def _serve(self) -> Replica | None:
+        """Print the addresses, and wait for a signal. Return a job whose start fails, if any."""
         login = self._registry.login_of(DEVELOPER)
         with PageServer(0, RegistryHttp(login)) as console:
             threading.Thread(target=console.serve_forever, args=[_IDLE_POLL_S], daemon=True).start()
             self._print_summary(console.link, login)
-            while not self._signals and any(each.is_running for each in self._replicas):
-                time.sleep(_IDLE_POLL_S)
-                for each in filter(Replica.poll, self._replicas):
-                    each.wait_for_output(_IDLE_POLL_S)
-                    say(self._prefix, f"{each.name} {each.ending}. It is not restarted.")
+            failed = self._report_endings()
             console.shutdown()
-        # A program that obeys a user's own SIGTERM has not crashed.
-        return all(each.status in (None, 0, -signal.SIGTERM) for each in self._replicas)
+        return failed
+
+    def _report_endings(self) -> Replica | None:
+        while not self._signals and any(each.is_running for each in self._replicas):
+            time.sleep(_IDLE_POLL_S)
+            for each in filter(Replica.poll, self._replicas):
+                if each.program.is_job and each.has_crashed and each.age_s < _JOB_FAILS_S:
+                    return each
+                each.wait_for_output(_IDLE_POLL_S)
+                say(self._prefix, f"{each.name} {each.ending}. It is not restarted.")
+        return None
 
     def _print_summary(self, console: str, login: str) -> None:
         api = f"http://{self._registry.server.http_address}"

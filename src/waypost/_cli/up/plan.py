@@ -18,6 +18,8 @@ from waypost._cli.run.register import settings_of
 from waypost._cli.terminal import sentence
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import VARIABLES
+from waypost._protocol.access.identities import covers_service
+from waypost._protocol.native.declarations import key_text
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 
@@ -36,7 +38,8 @@ def check(file: Path, configuration: Configuration) -> None:
     for program in configuration.programs.values():
         for service, key in program.dependencies.items():
             if "*" not in service and qualified(service, "") not in declared:
-                fix = f" If you start it yourself, add the empty table [services.{service}]."
+                table = key_text(("services", service))
+                fix = f" If you start it yourself, add the empty table [{table}]."
                 problem = f"The file has no service {service!r}."
                 raise program.invalid(key, problem + (did_you_mean(service, declared) or fix))
         _check_options(file, program)
@@ -49,12 +52,13 @@ def check(file: Path, configuration: Configuration) -> None:
 
 def prerequisites(programs: Mapping[str, FileProgram]) -> dict[str, set[str]]:
     """Return the programs that must be ready before each one. A cycle starts together."""
+    services = [name for name, program in programs.items() if not program.is_job]
 
     def reachable(name: str) -> set[str]:
         found = [name]
         for each in found:
-            called = {qualified(service, "") for service in programs[each].dependencies}
-            found += (called & programs.keys()).difference(found)
+            called = {e for e in services if covers_service(programs[each].dependencies, e)}
+            found += called.difference(found)
         return set(found)
 
     reached = {name: reachable(name) for name in programs}

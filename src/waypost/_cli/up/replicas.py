@@ -46,7 +46,7 @@ class Replica:
         self.instance_id: str = program.options.get("id", self.name)
         self.prefix, self.address, self.obstacle = self.name, "", ""
         self.is_ready = self.is_stopping = False
-        self.started_s: float | None = None
+        self._started_s = 0.0
         self.status: int | None = None
         self.last_lines = deque[str](maxlen=_LAST_LINES)
         self._process: subprocess.Popen[bytes] | None = None
@@ -59,6 +59,16 @@ class Replica:
     @property
     def pid(self) -> int | None:
         return None if self._process is None else self._process.pid
+
+    @property
+    def age_s(self) -> float:
+        """The time since ``start``."""
+        return monotonic() - self._started_s
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the process has failed. Obeying a user's own SIGTERM is not a failure."""
+        return self.status not in (None, 0, -signal.SIGTERM)
 
     @property
     def ending(self) -> str:
@@ -83,7 +93,7 @@ class Replica:
             creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
         )
         self._workspace.note(self._process.pid, is_running=True)
-        self.started_s = monotonic()
+        self._started_s = monotonic()
         self._reader = threading.Thread(target=self._copy, args=[self._process.stdout], daemon=True)
         self._reader.start()
 
