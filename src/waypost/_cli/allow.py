@@ -312,6 +312,8 @@ async def _add(server: str, name: str, more: Grants) -> int:
     before = known[0].grants
     request = AccessRequest("allow", name, _combined(before, more), replaces=True, previous=before)
     state = await request_access(server, request)
+    if state.warning:
+        warn(state.warning)
     output.print_event(
         f"Identity {name} may {grants_text(state.identities[0].grants)}. Its tokens are unchanged.",
         "allowed" if state.outcome else "unchanged",
@@ -334,6 +336,8 @@ async def _allow(
                 f"rotate {request.name} --output {delivery.file}' for a new one."
             )
     state = await request_access(server, request)
+    if state.warning:
+        warn(state.warning)
     had_expiry = any(each.ends_in_ms > 0 or each.is_expired for each in known[:1])
     if had_expiry and state.identities and state.identities[0].ends_in_ms < 0:
         warn(f"Identity {request.name} no longer expires. To change that, add --expires.")

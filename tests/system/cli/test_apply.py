@@ -250,6 +250,14 @@ def test_program_replaces_an_identity_from_allow_only_on_request(site: Site) -> 
     assert "viewer" not in site.run("export").out
 
 
+def test_allow_warns_that_a_file_will_undo_the_change(site: Site) -> None:
+    site.apply('source = "shop"\n[jobs.backup]\ncommand = "true"')
+    site.run("allow", "other")
+
+    assert "source 'shop' declare" in site.run("allow", "backup", "--add", "--calls", "db").err
+    assert site.run("allow", "other", "--add", "--calls", "db").err == ""
+
+
 def test_tokens_survive_a_change_and_end_with_the_entry(site: Site) -> None:
     assert "waypost rotate shop" in site.apply(TEAMS).err
     assert site.names(by="shop") == []

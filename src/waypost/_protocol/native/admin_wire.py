@@ -197,7 +197,7 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """For ``trust``, the reason why the node cannot load the issuer's keys, or "" if it can."""
     ended: Ended = Ended()
     warning: str = ""
-    """For ``rotate``, a sentence that lists the clients of the older tokens, or ""."""
+    """What the admin must still do after ``allow`` or ``rotate``, or ""."""
 
 
 decode_cluster_request = msgspec.msgpack.Decoder(ClusterRequest).decode

@@ -21,6 +21,7 @@ from waypost._protocol.access.trust_rules import (
     rule_name_of,
     validate_trust_rule,
 )
+from waypost._protocol.durations import format_time_left
 from waypost._protocol.native.admin_wire import AccessRequest, AccessState, Ended, IdentityView
 from waypost._protocol.native.commands import (
     AddCredential,
@@ -159,8 +160,18 @@ class IdentityOperations:
         if request.operation == "rotate" and request.ms:
             after_overlap = AddCredential(request.name, request.sha256, 0)
             if lines := await self.in_use.cut_off_by(after_overlap, may_wait=False):
-                warning = f"Give these clients the new token in time: {'; '.join(lines)}."
-        return await self._commit(command), warning
+                warning = (
+                    f"The previous tokens end within {format_time_left(request.ms)}. Give the new "
+                    f"one to these clients: {'; '.join(lines)}."
+                )
+        outcome = await self._commit(command)
+        source = self._node.catalog.declarations.sources.get(("identities", request.name))
+        if request.operation == "allow" and outcome and source is not None:
+            warning = (
+                f"The files of the source {source.name!r} declare this identity, so applying them "
+                "restores its grants. Make the same change there."
+            )
+        return outcome, warning
 
     async def _change_rule(self, rule: str, command: Command) -> tuple[int, Ended]:
         """Commit a command, and remove the resources of the identities that it revokes."""
