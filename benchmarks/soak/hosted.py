@@ -141,7 +141,8 @@ def _start(
     parents["gRPC server"] = start("run back --mtls --", PYTHON, "programs.py")
     wait_for(lambda: _log(processes).count("with mutual tls") == len(parents), "the servers")
     upstreams = f"--upstream web:{ports[2]} --upstream tcp://raw:{ports[3]}"
-    consumer = PYTHON, "programs.py", "calls", *urls.values()
+    # glibc keeps free memory for each of gRPC's threads, which adds 10 MiB in irregular steps.
+    consumer = "env", "MALLOC_ARENA_MAX=1", PYTHON, "programs.py", "calls", *urls.values()
     parents["consumer"] = start(f"run {upstreams} --", *consumer)
     wait_for((processes.directory / "calls").exists, "the consumer")
     for name, parent in parents.items():
