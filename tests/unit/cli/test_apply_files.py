@@ -165,6 +165,7 @@ def _program(directory: Path, table: str) -> FileProgram:
         ("$SET/${SET}s", "set/sets"),
         ("$EMPTY", ""),
         ("${SET:-a} ${EMPTY:-b} ${UNSET:-c}${UNSET:-}", "set b c"),
+        ("${UNSET:-$SET/${SET}s}", "set/sets"),
         ("$EARLIER", "set!"),
         ("$$UNSET $1 $(date) $", "$UNSET $1 $(date) $"),
     ],
@@ -175,7 +176,7 @@ def test_variables_are_replaced(text: str, value: str, tmp_path: Path) -> None:
     assert program.expanded_env({"SET": "set", "EMPTY": ""})["A"] == value
 
 
-@pytest.mark.parametrize("text", ["$UNSET", "${UNSET}", "${SET:?}"])
+@pytest.mark.parametrize("text", ["$UNSET", "${UNSET}", "${SET:?}", "${OTHER:-$UNSET}"])
 def test_variable_is_never_passed_on_unreplaced(text: str, tmp_path: Path) -> None:
     with pytest.raises(Invalid, match=r"jobs\.a\.env\.A: .*SET"):
         _program(tmp_path, f"env.A = '{text}'").expanded_env({"SET": "set"})

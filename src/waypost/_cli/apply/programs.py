@@ -22,7 +22,9 @@ from waypost.model import qualified, validate_service
 _SHELL_SYNTAX: Final = re.compile(r"&&?|\|\|?|;|\d?>>?(&\d)?|<")
 _VARIABLE: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _EXPANSION: Final = re.compile(
-    rf"\$(?:\$|(?P<brace>\{{)?(?P<name>{_VARIABLE.pattern})(?(brace)(?P<rest>[^}}]*)\}}))", re.ASCII
+    rf"\$\$|\$(?P<brace>\{{)?(?P<name>{_VARIABLE.pattern})"
+    r"(?(brace)(?P<rest>(?:[^{}]|\{[^{}]*\})*)\})",
+    re.ASCII,
 )
 """Matches ``$$``, ``$NAME`` and ``${NAME}``. ``rest`` is the text after a name in braces."""
 _FIXED: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?([\w./-]+)")
@@ -96,7 +98,7 @@ class FileProgram(NamedTuple):
             if name is None:
                 return "$"
             if rest.startswith(":-"):
-                return known.get(name) or rest.removeprefix(":-")
+                return known.get(name) or self._expanded(key, rest.removeprefix(":-"), known)
             if name in known and not rest:
                 return known[name]
             problem = f"The variable ${name} is not set. Set it,"

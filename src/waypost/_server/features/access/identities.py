@@ -160,9 +160,10 @@ class IdentityOperations:
         if request.operation == "rotate" and request.ms:
             after_overlap = AddCredential(request.name, request.sha256, 0)
             if lines := await self.in_use.cut_off_by(after_overlap, may_wait=False):
+                overlap = format_time_left(max(request.ms, 60_000))
                 warning = (
-                    f"The previous tokens end within {format_time_left(request.ms)}. Give the new "
-                    f"one to these clients: {'; '.join(lines)}."
+                    f"The previous tokens end within {overlap}. Give the new one to these "
+                    f"clients: {'; '.join(lines)}."
                 )
         outcome = await self._commit(command)
         source = self._node.catalog.declarations.sources.get(("identities", request.name))

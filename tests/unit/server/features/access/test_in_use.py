@@ -105,7 +105,7 @@ async def test_rotation_warns_until_it_would_end_a_used_token(server: Server) ->
     async with connected(server, await allow(server, "web")):
         for token in "123":
             state = await administer(server, "rotate", "web", sha256=sha256_of(token), ms=10**7)
-            assert "web at" in state.warning
+            assert "within 3 h. Give the new one to these clients: web at" in state.warning
         assert is_alerting(server)
         with pytest.raises(Rejected, match="token that ends"):
             await administer(server, "rotate", "web", sha256=sha256_of("4"), ms=10**7)
