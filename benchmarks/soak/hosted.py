@@ -38,7 +38,12 @@ The largest is uvloop's. It looks like a leak until a proxy has connected to abo
 CONNECT_TIMEOUT_S = 1
 """How long an extra connection may delay the next change. Only the consumer's calls are judged."""
 CRASH_EVERY = 5
-"""One in this many instances closes its port one change before it is deregistered."""
+"""One in this many instances closes its port one change before it is deregistered.
+
+grpcio cannot end a server as a crash would, so as many gRPC ports are closed from the start.
+"""
+GRPC_DRAIN_S = 1
+"""How long a gRPC server keeps running after its other ports have closed."""
 FAILED_SHARE_MAX = 0.01
 """The share of each URL's calls that may fail, because a crash ends the calls in flight."""
 
@@ -57,6 +62,8 @@ STEP_MIB_MAX = 1.0
 CPython 3.11 resizes its table of interned strings after thousands of strings have passed through
 it, even if none remains. That adds 0.5 MiB once, and 0.9 MiB much later.
 """
+RISE_MIB_MAX = 20
+"""The most that a process may grow in the whole run. Memory that it has freed can hide a leak."""
 
 
 def main() -> int:
@@ -88,8 +95,10 @@ def levels_off(name: str, usages: Sequence[Usage]) -> bool:
     lines = (statistics.linear_regression(range(len(half)), c) for c in zip(*half, strict=True))
     growth = Usage(*(line.slope * len(half) for line in lines))
     is_flat = all(value <= limit for value, limit in zip(growth, GROWTH_MAX, strict=True))
+    rise = max(each.mib for each in usages) - usages[0].mib
+    is_flat &= rise <= RISE_MIB_MAX
     print(
-        f"{name}: {growth.mib:+.2f} MiB and a step of {step:.2f} MiB, "
+        f"{name}: {rise:+.1f} MiB at most, lately {growth.mib:+.2f} MiB and a step of {step:.2f}, "
         f"{growth.threads:+.1f} threads, {growth.descriptors:+.1f} descriptors, "
         f"{'flat' if is_flat else 'GROWS'}"
     )
@@ -168,9 +177,9 @@ async def _churn(
     samples = {name: list[Usage]() for name in watched}
     running = deque[tuple[AsyncExitStack, list[waypost.Registration]]]()
     began_s, per_minute = time.monotonic(), 60 * CHANGES_PER_S
-    async with waypost.connect(address, cache_dir=None) as registry:
+    async with waypost.connect(address, cache_dir=None) as registry, asyncio.TaskGroup() as drains:
         for number in range(round(minutes * per_minute) + 1):
-            running.append(await _serve(registry, number))
+            running.append(await _serve(registry, number, drains))
             if len(running) > REPLICAS:
                 listeners, registrations = running.popleft()
                 for registration in registrations:
@@ -206,7 +215,7 @@ async def _connect(url: str) -> None:
 
 
 async def _serve(
-    registry: waypost.Registry, number: int
+    registry: waypost.Registry, number: int, drains: asyncio.TaskGroup
 ) -> tuple[AsyncExitStack, list[waypost.Registration]]:
     async def respond(_: web.BaseRequest) -> web.Response:
         return web.Response(text="ok")
@@ -216,9 +225,16 @@ async def _serve(
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     host, port = runner.addresses[0]
     grpc_server, grpc_port = await serve_grpc()
+    if number % CRASH_EVERY == CRASH_EVERY - 1:
+        await grpc_server.stop(None)
+
+    async def drain_grpc() -> None:
+        await asyncio.sleep(GRPC_DRAIN_S)
+        await grpc_server.stop(GRPC_DRAIN_S)
+
     listeners = AsyncExitStack()
     listeners.push_async_callback(runner.cleanup)
-    listeners.push_async_callback(grpc_server.stop, 1)
+    listeners.callback(lambda: drains.create_task(drain_grpc()))
     return listeners, [
         await registry.register(name, id=f"i{number}", host=host, port=each, version=f"v{number}")
         for name, each in (("web", port), ("raw", port), ("rpc", grpc_port))

@@ -84,6 +84,10 @@ def test_soak_allows_only_one_small_step(steps: dict[int, float], is_flat: bool)
     assert levels_off("proxy", [Usage(mib, 0, 0) for mib in sizes]) == is_flat
 
 
+def test_soak_fails_after_a_large_rise_in_the_first_half() -> None:
+    assert not levels_off("proxy", [Usage(60, 0, 0)] * 500 + [Usage(3000, 0, 0)] * 1300)
+
+
 def test_peak_does_not_hide_a_leak_from_the_soak() -> None:
     sizes = [second / 1000 for second in range(1800)]
     sizes[1350] += 1
