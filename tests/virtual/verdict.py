@@ -166,7 +166,9 @@ def _better_choices(deployment: Deployment, call: Call) -> list[Provider]:
         for each in known
         if each.error_rate or each.removed_s < call.ended_s or _was_down(deployment, each, call)
     ]
-    is_retried = isinstance(call.consumer, PythonConsumer) and call.method == "GET"
+    # All attempts share the caller's timeout, which a request to a silent provider uses up.
+    may_repeat = call.method == "GET" and not call.error.startswith("ReadTimeout")
+    is_retried = isinstance(call.consumer, PythonConsumer) and may_repeat
     tried = [each for each in failing if call.host in (each.address, call.service)]
     if len(tried) > is_retried and not call.found_none:
         return []

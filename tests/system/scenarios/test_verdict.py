@@ -35,6 +35,18 @@ async def test_failures_that_the_control_shares_are_accepted(deployment: Deploym
     assert any(call.error for call in deployment.of(PythonConsumer)[0].calls)
 
 
+async def test_timeout_at_a_frozen_provider_is_accepted(deployment: Deployment) -> None:
+    frozen, _ = await deployment.scale("orders", 2)
+    (consumer,) = deployment.of(PythonConsumer)
+    consumer.calls_per_s = 20
+    await advance(5)
+    with deployment.paused(frozen):
+        await advance(10)
+
+    assert any(call.method == "GET" and "ReadTimeout" in call.error for call in consumer.calls)
+    assert await broken_rules(deployment) == set()
+
+
 async def test_eviction_beside_a_heard_provider_is_a_known_limit(deployment: Deployment) -> None:
     silent, heard = await deployment.scale("orders", 2)
     with deployment.cut_off(silent):
