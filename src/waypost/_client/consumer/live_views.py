@@ -79,6 +79,11 @@ The interval between refreshes is at least this many times the duration of the l
 large, constantly changing view therefore uses at most a tenth of the process's time. With 10,000
 instances, updates are delayed by about 0.1 s.
 """
+REST_MAX_S: Final = 1.0
+"""The longest interval that throttling causes, which is well within the wait of a drain.
+
+A refresh can also be slow just once, because it imports a library or the process is paused.
+"""
 REST_FROM_S: Final = 0.001
 """Views that take longer than this to refresh are throttled (see ``REST``).
 
@@ -605,7 +610,7 @@ class LiveView:
         self.is_postponed = False
         self.test_suspects()
         took_s = loop.time() - began
-        self._rests_until = began + REST * took_s if took_s > REST_FROM_S else began
+        self._rests_until = began + (min(REST * took_s, REST_MAX_S) if took_s > REST_FROM_S else 0)
         self._save(began + took_s)
         if self.refreshes or self.watches:
             self._confirm()

@@ -61,6 +61,23 @@ async def test_confirmation_waits_for_a_throttled_refresh() -> None:
         assert refreshed == [4, 5]
 
 
+async def test_one_slow_refresh_does_not_hide_the_next_drain() -> None:
+    """The first instance with mutual TLS imports a library, which a busy machine does slowly."""
+    async with client_and_node() as (registry, node):
+        orders, stalls_s = registry.service("orders"), [0.0, 0.8]
+        registry._views.follow("orders").refreshes.append(lambda: stall(stalls_s.pop()))
+        watch_id, _ = await node.expect_watch()
+        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
+        await node.confirmed(watch_id, 4)
+
+        drained = record("o1", health="draining")
+        node.peer.send(wire.CHANGES, watch_id, wire.Changes(5, [change(5, "changed", drained)]))
+        await asyncio.sleep(1.1)
+
+        with pytest.raises(NoInstance, match="drain"):
+            orders.pick()
+
+
 async def test_drained_instance_is_not_picked_after_confirmation() -> None:
     async with client_and_node() as (registry, node):
         orders = registry.service("orders")

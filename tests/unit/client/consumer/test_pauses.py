@@ -287,7 +287,7 @@ async def test_first_use_after_a_pause_ends_the_throttling_of_all_views(
         orders, other = machine.client.service("orders"), machine.client.service("other")
         await other.ready()
         live_view = core_of(machine.client).views.find("orders")
-        live_view._rests_until = time.monotonic() + 600  # A pause during a refresh has this effect.
+        live_view._rests_until = time.monotonic() + 600  # The throttling must not end by itself.
         await machine.move(2)
         await wait_until(
             lambda: [each.instance.port for each in list(live_view.view.records.values())] == [2]
