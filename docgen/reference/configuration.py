@@ -82,7 +82,9 @@ VARIABLES = {
     "XDG_CACHE_HOME": (
         "systemd's `$CACHE_DIRECTORY`, or `~/.cache`",
         (
-            "Clients keep the last known instances in the subdirectory `waypost`. Without a "
+            "Clients keep the last known instances in the subdirectory `waypost`. If "
+            "`WAYPOST=@FILE` is set and the user owns a directory `FILE.cache`, they use that "
+            "instead. `waypost up` creates one. Without a "
             "writable home, they use a private `waypost-UID` in `$TMPDIR` or `/tmp`. They "
             "ignore a file that another user could have written."
         ),

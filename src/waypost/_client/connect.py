@@ -47,7 +47,8 @@ def connect(
         connect_timeout: The time limit for connecting to one address, in seconds.
         cache_dir: The directory that stores the last known instances of each service, for use while
             the registry is unreachable. "auto" uses ``waypost`` under ``$XDG_CACHE_HOME``,
-            ``$CACHE_DIRECTORY`` or ``~/.cache``, or else a private temporary directory.
+            ``$CACHE_DIRECTORY`` or ``~/.cache``, or else a private temporary directory. For the
+            address "@FILE", it prefers a directory ``FILE.cache`` that the user owns.
             None disables the disk cache.
         report_traffic: Whether to report the counts, errors and latencies of calls to the registry.
             Defaults to True, unless ``$WAYPOST_REPORT_TRAFFIC`` is "0", "false", "no" or "off".

@@ -41,8 +41,19 @@ def replace_cache_file(path: Path, content: bytes) -> None:
         temporary.unlink(missing_ok=True)
 
 
-def directory_default() -> Path | None:
-    """Return the default cache directory, per the XDG Base Directory Specification and systemd."""
+def directory_beside(connection_file: Path) -> Path:
+    """Return the directory that, if it exists, is the cache for the users of a connection file."""
+    return Path(f"{connection_file.absolute()}.cache")
+
+
+def directory_default(connection_file: Path | None = None) -> Path | None:
+    """Return the directory beside a connection file, or else that of XDG or systemd."""
+    if connection_file is not None:
+        with suppress(OSError):
+            status = (beside := directory_beside(connection_file)).lstat()
+            is_own = not hasattr(os, "geteuid") or status.st_uid == os.geteuid()
+            if is_own and stat.S_ISDIR(status.st_mode):
+                return beside
     of_unit = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
     for base in map(Path, (os.environ.get("XDG_CACHE_HOME", ""), of_unit)):
         if base.is_absolute():

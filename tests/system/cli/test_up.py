@@ -99,6 +99,18 @@ def test_only_the_named_dependency_may_be_called(up: Up, cli: Cli) -> None:
     assert httpx.get(f"http://{instance['host']}:{instance['port']}").status_code == 403
 
 
+def test_no_key_is_left_in_the_users_cache(up: Up, cli: Cli) -> None:
+    process = up(WEB_AND_ORDERS)
+    server = process.wait_for_event("ready")["WAYPOST"]
+    call = "import urllib.request; urllib.request.urlopen('http://orders.waypost/')"
+
+    assert cli.spawn("run", "--", sys.executable, "-c", call, server=server).code == 0
+
+    assert len(list(cli.directory.rglob("*.certificate"))) >= 2
+    process.stop()
+    assert list(cli.directory.rglob("*.certificate")) == []
+
+
 def test_dependencies_start_first_and_stop_last(up: Up, cli: Cli) -> None:
     process = up(WEB_AND_ORDERS)
     _replicas(process)

@@ -111,8 +111,7 @@ class _Application:
             each.prefix = click.style(each.name.ljust(width), colors[each.service])
         self._prefix = click.style("waypost".ljust(width), bold=True)
         self._ports = dict(zip(self._replicas, free_ports(len(self._replicas)), strict=True))
-        cache = {"CACHE_DIRECTORY": str(workspace.folder / "cache")}
-        self._env = {"PYTHONUNBUFFERED": "1", **os.environ, **cache}
+        self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
         self._signals, self._reminded_s = 0, time.monotonic()
         for number in (*signals.STOP, *signals.HANGUP):
             if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # For nohup.

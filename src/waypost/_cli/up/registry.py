@@ -8,6 +8,7 @@ from typing import Final, Self
 from waypost._cli.apply.command import with_file
 from waypost._cli.apply.files import Configuration
 from waypost._client.admin import request_access, request_configuration
+from waypost._os.cache_files import directory_beside
 from waypost._protocol.access.connection_string import connection_text
 from waypost._protocol.access.credentials import SECRET_BYTES
 from waypost._protocol.access.identities import EVERYTHING, Grants, sha256_of, token_of
@@ -65,6 +66,7 @@ class LocalRegistry:
                 operator, AccessRequest("rotate", identity, sha256=sha256_of(token))
             )
             (file := self._token_file(identity)).touch(0o600)
+            directory_beside(file).mkdir(0o700)  # The cached keys go with the workspace.
             file.write_text(f"WAYPOST={self._connection_string(token)}\n")
 
         names = DEVELOPER, *(each.identity("")[0] for each in configuration.programs.values())

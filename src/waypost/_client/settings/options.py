@@ -105,7 +105,7 @@ def connect_options(
         namespace, source = registry.namespace, "connection string"
     _import_early(has_tls=bool(registry.fingerprint))
     if cache_dir == "auto":
-        directory = directory_default()
+        directory = directory_default(registry.file)
     else:
         directory = Path(cache_dir).expanduser() if cache_dir else None
     if report_traffic is None:
