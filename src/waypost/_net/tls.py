@@ -27,6 +27,8 @@ asyncio reads 256 KB by default, for which the allocator maps and unmaps memory 
 """
 _ALERT_S: Final = 2.0
 """How long a server keeps a connection after it has refused the handshake."""
+KEY_EXCHANGE: Final = "prime256v1"
+"""The curve P-256. In OpenSSL 3.0, X25519 can take 5 times as long, and P-384 much longer."""
 TCP_TRANSPORT: Final = "tcp_transport"
 """The name for ``get_extra_info`` of the transport below TLS."""
 
@@ -51,6 +53,7 @@ def mutual_context(
         "verify_flags": context.verify_flags | ssl.VERIFY_X509_STRICT,
     }.items():
         getattr(StandardContext.__base__, name).__set__(context, value)
+    context.set_ecdh_curve(KEY_EXCHANGE)
     context.hostname_checks_common_name = False
     context.load_verify_locations(cadata=roots.decode("ascii", "replace"))
     context.set_alpn_protocols(protocols)
@@ -145,7 +148,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         self._protocol = protocol
         protocol.connection_made(self)
         if self._incoming.pending or self._is_mutual:  # The server may be the first to write.
-            self._process()
+            self.buffer_updated(0)
 
     # The transport for the inner protocol
 
@@ -196,17 +199,15 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._tcp = cast("asyncio.Transport", transport)
-        self._process()
+        self.buffer_updated(0)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
         return _buffer.view
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._incoming.write(_buffer.view[:nbytes])
-        self._process()
-
-    def _process(self) -> None:
+        """Process the new bytes and any earlier ones. A separate method would slow every read."""
         protocol, incoming = self._protocol, self._incoming
+        incoming.write(_buffer.view[:nbytes])
         if protocol is None:
             self._shake_hands()
             return

@@ -11,7 +11,7 @@ from functools import cache
 
 from waypost._installation import RestartNeededError
 from waypost._net.host_names import connect_to_any
-from waypost._net.tls import TlsTransport
+from waypost._net.tls import KEY_EXCHANGE, TlsTransport
 from waypost.errors import Unavailable
 
 
@@ -82,5 +82,5 @@ def _context() -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # Skip the standard verification, because check_node verifies the certificate afterward.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.set_ecdh_curve("prime256v1")  # P-256 can be 5x faster than X25519 in OpenSSL 3.0.
+    context.set_ecdh_curve(KEY_EXCHANGE)
     return context
