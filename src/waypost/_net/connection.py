@@ -11,8 +11,8 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Final, cast
 
-from waypost._net.keepalive import Keepalive
-from waypost._net.tls import TCP_TRANSPORT, TlsTransport
+from waypost._net.keepalive import Keepalive, prepare_close
+from waypost._net.tls import TCP_TRANSPORT
 
 BUFFER_BYTES: Final = 64 * 1024
 """How much input may wait for the other side. It equals the write buffer of a transport."""
@@ -83,13 +83,17 @@ class Connection(asyncio.Protocol, ABC):
     def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
         # ``os.read`` can read neither TLS nor a socket of Windows.
-        if exc is not None and not isinstance(self.transport, TlsTransport) and os.name == "posix":
+        if exc is not None and os.name == "posix" and (sock := self._plain_socket()):
             # A server that rejects an upload responds and resets the connection. If a write notices
             # the reset first, the transport does not read that response.
             with suppress(OSError):
-                sock = self.transport.get_extra_info("socket")
-                if sock and (data := os.read(sock.fileno(), BUFFER_BYTES)):
+                if data := os.read(sock.fileno(), BUFFER_BYTES):
                     self.data_received(data)
+
+    def _plain_socket(self) -> socket.socket | None:
+        """Return the socket, unless the connection has TLS."""
+        info = self.transport.get_extra_info
+        return None if info(TCP_TRANSPORT) else info("socket")
 
     @property
     def local_address(self) -> tuple[str, int]:
@@ -138,14 +142,28 @@ class Connection(asyncio.Protocol, ABC):
     def close(self) -> None:
         self.write()
         if not self.transport.is_closing():
+            if self._keepalive is not None:
+                prepare_close(self.transport)
             self.transport.close()
+
+    def has_undelivered_output(self) -> bool:
+        """Return True if the peer has not received all output. Only Linux shows the kernel's."""
+        if self.transport.get_write_buffer_size():
+            return True
+        if sys.platform == "linux" and (sock := self.transport.get_extra_info("socket")):
+            import fcntl
+            import termios
+
+            with suppress(OSError, ValueError):  # The connection may have just ended.
+                return any(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
+        return False
 
     def was_reset(self) -> bool:
         """Return True if the end of the input is a reset. Only the first call can detect that.
 
         uvloop 0.21 reports a normal end if it finds data and a reset in the same poll.
         """
-        if sock := self.transport.get_extra_info("socket"):
+        if sock := self._plain_socket():  # TLS announces a normal end itself.
             with suppress(OSError):
                 return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
         return False

@@ -23,11 +23,12 @@ _TCP_INFO: Final = struct.Struct("=2xBB48xII")
 """The retransmissions, the probes, and the milliseconds since the last data and acknowledgment."""
 _TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
 """An option of Linux 6.15. Without it, the probes of a full window are up to 120 s apart."""
+_RTO_MAX_MS_DEFAULT: Final = 120_000
 _OPTIONS: Final = (
     (getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None), 5, 15),
     (getattr(socket, "TCP_KEEPINTVL", None), 2, 60),
     (getattr(socket, "TCP_KEEPCNT", None), 12, 120),
-    (_TCP_RTO_MAX_MS, 5_000, 120_000),
+    (_TCP_RTO_MAX_MS, 5_000, _RTO_MAX_MS_DEFAULT),
 )
 """Each option with its usual and its patient value. Probes give up after 29 s, or two hours.
 
@@ -71,3 +72,13 @@ class Keepalive:
             if option is not None:
                 with suppress(OSError):  # The kernel may be older than the option.
                     sock.setsockopt(socket.IPPROTO_TCP, option, patient if is_patient else usual)
+
+
+def prepare_close(transport: asyncio.BaseTransport) -> None:
+    """Let the kernel deliver the remaining output after a close, even if the peer pauses.
+
+    Linux discards a closed socket once the time between its probes has reached the maximum.
+    """
+    if sys.platform == "linux" and (sock := transport.get_extra_info("socket")):
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _RTO_MAX_MS_DEFAULT)
