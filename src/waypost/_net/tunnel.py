@@ -1,5 +1,7 @@
 """Copies bytes in both directions, for a TCP connection or after an HTTP upgrade."""
 
+from collections.abc import Callable
+
 from waypost._net.connection import Connection, Connections
 
 
@@ -9,7 +11,10 @@ class TunnelEnd(Connection):
     Attributes:
         is_lost: Whether the connection has closed.
         is_broken: Whether it has ended with a reset or another error.
+        on_input: A function to call for the input and its end, until a tunnel takes over.
     """
+
+    on_input: Callable[[], None] | None = None
 
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections)
@@ -57,6 +62,8 @@ class TunnelEnd(Connection):
     def _notify(self) -> None:
         if self.tunnel is None:
             self.set_reading(not self.input)
+            if self.on_input is not None:
+                self.on_input()
         else:
             self.tunnel.copy()
 

@@ -102,6 +102,8 @@ class Http1Client(BatchedConnection):
         if response and response.framing == "close" and not self.was_reset():
             self._parts.append(Part(is_last=True))
             self.deliver()
+        if self.stream is None:  # Unlike an abort, this leaves a mutual TLS connection reusable.
+            self.close()
         self.fail(CLOSED)
 
     def connection_lost(self, exc: Exception | None) -> None:

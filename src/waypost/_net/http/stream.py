@@ -5,6 +5,7 @@ hop-by-hop headers. It travels in parts, each of which holds the data of one rea
 forwarding a short message takes one call and one write.
 """
 
+import re
 from collections.abc import Container, Iterable, Sequence
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
@@ -18,6 +19,8 @@ FIELDS_MAX: Final = 1_024
 """The limit on the number of headers or trailers. Most servers allow about 100."""
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes from a client that speaks HTTP/2 (RFC 9113, section 3.4)."""
+HTTP2_SETTINGS: Final = re.compile(rb"\x00..\x04\x00{5}", re.DOTALL)
+"""The header of the frame with which an HTTP/2 server begins (RFC 9113, sections 3.4 and 4.1)."""
 Header = tuple[bytes, bytes]
 
 

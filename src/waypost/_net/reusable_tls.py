@@ -1,0 +1,270 @@
+"""A TLS connection between two proxies that carries one connection of a program after another.
+
+Each such connection is a *use*. The handshake begins the first one. Both sides then send frames,
+which start with a number of four bytes, in network order:
+
+- 0 ends the sender's output, like a half-close.
+- 0xFFFFFFFF begins another use. Only the client sends it, after both sides have ended their output.
+- Any other number is the length of the data that follows.
+
+No byte can pass from one use to the next, because any frame out of this order ends the TLS
+connection. So does a reset of a use, and data for a use that its receiver has closed.
+"""
+
+import asyncio
+import ssl
+import struct
+from abc import abstractmethod
+from time import monotonic, time
+from typing import Any, Final, cast
+
+from waypost._net.connection import Connection, Connections
+from waypost._net.keepalive import prepare_close
+from waypost._net.tls import TCP_TRANSPORT, TlsTransport
+
+_HEADER: Final = struct.Struct("!I")
+_END, _BEGIN = 0, 0xFFFFFFFF
+_END_S: Final = 2.0
+"""How long a closed use waits for the peer's end. Most programs close as soon as they see ours."""
+
+
+class ReusableTls(Connection):
+    """The protocol of the TLS connection. It is among the open connections only between uses.
+
+    A connection on which both sides have ended their output is a *spare*.
+    """
+
+    spare_s_max: float
+    """How long a spare stays open."""
+    _first: asyncio.Protocol
+
+    def __init__(self, open_connections: Connections, tls: TlsTransport) -> None:
+        """Prepare the protocol for a completed handshake. ``start`` connects it."""
+        super().__init__(open_connections)
+        self._tls = tls
+        self._expires_at = ssl.cert_time_to_seconds(tls.peer_certificate["notAfter"])
+        self._use: _Use | None = None
+        self._is_sending = self._is_receiving = False
+        self._closed_at_s = 0.0
+        """The time at which the latest use was closed."""
+        self._header = b""
+        """The start of a header whose rest has not arrived."""
+        self._missing = 0
+        """The number of bytes of the current frame that have not arrived."""
+
+    @abstractmethod
+    def on_spare(self) -> None:
+        """Keep or close the connection, which can now carry another use."""
+
+    def on_begin(self) -> None:
+        """Call ``begin`` or ``close``, because the client has begun another use."""
+        self.transport.abort()
+
+    @property
+    def is_spare(self) -> bool:
+        return not (self._is_sending or self._is_receiving)
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether a new handshake would refuse the peer's certificate."""
+        return time() >= self._expires_at
+
+    def start(self, protocol: asyncio.Protocol) -> None:
+        """Begin the first use, or raise ``ConnectionResetError`` if the peer has closed."""
+        self._first = protocol
+        self._tls.start(self)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self.begin(self._first)
+        del self._first
+
+    def reuse(self, protocol: asyncio.Protocol) -> None:
+        """Begin another use of a spare, as the client."""
+        self._tls.write(_HEADER.pack(_BEGIN))
+        self.begin(protocol)
+
+    def begin(self, protocol: asyncio.Protocol) -> None:
+        assert self.is_spare
+        self._is_sending = self._is_receiving = True
+        self.open_connections.discard(self)
+        self._use = _Use(self, self._tls, protocol)
+        protocol.connection_made(self._use)
+
+    def end_output(self) -> None:
+        if self._is_sending:
+            self._is_sending = False
+            self._tls.write(_HEADER.pack(_END))
+            if not self._is_receiving:
+                self._finish()
+
+    def end_use(self) -> None:
+        """Disconnect the protocol of the current use, so that it cannot affect a later one."""
+        if (use := self._use) is not None:
+            self._use, self._closed_at_s = None, monotonic()
+            self.open_connections.add(self)
+            use.detach()
+            self.loop.call_soon(use.report_loss, None)
+            if not self._tls.is_closing():
+                self._tls.resume_reading()
+
+    def _finish(self) -> None:
+        self.end_use()
+        if self.is_full or self.has_expired or self._tls.is_closing():
+            self.close()
+        else:
+            self.on_spare()
+
+    def data_received(self, data: bytes) -> None:
+        use, size = self._use, len(data) - 4
+        is_at_start = self._is_receiving and not (self._missing or self._header)
+        if use and is_at_start and size > 0 and _HEADER.unpack_from(data)[0] == size:
+            use.protocol.data_received(data[4:])  # Most reads have exactly one frame.
+        else:
+            self._parse(self._header + data)
+
+    def _parse(self, data: bytes) -> None:
+        chunks, start = list[bytes](), 0
+        while len(data) - start >= (1 if self._missing else _HEADER.size):
+            if self._missing:
+                chunks.append(chunk := data[start : start + self._missing])
+                start, self._missing = start + len(chunk), self._missing - len(chunk)
+                continue
+            (number,), start = _HEADER.unpack_from(data, start), start + _HEADER.size
+            if number not in (_END, _BEGIN):
+                self._missing = number
+                continue
+            self._deliver(chunks)
+            self._control(number)
+            if self._tls.is_closing():
+                return
+        self._header = data[start:]
+        self._deliver(chunks)
+        if self._missing and not self._is_receiving:
+            self.transport.abort()
+
+    def _deliver(self, chunks: list[bytes]) -> None:
+        if not chunks:
+            return
+        data = b"".join(chunks)
+        chunks.clear()
+        if not self._is_receiving:
+            self.transport.abort()
+        elif self._use is None:  # The peer must learn that its data has no receiver.
+            self.close()
+        else:
+            self._use.protocol.data_received(data)
+
+    def _control(self, number: int) -> None:
+        if self._tls.is_closing():
+            return
+        if number == _BEGIN and self.is_spare:
+            self.on_begin()
+        elif number == _END and self._is_receiving:
+            self._end_input()
+        else:
+            self.transport.abort()
+
+    def _end_input(self) -> None:
+        self._tls.resume_reading()  # No data can follow, but a reset can.
+        if (use := self._use) is not None and not use.protocol.eof_received():
+            use.close()
+        self._is_receiving = False
+        if not self._is_sending:
+            self._finish()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.open_connections.discard(self)
+        if (use := self._use) is not None:
+            self._use = None
+            use.detach()
+            use.report_loss(exc or (ConnectionResetError() if self._is_receiving else None))
+
+    def pause_writing(self) -> None:
+        self.is_full = True
+        if self._use is not None:
+            self._use.protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self.is_full = False
+        if self._use is not None:
+            self._use.protocol.resume_writing()
+
+    def on_writable(self) -> None:
+        """Do nothing, because only a use has data to write."""
+
+    def close(self) -> None:
+        prepare_close(self.transport)  # A use may have changed the socket's options.
+        super().close()
+
+    def close_if_idle(self) -> None:
+        if self._use is None:
+            self.close()
+
+    def close_if_unused(self) -> None:
+        unused_s = monotonic() - self._closed_at_s
+        if self.is_spare:
+            if self.has_expired or unused_s > self.spare_s_max:
+                self.close()
+        # After a close, the peer's end would cause a reset, which discards the remaining output.
+        elif unused_s > _END_S and not self.has_undelivered_output():
+            self.close_if_idle()
+
+
+class _Use(asyncio.Transport):
+    """The transport of one use. Once it is detached, it has no access to the TLS connection."""
+
+    def __init__(self, owner: ReusableTls, tls: TlsTransport, protocol: asyncio.Protocol) -> None:
+        self.protocol = protocol
+        self._owner: ReusableTls | None = owner
+        self._tls: TlsTransport | None = tls
+        self._tcp: asyncio.Transport | None = tls.get_extra_info(TCP_TRANSPORT)
+        self._can_write = True
+
+    def detach(self) -> None:
+        self._owner = self._tls = self._tcp = None
+
+    def report_loss(self, error: Exception | None) -> None:
+        protocol, self.protocol = self.protocol, asyncio.Protocol()  # It refers to its transport.
+        protocol.connection_lost(error)
+
+    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+        if data and self._can_write and self._tls is not None:
+            self._tls.write(_HEADER.pack(len(data)) + data)
+
+    def write_eof(self) -> None:
+        self._can_write = False
+        if self._owner is not None:
+            self._owner.end_output()
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        if (owner := self._owner) is not None and not self.is_closing():
+            owner.end_use()
+            owner.end_output()
+
+    def abort(self) -> None:
+        if self._tls is not None:
+            self._tls.abort()
+
+    def is_closing(self) -> bool:
+        return self._tcp is None or self._tcp.is_closing()
+
+    def pause_reading(self) -> None:
+        if self._tls is not None:
+            self._tls.pause_reading()
+
+    def resume_reading(self) -> None:
+        if self._tls is not None:
+            self._tls.resume_reading()
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self.protocol = cast("asyncio.Protocol", protocol)
+
+    def get_write_buffer_size(self) -> int:
+        return 0 if self._tls is None else self._tls.get_write_buffer_size()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return default if self._tls is None else self._tls.get_extra_info(name, default)
