@@ -41,6 +41,7 @@ from waypost._client.settings.arguments import (
     validate_choice,
     validate_duration_ms,
     validate_meta,
+    validate_own_meta,
     validate_ports,
     validate_tags,
     validate_types,
@@ -246,7 +247,7 @@ class Registry:
             zone,
             version or os.environ.get(VERSION_VARIABLE, ""),
             validate_tags(tags),
-            validate_meta(meta),
+            validate_own_meta(meta),
             validate_ports(ports),
         )
         request = RegistrationRequest(

@@ -1,8 +1,10 @@
-"""The special values in the address of an instance."""
+"""The special values in the address and the metadata of an instance."""
 
+from collections.abc import Container
 from typing import Final
 
 from waypost.errors import Invalid
+from waypost.model import MTLS_KEY
 
 PLACEHOLDER_PORT: Final = 9
 """The port of an instance that does not listen on any port, such as a Celery worker.
@@ -10,6 +12,16 @@ PLACEHOLDER_PORT: Final = 9
 Port 9 belongs to the Discard Protocol, so it is a harmless placeholder.
 """
 EVERYWHERE: Final = ("0.0.0.0", "::")
+
+
+def refuse_mtls_key(meta: Container[str]) -> None:
+    """Raise ``Invalid`` if a user's metadata claims that the instance has an inbound proxy."""
+    if MTLS_KEY in meta:
+        raise Invalid(
+            f"The metadata key {MTLS_KEY!r} is reserved. Remove it, and start the program with "
+            "'waypost run --mtls'.",
+            field="meta",
+        )
 
 
 def refuse_wildcard(host: str | None) -> None:

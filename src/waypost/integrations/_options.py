@@ -6,7 +6,7 @@ from typing import Any, TypedDict
 from waypost._client.provider.check import Check, validate_checks
 from waypost._client.settings.arguments import (
     validate_choice,
-    validate_meta,
+    validate_own_meta,
     validate_tags,
     validate_types,
 )
@@ -105,7 +105,7 @@ def validate_hook_options(options: HookOptions) -> None:
     validate_types(**details)
     validate_choice("health", details.get("health", "passing"), HEALTHS)
     validate_tags(details.get("tags", ()))
-    validate_meta(details.get("meta"))
+    validate_own_meta(details.get("meta"))
     if any(is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()):
         raise Invalid(REASONS["circular"], field="checks")
 

@@ -18,6 +18,7 @@ from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
 from waypost._client.provider.own_host import address_towards, may_be_local
 from waypost._client.provider.registration import Registration
+from waypost._client.settings.arguments import InboundMeta
 from waypost._client.settings.options import connect_options
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_names import address_family, is_ip_address
@@ -80,7 +81,7 @@ class ProtectedServer(ProgramServer):
 
     def arguments(self, listening: Listening) -> dict[str, Any]:
         values = super().arguments(listening) | self._public
-        return values | {"meta": values["meta"] | {MTLS_KEY: "1"}}
+        return values | {"meta": InboundMeta(values["meta"] | {MTLS_KEY: "1"})}
 
     def update(self) -> None:
         super().update()

@@ -11,7 +11,7 @@ from waypost._cli.options import (
 )
 from waypost._cli.run_options import instance_options
 from waypost._os.concealed import conceal, reveal
-from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_wildcard
+from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_mtls_key, refuse_wildcard
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
@@ -84,6 +84,7 @@ def _validate(settings: "InstanceSettings") -> None:
     if (registry := get("registry")) and not is_static(reveal(registry)):
         parse_connection_string(registry)
     refuse_wildcard(host := get("host", "localhost"))
+    refuse_mtls_key(meta)
     validate_ttl(round(get("ttl", 0) * 1000))
     address = get("id", "any"), host, get("port", PLACEHOLDER_PORT)
     details = get("weight"), get("zone", ""), get("version", ""), get("tags", ()), meta

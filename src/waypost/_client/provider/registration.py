@@ -17,7 +17,7 @@ from waypost._client.provider.own_host import random_id
 from waypost._client.provider.session import GOODBYE_S, ClientSession
 from waypost._client.settings.arguments import (
     validate_choice,
-    validate_meta,
+    validate_own_meta,
     validate_tags,
     validate_types,
 )
@@ -131,7 +131,7 @@ class Registration:
             "zone": zone,
             "version": version,
             "tags": None if tags is None else validate_tags(tags),
-            "meta": None if meta is None else validate_meta(meta),
+            "meta": None if meta is None else validate_own_meta(meta),
         }
         changes = {field: value for field, value in given.items() if value is not None}
         validate_types(**changes)

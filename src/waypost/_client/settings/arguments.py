@@ -10,6 +10,7 @@ from numbers import Real
 from types import NoneType
 from typing import Any, Final, get_args
 
+from waypost._protocol.instance_address import refuse_mtls_key
 from waypost._protocol.native.wire import Consistency
 from waypost.errors import Invalid, none_of
 from waypost.model import HEALTHS, HealthFilter, Query
@@ -70,6 +71,18 @@ def validate_tags(tags: Iterable[str]) -> tuple[str, ...]:
 def validate_meta(meta: Mapping[str, str] | None) -> dict[str, str]:
     """Return a copy of the metadata, or raise ``Invalid`` if it does not map strings to strings."""
     return _dict_of("meta", meta, str, "a dict of strings", "{'shard': '1'}") if meta else {}
+
+
+class InboundMeta(dict[str, str]):
+    """The metadata of an instance that has an inbound proxy."""
+
+
+def validate_own_meta(meta: Mapping[str, str] | None) -> dict[str, str]:
+    """Validate the metadata of an instance, in which only an inbound proxy may claim mutual TLS."""
+    copy = validate_meta(meta)
+    if not isinstance(meta, InboundMeta):
+        refuse_mtls_key(copy)
+    return copy
 
 
 def validate_ports(ports: Mapping[str, int] | None) -> dict[str, int]:

@@ -25,6 +25,7 @@ from waypost._protocol.health_checks import (
     validate_node,
     validate_node_name,
 )
+from waypost._protocol.instance_address import refuse_mtls_key
 from waypost._protocol.native.commands import (
     Attach,
     CheckKey,
@@ -392,7 +393,7 @@ def _validate_operation(operation: Operation) -> None:
         case OnService():
             validate_node_name(operation.node)
             if operation.instance is not None:
-                validate_instance(operation.instance)
+                refuse_mtls_key(validate_instance(operation.instance).meta)
         case OnCheck():
             validate_node_name(operation.node)
             validate_check_id(operation.check.id)

@@ -15,6 +15,7 @@ from secrets import token_hex
 from typing import Final
 
 from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.instance_address import refuse_mtls_key
 from waypost._protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
@@ -90,7 +91,15 @@ class Writer:
         self._open: dict[tuple[Usage | None, ActFor, str], _Combined] = {}
 
     def submit(self, principal: Principal | None, commands: list[Command]) -> Done:
-        """Submit commands that are valid and authorized, and return a future for their outcomes."""
+        """Submit commands that are valid and authorized, and return a future for their outcomes.
+
+        Raises:
+            Invalid: An instance claims mutual TLS, which needs the native protocol.
+        """
+        for command in commands:
+            register = command.register if isinstance(command, RegisterChecked) else command
+            if isinstance(register, Register):
+                refuse_mtls_key(register.instance.meta)
         done: Done = self._loop.create_future()
         if principal is None or not _REGISTERING.issuperset(map(type, commands)):
             self._flush()
