@@ -133,6 +133,14 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations: {summary: "Clients are not secured, or a token was sent in plaintext.", runbook: "docs/how-to/runbook.md#waypostinsecureaccess"}
+      - alert: WaypostMtlsUnconfirmed
+        expr: max by (job) (waypost_problems{kind="MtlsUnconfirmed"}) > 0
+        labels: {severity: critical}
+        annotations: {summary: "An instance has not confirmed the enforcement of mutual TLS, or its list of callers.", runbook: "docs/how-to/runbook.md#waypostmtlsunconfirmed"}
+      - alert: WaypostMtlsNotEnforced
+        expr: max by (job) (waypost_problems{kind="MtlsNotEnforced"}) > 0
+        labels: {severity: critical}
+        annotations: {summary: "A service admits anyone, although its file enforces mutual TLS.", runbook: "docs/how-to/runbook.md#waypostmtlsnotenforced"}
       - alert: WaypostLoginFailing
         expr: max by (job) (waypost_problems{kind="LoginFailing"}) > 0
         for: 15s

@@ -1,4 +1,4 @@
-"""The access log, which has one line for each call.
+"""The access log, which has one line for each call, and for each connection to an inbound proxy.
 
 A call can end in a finalizer, and must never wait for the log's reader. It therefore only queues
 its entry, and a thread writes it. If the queue is full, the entry is dropped,
@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from time import monotonic, time
-from typing import Final
+from typing import Final, Literal
 from urllib.parse import quote
 
 import msgspec
@@ -75,6 +75,35 @@ class LoggedCall(msgspec.Struct, gc=False):
         )
 
 
+ConnectionResult = Literal["admitted", "refused", "failed"]
+"""A connection has ``failed`` if its caller was admitted, but the program could not be reached."""
+
+
+class LoggedConnection(msgspec.Struct, gc=False):
+    """The line of an inbound proxy."""
+
+    time: str
+    service: str
+    identity: str
+    address: str
+    verdict: str
+    result: ConnectionResult
+
+    def __str__(self) -> str:
+        return (
+            f"{self.time} {self.service} {self.result} identity={_quoted(self.identity) or '-'} "
+            f"address={self.address or '-'} verdict={self.verdict.replace(' ', '-')}"
+        )
+
+
+def log_connection(
+    service: str, identity: str, address: str, verdict: str, result: ConnectionResult
+) -> None:
+    line = LoggedConnection(_time_text(time()), service, identity, address, verdict, result)
+    _writer.start()
+    _writer.put(partial(_emit, logging.INFO, line))
+
+
 class AccessEntry:
     """Collects the line of one call, until both the call and its response body have ended.
 
@@ -120,9 +149,8 @@ class AccessEntry:
         outcomes = [each.outcome for each in self._attempts]
         if self._prefers_response:
             outcomes = [each for each in outcomes if each != CONNECT]
-        began = datetime.fromtimestamp(self._time_s, UTC).isoformat(timespec="milliseconds")
         call = LoggedCall(
-            time=began.replace("+00:00", "Z"),
+            time=_time_text(self._time_s),
             service=self._service,
             method=_quoted(self._method[:_PATH_CHARS_MAX]),
             path=self._target and _quoted(path_of(self._target)),
@@ -132,6 +160,11 @@ class AccessEntry:
             attempts=self._attempts,
         )
         _emit(logging.INFO, call)
+
+
+def _time_text(time_s: float) -> str:
+    text = datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds")
+    return text.replace("+00:00", "Z")
 
 
 def _quoted(text: str) -> str:
@@ -187,7 +220,7 @@ def _write(line: bytes) -> None:
         os.write(_STDERR, line + b"\n")
 
 
-def _emit(level: int, line: LoggedCall | str) -> None:
+def _emit(level: int, line: LoggedCall | LoggedConnection | str) -> None:
     # This is no handler, because ``dictConfig`` can disable one, and gevent would delay it.
     if FORM == "json":
         _write(msgspec.json.encode({"warning": line} if isinstance(line, str) else line))

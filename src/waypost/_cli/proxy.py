@@ -73,7 +73,8 @@ proxy_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
         "--access-log",
         is_flag=True,
         help="Write one line for each call to stderr, with its path, status, duration and "
-        "attempts. With --json, the lines are JSON.",
+        "attempts. With --mtls, also write one for each incoming connection. With --json, "
+        "the lines are JSON.",
     ),
 )
 

@@ -37,6 +37,8 @@ KINDS: Final = (
     "BackupOverdue",
     "CredentialEnding",
     "InsecureAccess",
+    "MtlsUnconfirmed",
+    "MtlsNotEnforced",
     "LoginFailing",
     "SiteLinkDown",
     "UpgradeUnfinished",

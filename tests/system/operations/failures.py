@@ -22,6 +22,7 @@ import pytest
 
 import waypost
 from tests.support.etcd import ETCDCTL, EtcdServer
+from tests.support.mutual_tls import PROGRAM
 from tests.support.next_release import build_next_release
 from tests.support.paths import SAMPLES
 from tests.support.ports import free_port, free_ports
@@ -447,6 +448,44 @@ def leave_rotation_unfinished(lab: Lab) -> Iterator[NodeProcess]:
     lab.run(node, "cluster", "rotate", *lab.socket_of(node))
     yield node
     lab.run(node, "cluster", "rotate", "--finish", *lab.socket_of(node))
+
+
+def start_enforced_program(lab: Lab, node: NodeProcess) -> tuple[Path, subprocess.Popen[bytes]]:
+    """Start a program from a file that has not been applied, and return both."""
+    command = json.dumps([*PROGRAM, "http", "$PORT"])
+    (file := lab.folder / "services.toml").write_text(
+        f'[services.orders]\nmtls = "enforced"\nrun = {{ command = {command}, ttl = "10m" }}'
+    )
+    env = {"WAYPOST": lab.run(node, "allow", "app", "--register", "orders")[1].strip()}
+    process = subprocess.Popen(
+        [sys.executable, "-m", "waypost", "run", "--file", file, "orders"],
+        env=os.environ | env | {"XDG_CACHE_HOME": str(lab.folder)},
+    )
+    lab.cleanup.enter_context(process)
+    lab.cleanup.callback(process.kill)
+    poll_until(lambda: lab.run(node, "secure", "orders", "--json")[1]["protected"])
+    return file, process
+
+
+@causes("MtlsUnconfirmed", "error")
+def suspend_instance_before_a_new_grant(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.secured()
+    _, process = start_enforced_program(lab, node)
+    assert lab.run(node, "secure", "orders", "--enforce")[0] == 0
+    process.send_signal(signal.SIGSTOP)
+    lab.run(node, "allow", "web", "--calls", "orders")
+    poll_until(lambda: "MtlsUnconfirmed" in lab.problems(node), timeout_s=120)
+    yield node
+    process.send_signal(signal.SIGCONT)
+
+
+@causes("MtlsNotEnforced", "error")
+def start_without_apply(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.secured()
+    file, _ = start_enforced_program(lab, node)
+    poll_until(lambda: "MtlsNotEnforced" in lab.problems(node), timeout_s=120)
+    yield node
+    assert lab.run(node, "apply", str(file))[0] == 0
 
 
 @causes("LoginFailing", "error")

@@ -425,7 +425,7 @@ NATIVE: dict[int, list[object]] = {
         for service in ("", "orders", "odd", TEXT)
     ],
     wire.ADMISSION: [
-        (service, b"", ID, [{"name": name, "verdict": "plaintext", "ago_s": ago_s}], [port], ago_s)
+        (service, b"", ID, ago_s, ago_s, True, [(name, "", False, ago_s)], [port], ago_s)
         for service in ("orders", "odd")
         for name, ago_s, port in (("127.0.0.1", 0, 1), (TEXT, NUMBER_MAX, NUMBER_MAX))
     ],

@@ -41,7 +41,7 @@ class Proxy:
         monkeypatch.setattr(LiveService, "count", lambda *each: self.statuses.append(each[4]))
         monkeypatch.setattr(Dialer, "dial", self._connect)
 
-    async def _connect(self, to: Any, _make: Any) -> Any:
+    async def _connect(self, to: Any, *_: Any) -> Any:
         self.ports.append(to.port)
         self.opened.put_nowait(stream := MemoryStream())
         return SimpleNamespace(open_stream=lambda: stream)

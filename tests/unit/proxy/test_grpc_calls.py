@@ -77,7 +77,7 @@ class Proxy:
         monkeypatch.setattr(LiveService, "count", lambda *e: self.ended.append((e[2], e[4])))
         monkeypatch.setattr(Dialer, "dial", self._dial)
 
-    async def _dial(self, to: Any, make: Any, _alpn: Any) -> Any:
+    async def _dial(self, to: Any, make: Any, *_: Any) -> Any:
         peer = Http2Peer(make(self.port.connections), self.settings)
         self.instances[peer] = to.port
         return peer.ours

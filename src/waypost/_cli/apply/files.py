@@ -112,18 +112,17 @@ def _add_once(found: dict[_K, _V], key: _K, value: _V) -> None:
 
 
 def _programs_of(file: Path, services: Any, jobs: Any) -> Iterator[FileProgram]:
-    def program(key: tuple[str, ...], table: RunTable, *, has_mtls: bool = False) -> FileProgram:
+    def program(key: tuple[str, ...], table: RunTable, mtls: str = "") -> FileProgram:
         try:
             place, is_job = f"{file}: {key_text(key)}", key[0] == "jobs"
-            return program_of(file, key[1], place, table, is_job=is_job, has_mtls=has_mtls)
+            return program_of(file, key[1], place, table, is_job=is_job, mtls=mtls)
         except Invalid as error:
             raise _invalid(file, (*key, *error.field.split(".", 1)), error.message) from None
 
     for name, values in _tables_in(file, "services", services).items():
         service = _convert(file, ("services", name), values, ServiceTable)
         if service.run is not msgspec.UNSET:
-            has_mtls = service.mtls is not msgspec.UNSET
-            yield program(("services", name, "run"), service.run, has_mtls=has_mtls)
+            yield program(("services", name, "run"), service.run, service.mtls or "")
     for name, values in _tables_in(file, "jobs", jobs).items():
         yield program(("jobs", name), _convert(file, ("jobs", name), values, JobTable))
 

@@ -48,6 +48,8 @@ class FileProgram(NamedTuple):
     """The services that the program calls, each with the key that names it."""
     options: dict[str, Any]
     """The values for the parameters of ``waypost run``."""
+    expects_enforcement: bool = False
+    """Whether the service's table has ``mtls = "enforced"``."""
 
     @property
     def uses_port(self) -> bool:
@@ -110,10 +112,10 @@ class FileProgram(NamedTuple):
 
 
 def program_of(
-    file: Path, name: str, place: str, table: RunTable, *, is_job: bool, has_mtls: bool = False
+    file: Path, name: str, place: str, table: RunTable, *, is_job: bool, mtls: str = ""
 ) -> FileProgram:
     """Convert a table. The ``field`` of an ``Invalid`` error is the key inside the table."""
-    options: dict[str, Any] = {"mtls": True} if has_mtls else {}
+    options: dict[str, Any] = {"mtls": True} if mtls else {}
     for key, option in OPTIONS.items():
         value: Any = getattr(table, key, UNSET)
         if key == "meta" and value is not UNSET:
@@ -137,7 +139,17 @@ def program_of(
     directory = (file.parent / table.directory).absolute()
     command, replicas = _words_of(table.command), table.replicas
     return FileProgram(
-        name, place, is_job, command, directory, env, replicas, upstreams, dependencies, options
+        name,
+        place,
+        is_job,
+        command,
+        directory,
+        env,
+        replicas,
+        upstreams,
+        dependencies,
+        options,
+        mtls == "enforced",
     )
 
 

@@ -78,6 +78,7 @@ class _Inbound(NamedTuple):
 
     port: int | None
     open_paths: Sequence[str]
+    expects_enforcement: bool
 
 
 class _RunCommand(click.Command):
@@ -192,7 +193,8 @@ def run(
         follow = _start_caller(launch, sockets)
     else:
         number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
-        inbound = _Inbound(mtls_port, open_paths) if mtls else None
+        expects = program is not None and program.expects_enforcement
+        inbound = _Inbound(mtls_port, open_paths, expects) if mtls else None
         follow = _start_provider(launch, sockets, settings, number, load_from, inbound)
     caller = name or (os.environ | env).get("WAYPOST_SERVICE") or Path(command[0]).stem
 

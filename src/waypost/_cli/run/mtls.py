@@ -16,7 +16,7 @@ from waypost._cli.run.program_server import ProgramServer
 from waypost._cli.terminal import warn
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
-from waypost._client.provider.own_host import address_towards, may_be_local
+from waypost._client.provider.own_host import address_towards, may_be_local, own_addresses
 from waypost._client.provider.registration import Registration
 from waypost._client.settings.arguments import InboundMeta
 from waypost._client.settings.options import connect_options
@@ -28,7 +28,7 @@ from waypost._os.open_files import raise_files_max
 from waypost._os.tasks import cancel_and_wait, start_task, wait_for_event
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost._proxy.inbound.caller import Probe, Program
+from waypost._proxy.inbound.program import LocalRoute, Probe, Program, find_route
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._proxy.loop_errors import LoopErrors
 from waypost._serving.connections import is_closed
@@ -58,11 +58,12 @@ class ProtectedServer(ProgramServer):
         load_from: str,
         port: int | None,
         open_paths: Sequence[str],
+        expects_enforcement: bool,
     ) -> None:
         """``port`` is that of ``--mtls-port``, or None for the number of the program's port."""
         super().__init__(settings, listener, secret, load_from)
         self._port, self._open_paths, self._is_due = port, open_paths, asyncio.Event()
-        self._may_be_bypassed = port is not None
+        self._may_be_bypassed, self._expects_enforcement = port is not None, expects_enforcement
         self._loop = new_event_loop()
         self._loop.set_exception_handler(LoopErrors())
         self._running: tuple[ConsumerCore, InboundProxy] | None = None
@@ -120,7 +121,9 @@ class ProtectedServer(ProgramServer):
             raise Invalid("--mtls needs a registry. Set $WAYPOST to a connection string.")
         if self._running is None:
             core = ConsumerCore(options)
-            self._running = core, InboundProxy(core, settings.name_in_lane)
+            expects = self._expects_enforcement
+            proxy = InboundProxy(core, settings.name_in_lane, expects_enforcement=expects)
+            self._running = core, proxy
         await self._running[1].settled()
         return self._running
 
@@ -157,31 +160,36 @@ class ProtectedServer(ProgramServer):
             self.why_waiting = f"it cannot set up mutual TLS. {error}"
         elif can_serve and not self._is_listening:
             await self._listen(core, proxy, program)
-        if self._registration and proxy.authorizer.instance_id != self._registration.instance.id:
-            proxy.authorizer.instance_id = self._registration.instance.id
-            self._loop.call_soon_threadsafe(proxy.authorizer.poll_now)
+        if self._registration is not None:
+            instance = self._registration.instance
+            if proxy.authorizer.instance != (instance.id, instance.incarnation):
+                proxy.authorizer.instance = instance.id, instance.incarnation
+                self._loop.call_soon_threadsafe(proxy.authorizer.poll_now)
 
     async def _listen(self, core: ConsumerCore, proxy: InboundProxy, program: Listening) -> None:
         settings, service = self.settings, proxy.authorizer.full_name
         _require_protectable(settings, program)
         host = local = settings.get("host", "")
+        towards = await self._on_thread(
+            address_towards(core.channel.connection, core.options.addresses)
+        )
         if not (is_ip_address(host) and may_be_local(host)):
-            towards = address_towards(core.channel.connection, core.options.addresses)
-            local = await self._on_thread(towards)
+            local = towards
+        if (route := await _route_to(program, local, towards)) is None:
+            self.why_waiting = "its inbound proxy cannot connect to it."
+            return
         listener = self._bind(local, program.port)
         host, port = host or local, listener.getsockname()[1]
-        inner = program.host or ("::1" if ":" in local else "127.0.0.1")
         served = program, settings.get("checks")
         if served != self._served:
             self._public, self._probes = {}, {}
             if checks := settings.get("checks"):
                 from waypost._cli.run.local_checks import LocalChecks
 
-                relayed = LocalChecks(checks, Instance(service, "", inner, program.port))
+                relayed = LocalChecks(checks, Instance(service, "", route.host, route.port))
                 self._public, self._probes = {"checks": relayed.for_nodes}, relayed.probes
         behind = Program(
-            (inner, program.port),
-            local if address_family(local) == address_family(inner) else inner,
+            route,
             join_host_port(host, port),
             target_of(service, host, port),
             {path.encode() for path in self._open_paths},
@@ -225,6 +233,38 @@ class ProtectedServer(ProgramServer):
                 "Close it in your firewall."
             )
         proxy.authorizer.bypasses = tuple(sorted(exposed)[:_BYPASSES_MAX])
+
+
+async def _route_to(program: Listening, local: str, towards_registry: str) -> LocalRoute | None:
+    """Return the route from an inbound proxy at ``local``, or None if the program is unreachable.
+
+    Raises:
+        Invalid: Remote callers could reach the program only from a loopback address.
+    """
+    port, own = program.port, "::1" if ":" in local else "127.0.0.1"
+    hosts = [program.host] if program.host else [own, *{"127.0.0.1", "::1"} - {own}]
+    if is_loopback(local):
+        return await find_route([""], hosts, port)
+    if route := await find_route([local], hosts, port):
+        return route
+    # The program may listen in both versions of IP, or the machine may have addresses of both.
+    await asyncio.sleep(_LOOK_S)  # A program opens its sockets one by one.
+    sockets = await asyncio.to_thread(lambda: listeners_of(descendants()))
+    hosts += sorted(each.host or own for each in sockets - {program} if each.port == port)
+    others = [each for each in (towards_registry, *own_addresses()) if not is_loopback(each)]
+    # In this order, a program that is just starting or stopping cannot cause the error.
+    was_open = await find_route([""], hosts, port)
+    if route := await find_route([local, *others], hosts, port):
+        if route.source != local:
+            warn(f"The program does not listen on {own}, so it sees callers as {route.source}.")
+        return route
+    if was_open and await find_route([""], hosts, port):
+        raise Invalid(
+            f"The inbound proxy at {local} can reach the program at "
+            f"{join_host_port(was_open.host, port)} only from a loopback address, so remote "
+            f"callers would look like local ones. Make the program listen on {own}."
+        )
+    return None
 
 
 def _require_protectable(settings: InstanceSettings, program: Listening) -> None:

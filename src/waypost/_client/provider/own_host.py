@@ -124,6 +124,11 @@ def routed_address(version: Literal["ipv4", "ipv6"]) -> str:
     return ""
 
 
+def own_addresses() -> list[str]:
+    """Return this machine's IPv4 address on the default route, and its global IPv6 addresses."""
+    return [each for each in (routed_address("ipv4"), *_global_ipv6_addresses()) if each]
+
+
 def _global_ipv6_addresses() -> list[str]:
     try:
         rows = [line.split() for line in _IPV6_ADDRESSES.read_text().splitlines()]

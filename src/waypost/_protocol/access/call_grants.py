@@ -21,5 +21,9 @@ def how_to_grant(identity: str, service: ServiceName) -> str:
 def caller_text(caller: SeenCaller, service: ServiceName) -> str:
     """Describe a caller on one line."""
     when = f"{format_time_left(caller.ago_s * 1000)} ago" if caller.ago_s >= 60 else "just now"
-    fix = f" ({how_to_grant(caller.name, service)})" if caller.verdict == "no grant" else ""
-    return f"{caller.name}, {caller.verdict}, {when}{fix}"
+    text = f"{caller.name}, {caller.verdict}, {when}"
+    if caller.verdict == "revoked":
+        return f"{text} (if this caller is legitimate, give it a current token)"
+    return (
+        f"{text} ({how_to_grant(caller.name, service)})" if caller.verdict == "no grant" else text
+    )

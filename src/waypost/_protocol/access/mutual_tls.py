@@ -8,7 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from waypost.errors import Invalid
-from waypost.model import MTLS_KEY, SITE_KEY, Instance, InstanceId, ServiceName
+from waypost.model import MTLS_KEY, SITE_KEY, Instance, InstanceId, Revision, ServiceName
 
 LIFETIME_S: Final = 7 * 86_400
 """How long a certificate lasts. Clients renew it daily, so they survive an outage of six days."""
@@ -23,6 +23,12 @@ REMEMBERED_S: Final = 86_400
 """How long an inbound proxy reports a caller after its last connection. It covers a nightly job."""
 MESSAGE_BYTES_MAX: Final = 128 << 10
 """The maximum size of a request, which fits all callers that an inbound proxy remembers."""
+SILENCE_S: Final = 1.0
+"""How long a caller is silent before an inbound proxy lets the program speak first."""
+SPARE_S: Final = 60.0
+"""How long a TLS connection between two proxies waits for another use. Firewalls allow longer."""
+NO_STAMP: Final = "0"
+"""The stamp of an identity that the catalog does not store, and that therefore has no grant."""
 CHECK_CLOCKS: Final = (
     "Check the clocks of both machines, and that no other program has the address."
 )
@@ -59,26 +65,46 @@ class Signed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stamp: str
 
 
+Verdict = Literal["verified", "no grant", "revoked", "plaintext"]
+"""``verified`` if a caller has a current certificate and the grant. Enforcement refuses others."""
+
+
 class SeenCaller(msgspec.Struct, frozen=True, gc=False):
     """A caller that the instances of a service have seen during the past day."""
 
     name: str
     """The identity, or the address of a plaintext caller."""
-    verdict: Literal["verified", "no grant", "plaintext"]
-    """``verified`` if the caller has a certificate and the grant. Enforcement refuses others."""
+    verdict: Verdict
+    """``verified`` if the caller has a certificate and the grant, or ``revoked`` if its certificate
+    is no longer valid. Enforcement refuses all but verified callers."""
     ago_s: int
     """The time since the caller's latest connection has ended, or 0 if one is open."""
 
 
+class ReportedCaller(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A caller as one inbound proxy has last seen it."""
+
+    name: str
+    stamp: str
+    """The stamp in the caller's certificate, or "" for plaintext."""
+    was_verified: bool
+    ago_s: int
+
+
 class InboundReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The request with which an inbound proxy polls for its ``Admission``."""
+    """The request with which an inbound proxy confirms its ``Admission``, and polls for another."""
 
     service: ServiceName
     known: bytes
-    """The ``digest`` of the admission that the proxy has."""
+    """The ``digest`` of the admission that the proxy applies."""
     id: InstanceId = ""
     """The instance, or "" until it is registered."""
-    callers: tuple[SeenCaller, ...] = ()
+    incarnation: int = 0
+    enforced_at: Revision = 0
+    """The ``enforced_at`` of the admission that the proxy applies."""
+    expects_enforcement: bool = False
+    """Whether the instance's own file has ``mtls = "enforced"``."""
+    callers: tuple[ReportedCaller, ...] = ()
     bypasses: tuple[int, ...] = ()
     """The ports on which other machines can reach the program itself."""
     certificate_age_s: int = 0
@@ -87,11 +113,21 @@ class InboundReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Admission(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The callers that may connect to a service."""
 
-    is_enforced: bool
+    enforced_at: Revision
+    """The revision at which the enforcement began, or 0 if every caller is admitted.
+
+    Unlike a flag, it keeps the confirmation of an earlier enforcement from counting again.
+    """
     stamps: dict[str, str]
     """The stamp of each identity whose ``calls`` grant covers the service."""
     fingerprints: tuple[str, str]
     """The fingerprints of both cluster secrets. After a change, a renewal brings other roots."""
+    keeps_connections: bool = False
+    """The service's call setting ``keep_connections``."""
+
+    @property
+    def is_enforced(self) -> bool:
+        return self.enforced_at > 0
 
     @property
     def digest(self) -> bytes:
@@ -111,12 +147,22 @@ class Protection(msgspec.Struct, frozen=True, gc=False):
     """The state of mutual TLS for a service and its lanes."""
 
     service: ServiceName
+    setting: Literal["enforced", "optional"]
+    """The setting in the registry, which the instances may not have received."""
     is_enforced: bool
-    """Whether the instances refuse the callers that lack a certificate or the grant."""
+    """Whether all instances have confirmed that they admit only verified callers."""
     protected: int
-    """The number of instances that run with ``--mtls``."""
+    """The number of instances whose inbound proxy has reported."""
     unprotected: int
     """The number of other instances."""
+    unconfirmed: list[InstanceId]
+    """Up to 100 instances that have not confirmed the setting."""
+    outdated: list[InstanceId]
+    """Up to 100 instances that enforce mutual TLS with outdated callers or settings."""
+    unreported: list[InstanceId]
+    """Up to 100 instances whose latest callers may be missing from ``callers``."""
+    is_expected: bool
+    """Whether the file of an instance has ``mtls = "enforced"``."""
     bypasses: list[int] | None
     """The ports on which other machines can reach a program without TLS, or None if hidden."""
     callers: list[SeenCaller] | None
@@ -131,10 +177,10 @@ decode_protection_request: Final = msgspec.msgpack.Decoder(ProtectionRequest).de
 decode_protection: Final = msgspec.msgpack.Decoder(Protection).decode
 
 
-def validate_callers(callers: Sequence[SeenCaller]) -> None:
+def validate_callers(callers: Sequence[ReportedCaller]) -> None:
     """Raise ``Invalid`` for a malformed name, because operators see it as a part of a command."""
     for each in callers:
-        if not (_ADDRESS if each.verdict == "plaintext" else _IDENTITY).fullmatch(each.name):
+        if not (_IDENTITY if each.stamp else _ADDRESS).fullmatch(each.name):
             raise Invalid(
                 "A caller has a malformed name. Send an identity or an IP address.", field="callers"
             )

@@ -56,6 +56,8 @@ class ConfigurationResult(msgspec.Struct, frozen=True, array_like=True):
     warnings: list[str] = []
     refusal: str = ""
     """For ``diff``, the error that lists the clients that the changes would cut off, or ""."""
+    enforced: list[str] = []
+    """For ``apply``, the services whose enforcement of mutual TLS it has switched on."""
 
 
 def validate_source(source: object) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from math import ceil, inf
 from time import monotonic, time
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -21,10 +21,12 @@ from waypost._protocol.access.mutual_tls import (
     RENEW_S,
     Admission,
     InboundReport,
-    SeenCaller,
+    ReportedCaller,
+    Verdict,
     decode_admission,
 )
 from waypost._protocol.native import wire
+from waypost._proxy.loop_errors import log
 from waypost.errors import WaypostError
 from waypost.model import InstanceId, ServiceName
 
@@ -47,6 +49,11 @@ class Peer(NamedTuple):
     issuer: object = None
 
 
+class _Seen(NamedTuple):
+    at_s: float
+    was_verified: bool
+
+
 class Authorizer:
     """The admission of one service, and the callers that have been seen.
 
@@ -54,12 +61,21 @@ class Authorizer:
         admission: The latest admission, or None before the first one.
         error: The error of the latest poll, or None if it has succeeded.
         is_settled: An event that is set after the first poll, even if that has failed.
+        instance: The id and the incarnation of the instance, once it is registered.
     """
 
     def __init__(
-        self, core: ConsumerCore, service: ServiceName, on_change: Callable[[], None]
+        self,
+        core: ConsumerCore,
+        service: ServiceName,
+        on_change: Callable[[], None],
+        *,
+        expects_enforcement: bool,
     ) -> None:
         self._core, self._service, self._on_change = core, service, on_change
+        self._expects_enforcement = expects_enforcement
+        self._logged: bool | None = None
+        """The state of the enforcement that was last logged."""
         self._cache = CredentialCache(core.options, core.cache, ".admission")
         self._saved: tuple[object, float] = None, -inf
         """The connection and the time of the latest write to the cache."""
@@ -70,10 +86,10 @@ class Authorizer:
         """An event that is set at the end of the next poll that begins."""
         self._refreshed: set[tuple[str, str]] = set()
         """The identities and stamps that were missing from the admission after a poll."""
-        self._identities: dict[str, float] = {}
-        self._addresses: dict[str, float] = {}
-        """The time at which each caller was last seen, the oldest first."""
-        self.instance_id: InstanceId = ""
+        self._identities: dict[tuple[str, str], _Seen] = {}
+        self._addresses: dict[tuple[str, str], _Seen] = {}
+        """The callers by their name and stamp, the oldest first."""
+        self.instance: tuple[InstanceId, int] = "", 0
         self.bypasses: tuple[int, ...] = ()
         with suppress(msgspec.MsgspecError):
             self.admission = decode_admission(self._cache.read(self.full_name))
@@ -86,6 +102,14 @@ class Authorizer:
         admission = self.admission
         assert admission is not None, "The proxy listens only while it has an admission."
         return not admission.is_enforced or admission.stamps.get(peer.identity) == peer.stamp
+
+    def verdict_on(self, peer: Peer) -> Verdict:
+        if not peer.identity:
+            return "plaintext"
+        stamp = self.admission.stamps.get(peer.identity) if self.admission else None
+        if stamp is None:
+            return "no grant"
+        return "verified" if stamp == peer.stamp else "revoked"
 
     async def refresh_for(self, peer: Peer) -> None:
         """Wait for a poll, because a caller's identity or its grant may be newer than the last."""
@@ -103,16 +127,13 @@ class Authorizer:
     def note(self, peer: Peer) -> None:
         """Record that a caller has a connection now."""
         seen = self._identities if peer.identity else self._addresses
-        if seen.pop(name := peer.identity or peer.address, None) is None:
+        if seen.pop(key := (peer.identity or peer.address, peer.stamp), None) is None:
             if len(seen) >= (_IDENTITIES_MAX if peer.identity else _ADDRESSES_MAX):
-                # A caller without the grant matters more, because enforcement would cut it off.
-                del seen[min(seen, key=lambda each: self._verdict(each) != "verified")]
+                # Any other caller matters more than a verified one, which enforcement admits.
+                del seen[min(seen, key=lambda each: not seen[each].was_verified)]
             else:
                 self.poll_now()
-        seen[name] = monotonic()
-
-    def _verdict(self, identity: str) -> Literal["verified", "no grant"]:
-        return "verified" if self.admission and identity in self.admission.stamps else "no grant"
+        seen[key] = _Seen(monotonic(), self.verdict_on(peer) == "verified")
 
     async def run(self, certificate_age_s: Callable[[], float]) -> None:
         """Poll until canceled."""
@@ -128,33 +149,54 @@ class Authorizer:
                     self._core.channel.leave()
             except WaypostError as error:
                 self.error = error
+            self._log_enforcement()
             ended.set()
             self.is_settled.set()
             await asyncio.sleep(_PAUSE_S)
             await wait_for_event(self._is_due, POLL_S - _PAUSE_S)
 
+    def _log_enforcement(self) -> None:
+        if self.admission is None or self.admission.is_enforced == self._logged:
+            return
+        self._logged, about = self.admission.is_enforced, f"Mutual TLS for {self.full_name}"
+        if self.admission.is_enforced:
+            log.announce(f"{about} is enforced.")
+        elif self._expects_enforcement:
+            log.warning(
+                "%s is not enforced, so anyone can call it, although its file has mtls = "
+                "\"enforced\". Run 'waypost apply' with that file.",
+                about,
+            )
+        else:
+            log.announce(f"{about} is not enforced, so anyone can call it.")
+
+    def _report(self, certificate_age_s: int) -> InboundReport:
+        admission, now_s = self.admission, monotonic()
+        callers = tuple(
+            ReportedCaller(name, stamp, was_verified, _ago(now_s - at_s))
+            for (name, stamp), (at_s, was_verified) in (self._identities | self._addresses).items()
+            if now_s - at_s < REMEMBERED_S
+        )
+        return InboundReport(
+            self.full_name,
+            admission.digest if admission else b"",
+            *self.instance,
+            admission.enforced_at if admission else 0,
+            self._expects_enforcement,
+            callers,
+            self.bypasses,
+            certificate_age_s,
+        )
+
     async def _poll(self, certificate_age_s: int) -> None:
         connection = await self._core.channel.connected(patient=False)
-        known, now_s = self.admission.digest if self.admission else b"", monotonic()
-        callers = [
-            *(
-                SeenCaller(e, self._verdict(e), _ago(now_s - at_s))
-                for e, at_s in self._identities.items()
-            ),
-            *(
-                SeenCaller(e, "plaintext", _ago(now_s - at_s))
-                for e, at_s in self._addresses.items()
-            ),
-        ]
-        recent = tuple(each for each in callers if each.ago_s < REMEMBERED_S)
-        report = InboundReport(
-            self.full_name, known, self.instance_id, recent, self.bypasses, certificate_age_s
-        )
+        report = self._report(certificate_age_s)
         body = await connection.request(wire.ADMISSION, wire.encode(report))
         if (admission := decode_admission(body)) is not None:
             self.admission = admission
             self._refreshed.clear()
             self._on_change()
+            self.poll_now()  # The next report confirms the admission.
         # A new connection may have a new credential, and the cache deletes old files.
         is_saved = self._saved[0] is connection and 0 <= time() - self._saved[1] < RENEW_S
         if admission is not None or not is_saved:
@@ -163,5 +205,5 @@ class Authorizer:
 
 
 def _ago(seconds: float) -> int:
-    """Round a time. The proxy notes an open connection every second, which gives 0."""
+    """Round up to seconds. An open connection is noted every second, and gives 0."""
     return 0 if seconds < POLL_S else ceil(seconds)

@@ -42,7 +42,12 @@ def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = ""
         return
     if protocol not in (mutual_tls.HTTP1, mutual_tls.HTTP2):
         status = mutual_tls.UNAVAILABLE if target else mutual_tls.DENIED
-        send_and_close(caller, b"%s %s\n" % (status, error.text.encode()))
+        line = b"%s %s\n" % (status, error.text.encode())
+        if protocol == mutual_tls.PROXIED:  # An outbound proxy has sent nothing so far.
+            caller.write(line)
+            caller.close()
+        else:
+            send_and_close(caller, line)
         return
     (alone := Connections()).is_stopping = True
     server = (_Http1Refusal if protocol == mutual_tls.HTTP1 else _Http2Refusal)(alone)

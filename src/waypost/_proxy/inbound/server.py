@@ -8,12 +8,17 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
+from waypost._calls import access_log
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._client.consumer.consumer_core import ConsumerCore
+from waypost._net.connection import Connection
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._protocol.access import mutual_tls
-from waypost._proxy.inbound.admission import Authorizer
-from waypost._proxy.inbound.caller import AdmittedEnd, InboundCaller, Program, SharedState
+from waypost._proxy.inbound.admission import Authorizer, Peer
+from waypost._proxy.inbound.caller import InboundCaller
+from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
+from waypost._proxy.inbound.program import Program
+from waypost._proxy.inbound.tls_caller import FromOutboundProxy
 from waypost._serving.settings import LOOK_S
 from waypost.errors import WaypostError
 from waypost.model import ServiceName
@@ -28,13 +33,16 @@ _PROTOCOLS: Final = mutual_tls.PROXIED, mutual_tls.HTTP1, mutual_tls.HTTP2
 class InboundProxy:
     """Accepts the connections of one socket at a time, on the event loop of its client."""
 
-    def __init__(self, core: ConsumerCore, service: ServiceName) -> None:
+    def __init__(
+        self, core: ConsumerCore, service: ServiceName, *, expects_enforcement: bool
+    ) -> None:
         """Start to request the certificate and the admission for a name with its lane."""
         self._source = core.certificate_source(service)
-        self.authorizer = Authorizer(core, service, self._on_admission)
-        self._shared = SharedState(self.authorizer)
+        self.authorizer = Authorizer(
+            core, service, self._on_admission, expects_enforcement=expects_enforcement
+        )
+        self._entrance = Entrance(self.authorizer)
         self._server: asyncio.Server | None = None
-        self._issuers: set[object] = set()
         self._fingerprints = "", ""
         self._source.on_change.append(self._on_certificate)
         self._on_certificate()
@@ -57,7 +65,8 @@ class InboundProxy:
 
     async def listen(self, listener: socket.socket, program: Program) -> None:
         """Accept the connections of a socket, which this object closes."""
-        accept, loop = partial(InboundCaller, self._shared, program), asyncio.get_running_loop()
+        accept, loop = partial(InboundCaller, self._entrance, program), asyncio.get_running_loop()
+        self._entrance.program = program
         self._server = await loop.create_server(accept, sock=listener, backlog=socket.SOMAXCONN)
 
     async def stop_listening(self) -> None:
@@ -65,16 +74,20 @@ class InboundProxy:
         server, self._server = self._server, None
         if server is not None:
             server.close()
+        self._entrance.program = None
+        self._close_unwanted(())
 
     async def close(self) -> None:
         """Let the last responses leave, and reset the connections that remain."""
         await self.stop_listening()
-        connections, began_s = self._shared.connections, monotonic()
+        connections, began_s = self._entrance.connections, monotonic()
         ends_s = began_s + _IDLE_S
         while connections and monotonic() < min(ends_s, began_s + _FLUSH_S_MAX):
             for each in list(connections):
-                if each.transport.get_write_buffer_size():
+                if each.has_undelivered_output():
                     ends_s = monotonic() + _IDLE_S
+                elif isinstance(each, FromOutboundProxy):
+                    each.close()
                 elif each.has_eof and not isinstance(each, AdmittedEnd):
                     each.close()  # The tunnel then closes the caller's connection normally.
             await asyncio.sleep(LOOK_S)
@@ -82,15 +95,16 @@ class InboundProxy:
             each.reset_now()
         for task in self._tasks:
             await cancel_and_wait(task)
+        access_log.flush()
 
     def _certificate_age_s(self) -> float:
         return 0 if self._source.current is None else self._source.current.age_s
 
     def _on_certificate(self) -> None:
         if (certificate := self._source.current) is not None:
-            context = self._shared.context = certificate.context(*_PROTOCOLS, is_server=True)
-            before, self._issuers = self._issuers, _issuers_of(context)
-            self._close_unwanted(before - self._issuers)
+            context = self._entrance.context = certificate.context(*_PROTOCOLS, is_server=True)
+            before, self._entrance.issuers = self._entrance.issuers, _issuers_of(context)
+            self._close_unwanted(before - self._entrance.issuers)
 
     def _on_admission(self) -> None:
         assert self.authorizer.admission is not None
@@ -100,22 +114,29 @@ class InboundProxy:
             self._source.request_now()
 
     def _close_unwanted(self, distrusted: Collection[object]) -> None:
-        for each in list(self._shared.connections):
-            peer = each.peer if isinstance(each, AdmittedEnd) else None
-            if peer is not None and (peer.issuer in distrusted or not self.authorizer.admits(peer)):
-                who = peer.identity or f"plaintext from {peer.address}"
-                why = (
-                    "has an old certificate" if peer.issuer in distrusted else "may no longer call"
-                )
-                self._shared.warn(
-                    f"reset {peer.identity}", f"Reset a connection of {who}, which {why}."
-                )
-                each.reset_now()
+        for each in list(self._entrance.connections):
+            if not isinstance(each, AdmittedEnd | FromOutboundProxy) or (peer := each.peer) is None:
+                continue
+            if peer.issuer in distrusted:
+                self._reset(each, peer, "has an old certificate")
+            elif not self.authorizer.admits(peer):
+                self._reset(each, peer, "may no longer call")
+            elif isinstance(each, FromOutboundProxy) and each.is_spare and not each.is_reusable:
+                each.close()
+
+    def _reset(self, connection: Connection, peer: Peer, why: str) -> None:
+        who = peer.identity or f"plaintext from {peer.address}"
+        self._entrance.warn(f"reset {peer.identity}", f"Reset a connection of {who}, which {why}.")
+        connection.reset_now()
 
     async def _sweep(self) -> None:
+        connections = self._entrance.connections
         while True:
             await asyncio.sleep(SWEEP_S)
-            for each in list(self._shared.connections):
+            admission = self.authorizer.admission
+            connections.is_patient = admission is not None and admission.keeps_connections
+            for each in list(connections):
+                each.close_if_unused()
                 if each.is_peer_gone():
                     each.time_out()
                 elif isinstance(each, AdmittedEnd) and each.is_reported and each.peer is not None:

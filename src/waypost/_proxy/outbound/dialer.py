@@ -1,71 +1,158 @@
-"""Opens the connections to instances."""
+"""Opens the connections to instances, and keeps the spare connections to their inbound proxies."""
 
 import asyncio
 import errno
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Final, Generic, TypeVar
 
 from waypost._net.connection import Connection, Connections
+from waypost._net.reusable_tls import ReusableTls
 from waypost._net.tls import TlsTransport
-from waypost._protocol.access.mutual_tls import ACCEPTED, DENIED, PROXIED
+from waypost._protocol.access.mutual_tls import ACCEPTED, DENIED, PROXIED, SILENCE_S, SPARE_S
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError
 
 _C = TypeVar("_C", bound=Connection)
 _STATUS_BYTES_MAX: Final = 2_048
 """The length of an inbound proxy's status line, which fits a reason with the longest names."""
+SPARES_MAX: Final = 128
+"""The number of spares of a local port, which exceeds the concurrent calls of most programs."""
+_REUSE_S: Final = 0.5
+"""How long a spare has for the status line. Most callers then still have time for a handshake."""
+_LATE_HELLOS_MAX: Final = 2
+"""How often a handshake is repeated because its first message may have been late."""
 
 
 class Dialer:
-    """Opens the connections of one local port."""
+    """Opens the connections of one local port.
+
+    Attributes:
+        spares: The connections that can carry another use, with the most recent one last.
+    """
 
     def __init__(self, connections: Connections, tls_context: Callable[[], ssl.SSLContext]) -> None:
         self._connections, self._tls_context = connections, tls_context
         self._loop = asyncio.get_running_loop()
+        self.spares: dict[_ToInboundProxy, None] = {}
 
     async def dial(
-        self, to: Destination, make: Callable[[Connections], _C], alpn: Sequence[str] = ()
+        self,
+        to: Destination,
+        make: Callable[[Connections], _C],
+        limit_s: float,
+        alpn: Sequence[str] = (),
     ) -> _C:
         """Return a new connection, whose TLS offers the protocols in ``alpn``.
+
+        ``limit_s`` is the timeout that the caller applies. A spare gets at most half of it.
 
         Raises:
             OSError: The connection has failed.
             ProxyError: The instance's inbound proxy does not admit this caller.
         """
-        if to.uses_tls:
-            return await self._dial_with_tls(to, make, alpn)
-        _, connection = await self._loop.create_connection(
-            lambda: make(self._connections), to.host, to.port
-        )
+        new = partial(make, self._connections)
+        if to.mutual_tls is not None:
+            reused = await self._reuse(to, new, min(_REUSE_S, limit_s / 2))
+            return reused or await self._dial_inbound_proxy(to, new)
+        if not to.uses_tls:
+            return (await self._loop.create_connection(new, to.host, to.port))[1]
+        context = self._tls_context()
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        context.set_alpn_protocols(alpn)  # The transport copies them before another task runs.
+        # The TLS transport of uvloop 0.24 loses data if the server closes while reading is paused.
+        tls = await self._shake_hands(TlsTransport(context, to.name), to)
+        tls.start(connection := new())
         return connection
 
-    async def _dial_with_tls(
-        self, to: Destination, make: Callable[[Connections], _C], alpn: Sequence[str]
-    ) -> _C:
-        # The TLS transport of uvloop 0.24 loses data if the server closes while reading is paused.
-        if (mutual := to.mutual_tls) is not None:
-            context = mutual.certificate.context(PROXIED)
-            tls = TlsTransport(context, mutual.server_name, is_mutual=True)
-        else:
-            context = self._tls_context()
-            context.options |= ssl.OP_NO_RENEGOTIATION
-            context.set_alpn_protocols(alpn)  # The transport copies them before another task runs.
-            tls = TlsTransport(context, to.name)
+    def close_spares(self, but: Container[tuple[str, int]]) -> None:
+        """Close the spares that lead to other hosts and ports than these."""
+        for each in list(self.spares):
+            if (each.to.host, each.to.port) not in but:
+                each.close()
+
+    async def _shake_hands(self, tls: TlsTransport, to: Destination) -> TlsTransport:
         with ExitStack() as on_error:
             on_error.callback(tls.handshake.cancel)
             await self._loop.create_connection(lambda: tls, to.host, to.port)
             on_error.callback(tls.abort)
             await tls.handshake
-            if mutual is None:
-                tls.start(connection := make(self._connections))
-            else:
-                tls.start(status := _StatusReader(tls, partial(make, self._connections)))
-                connection = await status.accepted
             on_error.pop_all()
-        return connection
+        return tls
+
+    async def _reuse(self, to: Destination, new: Callable[[], _C], limit_s: float) -> _C | None:
+        """Return a connection over a spare, or None if there is no spare that works."""
+        spare = next((each for each in reversed(self.spares) if each.to == to), None)
+        if spare is None:
+            return None
+        del self.spares[spare]
+        if not (spare.has_expired or spare.transport.is_closing()):
+            spare.reuse(status := _StatusReader(new))
+            timer = self._loop.call_later(limit_s, status.connection_lost, TimeoutError())
+            try:
+                return await status.accepted
+            except ConnectionRefusedError:  # The spare works, but the program does not.
+                raise
+            except OSError:
+                pass
+            except BaseException:
+                spare.close()
+                raise
+            finally:
+                timer.cancel()
+        # A firewall that has forgotten one connection has probably forgotten the older ones too.
+        for each in spare, *(each for each in self.spares if each.to == to):
+            each.close()  # An abort could discard the last data of the previous use.
+        return None
+
+    async def _dial_inbound_proxy(
+        self, to: Destination, new: Callable[[], _C], repeats: int = _LATE_HELLOS_MAX
+    ) -> _C:
+        context, began_s = to.mutual_tls.certificate.context(PROXIED), self._loop.time()
+        tls = TlsTransport(context, to.mutual_tls.server_name, is_mutual=True)
+        try:
+            await self._shake_hands(tls, to)
+        except (ssl.SSLError, ConnectionResetError):
+            # After a silence, the inbound proxy passes on the greeting of a server such as MySQL.
+            if repeats and self._loop.time() - began_s >= SILENCE_S:
+                return await self._dial_inbound_proxy(to, new, repeats - 1)
+            raise
+        try:
+            reusable = _ToInboundProxy(self._connections, tls, to, self.spares)
+            reusable.start(status := _StatusReader(new))
+            return await status.accepted
+        except BaseException:
+            tls.abort()
+            raise
+
+
+class _ToInboundProxy(ReusableTls):
+    spare_s_max = SPARE_S
+
+    def __init__(
+        self,
+        open_connections: Connections,
+        tls: TlsTransport,
+        to: Destination,
+        spares: dict["_ToInboundProxy", None],
+    ) -> None:
+        super().__init__(open_connections, tls)
+        self.to, self._spares = to, spares
+
+    def on_spare(self) -> None:
+        self._spares[self] = None
+        if len(self._spares) > SPARES_MAX:
+            next(iter(self._spares)).close()
+
+    def close(self) -> None:
+        self._spares.pop(self, None)
+        super().close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._spares.pop(self, None)
+        super().connection_lost(exc)
 
 
 class _StatusReader(asyncio.Protocol, Generic[_C]):
@@ -74,9 +161,14 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
     No request is sent before that line, so any request can go to another instance.
     """
 
-    def __init__(self, tls: TlsTransport, make: Callable[[], _C]) -> None:
-        self._tls, self._make, self._input = tls, make, b""
+    _transport: asyncio.BaseTransport
+
+    def __init__(self, new: Callable[[], _C]) -> None:
+        self._new, self._input = new, b""
         self.accepted: asyncio.Future[_C] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
 
     def data_received(self, data: bytes) -> None:
         self._input += data
@@ -85,8 +177,8 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
             return
         status, _, why = line[:_STATUS_BYTES_MAX].partition(b" ")
         if status == ACCEPTED:
-            self._tls.set_protocol(connection := self._make())
-            connection.connection_made(self._tls)
+            self._transport.set_protocol(connection := self._new())
+            connection.connection_made(self._transport)
             self.accepted.set_result(connection)
             if rest:
                 connection.data_received(rest)

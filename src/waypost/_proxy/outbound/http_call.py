@@ -5,6 +5,7 @@ to look up the service, to connect, to wait or to retry, so that an ordinary cal
 """
 
 import asyncio
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
@@ -121,7 +122,9 @@ class HttpCall(ProxyCall[Attempt]):
 
     async def _wait_for_connection(self, endpoint: TrackedEndpoint, checks_age: bool) -> None:
         try:
-            connection = await self.connect(self.pool.to, self.pool.acquire(endpoint, checks_age))
+            connection = await self.connect(
+                self.pool.to, partial(self.pool.acquire, endpoint, checks_age)
+            )
         except Exception as error:  # noqa: BLE001
             self._take(self.after_error(self._end_attempt(), error))
         else:

@@ -49,8 +49,10 @@ class Pool(ABC):
         """Return a connection that can carry a request now, if there is one."""
 
     @abstractmethod
-    async def acquire(self, endpoint: TrackedEndpoint, checks_age: bool) -> ClientConnection:
-        """Return a connection, which may be a new one, or raise ``OSError``."""
+    async def acquire(
+        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
+    ) -> ClientConnection:
+        """Return an open or a new connection, or raise ``OSError``. See ``Dialer.dial``."""
 
     @abstractmethod
     def close(self) -> None:
@@ -76,10 +78,13 @@ class Http2Pool(Pool):
                 return each
         return None
 
-    async def acquire(self, endpoint: TrackedEndpoint, checks_age: bool) -> "Http2Client":
+    async def acquire(
+        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
+    ) -> "Http2Client":
         while (connection := self.take(endpoint, checks_age)) is None:
             if self._opening is None or self._opening.done() or not self._room:
-                self._opening, self._room = asyncio.create_task(self._open()), self._streams_max
+                self._opening = asyncio.create_task(self._open(limit_s))
+                self._room = self._streams_max
                 # All calls may have stopped waiting by the time that the task fails.
                 self._opening.add_done_callback(lambda task: task.cancelled() or task.exception())
             opening, self._room = self._opening, self._room - 1
@@ -88,13 +93,13 @@ class Http2Pool(Pool):
                 return opened  # It refuses the stream, and the call decides whether to try again.
         return connection
 
-    async def _open(self) -> "Http2Client":
+    async def _open(self, limit_s: float) -> "Http2Client":
         from waypost._net.http.h2_client import Http2Client  # It imports ngh2.
 
         scheme = b"https" if self.to.has_own_tls else b"http"
         make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S)
         async with asyncio.timeout(_OPENING_S):
-            connection = await self._dialer.dial(self.to, make, ("h2",))
+            connection = await self._dialer.dial(self.to, make, limit_s, ("h2",))
             try:
                 # The kernel of a frozen instance accepts connections, but sends no settings.
                 await connection.ready
@@ -138,11 +143,13 @@ class Http1Pool(Pool):
             connection.close()
         return None
 
-    async def acquire(self, endpoint: TrackedEndpoint, checks_age: bool) -> "PooledConnection":
+    async def acquire(
+        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
+    ) -> "PooledConnection":
         while connection := self.take(endpoint, checks_age, can_watch=True):
             if await connection.stays_open():
                 return connection
-        return await self._dialer.dial(self.to, partial(PooledConnection, pool=self))
+        return await self._dialer.dial(self.to, partial(PooledConnection, pool=self), limit_s)
 
     def close(self) -> None:
         while self.idle:
@@ -189,4 +196,5 @@ class PooledConnection(Http1Client):
 
     def close_if_idle(self) -> None:
         if self in self._pool.idle:
-            self.abort()
+            del self._pool.idle[self]
+            self.close()

@@ -122,7 +122,11 @@ class LocalPort:
             pool.close()
         host = self.upstream.host
         if route := self.router.routes.get(host) or self.tcp_router.routes.get(host):
-            self.connections.is_patient = bool(route.service.live_view.calls.keep_connections)
+            view = route.service.live_view
+            self.connections.is_patient = bool(view.calls.keep_connections)
+            if self.dialer.spares:
+                staying = (e.instance for e in view.view.records.values() if e.health != "draining")
+                self.dialer.close_spares(but={(each.host, each.port) for each in staying})
         for each in list(self.connections):
             each.close_if_unused()
             if each.is_peer_gone():
@@ -175,11 +179,15 @@ class ProxyCall(BalancedCall[_R]):
 
     port: LocalPort
 
-    async def connect(self, to: Destination, opening: Awaitable[_C]) -> _C:
-        """Wait for the connection of the current attempt, or raise ``ProxyError``."""
+    async def connect(self, to: Destination, dial: Callable[[float], Awaitable[_C]]) -> _C:
+        """Open the connection of the current attempt, or raise ``ProxyError``.
+
+        ``dial`` receives the timeout.
+        """
+        limit_s = min(self.connect_s, self.limit_s)
         try:
-            async with asyncio.timeout(shorter(None, min(self.connect_s, self.limit_s))):
-                return await opening
+            async with asyncio.timeout(shorter(None, limit_s)):
+                return await dial(limit_s)
         except OSError as error:
             raise connect_error(error, to) from error
 

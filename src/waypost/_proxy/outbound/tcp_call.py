@@ -7,7 +7,7 @@ its settings, which the proxy holds back until the caller has spoken.
 """
 
 import asyncio
-import re
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -20,7 +20,7 @@ from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost._client.settings.lanes import mark_of
-from waypost._net.http.stream import HTTP2_PREFACE
+from waypost._net.http.stream import HTTP2_PREFACE, HTTP2_SETTINGS
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.calls.destinations import tcp_destination_of
 from waypost._protocol.reports.traffic import PATIENCE_S
@@ -34,8 +34,6 @@ _PREFACE_S: Final = 0.5
 
 A gRPC caller then gets the cause instead of a reset. A JVM that has just started needs that long.
 """
-_SETTINGS_FRAME: Final = re.compile(rb"\x00..\x04\x00{5}", re.DOTALL)
-"""The header of the frame with which an HTTP/2 server begins (RFC 9113, sections 3.4 and 4.1)."""
 
 
 class TcpCaller(TunnelEnd):
@@ -127,7 +125,7 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
         instance = endpoint.instance
         to = tcp_destination_of(instance, self.port.upstream.port)
         to = secured(to, instance, self.route.service)
-        return await self.connect(to, self.port.dialer.dial(to, TunnelEnd))
+        return await self.connect(to, partial(self.port.dialer.dial, to, TunnelEnd))
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if not self._caller.is_http2:
@@ -164,7 +162,7 @@ class _TcpTunnel(CallTunnel):
         caller, server = self._caller, self._server
         if caller.may_be_http2:
             has_ended = caller.has_eof or caller.is_lost or server.has_eof or server.is_lost
-            if not has_ended and (not server.input or _SETTINGS_FRAME.match(server.input)):
+            if not has_ended and (not server.input or HTTP2_SETTINGS.match(server.input)):
                 server.set_reading(not server.input)
                 return
             caller.may_be_http2 = False

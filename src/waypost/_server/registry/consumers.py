@@ -36,7 +36,7 @@ SAMPLE_BYTES_MAX: Final = 65_536
 _decode_choice: Final = msgspec.msgpack.Decoder(Choice).decode
 
 
-MtlsVerdict = Literal["", "verified", "no grant", "refused"]
+MtlsVerdict = Literal["", "verified", "no grant", "revoked", "refused"]
 
 
 class Dependency(msgspec.Struct, frozen=True):
@@ -48,8 +48,8 @@ class Dependency(msgspec.Struct, frozen=True):
     traffic: TrafficFigures | None = None
     """The consumer's current traffic to the service, or None if it reports none."""
     mtls: MtlsVerdict = ""
-    """``verified`` if every instance has mutual TLS and the consumer has the grant. Without the
-    grant, an enforced service has ``refused`` it."""
+    """``verified`` if the consumer has the grant, and the instances refuse plaintext or have seen
+    none. Without the grant or a current certificate, an enforced service has ``refused`` it."""
 
 
 class SampledCall(msgspec.Struct, frozen=True):

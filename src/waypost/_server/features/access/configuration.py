@@ -102,6 +102,7 @@ class ConfigurationOperations:
         kinds = {change.kind for change in changes if change.is_write}
         if request.action == "diff" or not kinds:
             return result
+        result = replace(result, enforced=self._newly_enforced(command))
         unwrap((await self._registry.write_setting([command])).outcomes[0])
         if "trust" in kinds:
             await self._identities.purge_revoked()

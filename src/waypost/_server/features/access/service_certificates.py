@@ -4,7 +4,6 @@ Any node can sign, without a write or a quorum, because the CA is derived from t
 """
 
 import datetime
-from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -22,9 +21,6 @@ from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.node import Node
 from waypost.errors import Rejected, Unavailable
 from waypost.model import validate_service
-
-_NO_STAMP: Final = "0"
-"""The stamp of an identity that the catalog does not store, and that therefore has no grant."""
 
 
 def require_secured(node: Node) -> None:
@@ -55,7 +51,7 @@ async def sign(node: Node, request: SignRequest) -> Signed:
     identity = Identity(ANYONE, Grants(), 0) if principal is None else principal.identity
     if service and not (identity.grants.admin or may_register(identity.grants, service)):
         raise denied(identity, f"serve {service!r}")
-    signer, stamp = keys.present.services_key, identity.stamp or _NO_STAMP
+    signer, stamp = keys.present.services_key, identity.stamp or mutual_tls.NO_STAMP
     now = datetime.datetime.fromtimestamp(node.wall_ms() / 1000, datetime.UTC)
     chain = [
         service_certificate(

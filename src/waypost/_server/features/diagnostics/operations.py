@@ -422,15 +422,24 @@ class Diagnostics:
         """Return the value of ``Dependency.mtls`` for the consumers that have a certificate."""
         if (state := await self._protection_of(service)) is None:
             return {}
+        seen = state.callers or []
+        # An address does not show which consumer has called in plaintext, so it may be any of them.
+        has_plaintext = any(each.verdict == "plaintext" for each in seen)
+        is_sure = state.is_enforced or not (has_plaintext or state.unprotected or state.unreported)
+        refuses = state.is_enforced and not state.outdated
         shown: dict[str, MtlsVerdict] = {
-            "verified": "" if state.unprotected else "verified",
-            "no grant": "refused" if state.is_enforced else "no grant",
+            "verified": "verified" if is_sure else "",
+            "no grant": "refused" if refuses else "no grant",
+            "revoked": "refused" if refuses else "revoked",
         }
-        verdicts: dict[str, MtlsVerdict] = {
-            e.name: shown[e.verdict] for e in state.callers or () if e.verdict in shown
+        # The verified callers are last in the list, and any other verdict takes precedence.
+        by_identity: dict[str, MtlsVerdict] = {
+            each.name: shown[each.verdict] for each in reversed(seen) if each.verdict in shown
         }
-        callers = self._traffic.instance_calls.callers(service)
-        verdicts.update({name: verdicts[each] for name, each in callers if each in verdicts})
+        verdicts = dict(by_identity)
+        for name, identity in self._traffic.instance_calls.callers(service):
+            if identity in by_identity and verdicts.get(name, "verified") == "verified":
+                verdicts[name] = by_identity[identity]
         return verdicts
 
     def _consumer_names(self) -> Callable[[str], str]:

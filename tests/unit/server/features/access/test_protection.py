@@ -1,6 +1,7 @@
 """A node's part of mutual TLS: certificates, admissions, and the check before an enforcement."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -8,19 +9,33 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
-from tests.support.secured import administer, allow, connected, connection_string_for, subject
+from tests.support.secured import (
+    administer,
+    allow,
+    bearer,
+    connected,
+    connection_string_for,
+    subject,
+)
 from tests.support.waiting import wait_until
 from waypost._client.admin import request_configuration, request_protection
 from waypost._protocol.access import mutual_tls
 from waypost._protocol.access.certificates import generate_key, signing_request
 from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.mutual_tls import InboundReport, ProtectionRequest, SeenCaller
+from waypost._protocol.access.mutual_tls import (
+    InboundReport,
+    Protection,
+    ProtectionRequest,
+    ReportedCaller,
+)
 from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Apply, Register
+from waypost._protocol.native.commands import Apply, Deregister, Register
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
-from waypost._server.features.access import protection
+from waypost._server.features.access import inbound_reports
+from waypost._server.features.access.protection_problems import GRACE_NS
 from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import MTLS_KEY, Instance
 
@@ -42,11 +57,38 @@ async def send(server: LocalServer, token: str, kind: int, request: object) -> b
         return await peer.receive(wire.PIECE, peer.request(kind, request))
 
 
-async def report(server: LocalServer, token: str, **fields: Any) -> mutual_tls.Admission:
-    body = await send(server, token, wire.ADMISSION, InboundReport("orders", b"", "o-1", **fields))
-    admission = mutual_tls.decode_admission(body)
+async def report(
+    server: LocalServer, token: str, instance_id: str = "o-1", **fields: Any
+) -> mutual_tls.Admission:
+    """Request the admission, and confirm it, as an inbound proxy does."""
+    record = server.node.catalog.find("orders", instance_id)
+    assert record is not None
+    first = InboundReport("orders", b"", instance_id, record.instance.incarnation, **fields)
+    admission = mutual_tls.decode_admission(await send(server, token, wire.ADMISSION, first))
     assert admission is not None
+    second = replace(first, known=admission.digest, enforced_at=admission.enforced_at)
+    await send(server, token, wire.ADMISSION, second)
     return admission
+
+
+async def state(server: LocalServer, is_enforced: bool | None = None) -> Protection:
+    request = ProtectionRequest("orders", is_enforced, anyway=True)
+    return await request_protection(connection_string_for(server), request)
+
+
+def problem(server: LocalServer, kind: str) -> str:
+    return " ".join(each.message for each in server.node.problems.current() if each.kind == kind)
+
+
+async def begins_after_a_minute(server: LocalServer, kind: str) -> str:
+    await asyncio.sleep(GRACE_NS / 1e9 - 1)
+    assert not problem(server, kind)
+    await asyncio.sleep(10)
+    return problem(server, kind)
+
+
+def without_grant(name: str, ago_s: int = 0) -> ReportedCaller:
+    return ReportedCaller(name, mutual_tls.NO_STAMP, False, ago_s)
 
 
 async def test_provider_certificate_needs_the_grant_to_register(server: LocalServer) -> None:
@@ -87,7 +129,7 @@ async def test_enforcement_needs_the_grant_to_operate(server: LocalServer) -> No
 
 async def test_file_enforces_only_with_the_grants_of_the_callers(server: LocalServer) -> None:
     orders = await allow(server, "orders")
-    await report(server, orders, callers=(SeenCaller("job", "no grant", 9 * 3600),))
+    await report(server, orders, callers=(without_grant("job", 9 * 3600),))
 
     async def apply(**identities: Grants) -> None:
         wanted = Apply("git", {"orders": DeclaredService(mtls="enforced")}, identities=identities)
@@ -119,7 +161,7 @@ async def test_certificate_that_is_not_renewed_is_a_problem(server: LocalServer)
 async def test_report_cannot_put_a_command_into_a_name(server: LocalServer) -> None:
     orders = await allow(server, "orders")
 
-    for each in SeenCaller("a --admin", "no grant", 0), SeenCaller("a b", "plaintext", 0):
+    for each in without_grant("a --admin"), ReportedCaller("a b", "", False, 0):
         with pytest.raises(Invalid):
             await report(server, orders, callers=(each,))
 
@@ -127,13 +169,12 @@ async def test_report_cannot_put_a_command_into_a_name(server: LocalServer) -> N
 async def test_reports_of_a_tenant_are_limited(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protection, "_TENANT_CALLERS_MAX", 2)
+    monkeypatch.setattr(inbound_reports, "_TENANT_CALLERS_MAX", 2)
     orders = await allow(server, "orders")
 
     async def listed_after(names: str) -> str:
-        await report(server, orders, callers=tuple(SeenCaller(e, "no grant", 0) for e in names))
-        state = await request_protection(connection_string_for(server), ProtectionRequest("orders"))
-        return "".join(each.name for each in state.callers or ())
+        await report(server, orders, callers=tuple(map(without_grant, names)))
+        return "".join(each.name for each in (await state(server)).callers or ())
 
     assert [await listed_after(names) for names in ("ab", "cd", "efg", "hi")] == [
         "ab",
@@ -171,3 +212,203 @@ async def test_grant_of_a_running_caller_is_not_removed_by_accident(server: Loca
         await peer.resolve("orders")
         with pytest.raises(Rejected, match="could no longer call 'orders'"):
             await administer(server, "allow", "web", Grants(resolve=("*",)), replaces=True)
+
+
+async def test_service_is_enforced_only_once_its_instance_confirms(server: LocalServer) -> None:
+    orders = await allow(server, "orders")
+    await report(server, orders)
+
+    before = await state(server, True)
+    await report(server, orders)
+    after = await state(server)
+
+    assert (before.setting, before.is_enforced, before.unconfirmed) == ("enforced", False, ["o-1"])
+    assert (after.is_enforced, after.unconfirmed) == (True, [])
+
+
+async def test_confirmation_of_an_earlier_enforcement_does_not_count(server: LocalServer) -> None:
+    await state(server, True)
+    await report(server, await allow(server, "orders"))
+
+    assert (await state(server, False)).unconfirmed == ["o-1"]
+    assert (await state(server, True)).unconfirmed == ["o-1"]
+
+
+async def test_confirmation_of_an_earlier_process_does_not_count(server: LocalServer) -> None:
+    await state(server, True)
+    await report(server, await allow(server, "orders"))
+
+    async with connected(server, await allow(server, "other", register=("orders",))) as peer:
+        await peer.write(Register(Instance("orders", "o-1", "127.0.0.1", 2, meta={MTLS_KEY: "1"})))
+
+    found = await state(server)
+    assert (found.is_enforced, found.protected, found.unprotected) == (False, 0, 1)
+
+
+async def test_service_without_instances_needs_no_confirmation(server: LocalServer) -> None:
+    request = ProtectionRequest("new", True)
+
+    assert (await request_protection(connection_string_for(server), request)).is_enforced
+
+
+async def test_outdated_list_of_callers_is_a_problem(server: LocalServer) -> None:
+    orders, _ = await allow(server, "orders"), await allow(server, "web", calls=("orders",))
+    await state(server, True)
+    await report(server, orders)
+    await asyncio.sleep(120)
+    assert not problem(server, "MtlsUnconfirmed")
+
+    await administer(server, "revoke", "web")
+
+    assert (await state(server)).outdated == ["o-1"]
+    assert "orders at o-1" in await begins_after_a_minute(server, "MtlsUnconfirmed")
+    await report(server, orders)
+    await wait_until(lambda: not problem(server, "MtlsUnconfirmed"))
+
+
+async def test_instance_that_follows_constant_changes_is_no_problem(server: LocalServer) -> None:
+    orders = await allow(server, "orders")
+    await state(server, True)
+
+    for number in range(30):
+        await report(server, orders)
+        await allow(server, f"job-{number}", calls=("orders",))
+        await asyncio.sleep(3)
+
+    assert not problem(server, "MtlsUnconfirmed")
+
+
+@pytest.mark.parametrize("ending", ["silence", "revocation", "deregistration"])
+async def test_removed_instance_counts_while_it_may_still_serve(
+    server: LocalServer, ending: str
+) -> None:
+    orders = await allow(server, "orders")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        instance = Instance("orders", "o-2", *listener.getsockname(), meta={MTLS_KEY: "1"})
+        async with connected(server, orders) as peer:
+            await peer.attach("s")
+            await peer.write(Register(instance, "s"))
+            await report(server, orders, "o-2")
+            await state(server, True)
+            await report(server, orders)
+            if ending == "deregistration":
+                await peer.write(Deregister("orders", "o-2"))
+        if ending == "revocation":
+            await administer(server, "revoke", "orders")
+        await wait_until(lambda: server.node.catalog.find("orders", "o-2") is None)
+
+    assert (await state(server)).unconfirmed == ["o-2"] * (ending != "deregistration")
+    await asyncio.sleep(inbound_reports.LOST_NS / 1e9 + 10)
+    assert (await state(server)).is_enforced
+
+
+async def test_evicted_instance_without_a_proxy_prevents_enforcement(server: LocalServer) -> None:
+    orders = await allow(server, "orders")
+    await report(server, orders)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        async with connected(server, orders) as peer:
+            await peer.attach("s")
+            await peer.write(Register(Instance("orders", "old", *listener.getsockname()), "s"))
+        await wait_until(lambda: server.node.catalog.find("orders", "old") is None)
+
+    with pytest.raises(Rejected, match="old was lost, but may still run without --mtls"):
+        await request_protection(connection_string_for(server), ProtectionRequest("orders", True))
+    assert "old" in (await state(server, True)).unconfirmed
+
+
+async def test_instance_whose_port_is_closed_needs_no_confirmation(server: LocalServer) -> None:
+    orders = await allow(server, "orders")
+    async with connected(server, orders) as peer:
+        await peer.attach("s")
+        instance = Instance("orders", "o-2", "127.0.0.1", 2, meta={MTLS_KEY: "1"})
+        await peer.write(Register(instance, "s"))
+        await report(server, orders, "o-2")
+    await wait_until(lambda: server.node.catalog.find("orders", "o-2") is None)
+
+    assert (await state(server, True)).unconfirmed == ["o-1"]
+
+
+async def test_unapplied_file_is_a_problem_after_the_rolling_update(server: LocalServer) -> None:
+    orders = await allow(server, "orders")
+    async with connected(server, orders) as peer:
+        await peer.register("orders", "old")
+    await report(server, orders, expects_enforcement=True)
+    await asyncio.sleep(120)
+    assert not problem(server, "MtlsNotEnforced")
+
+    async with connected(server, orders) as peer:
+        await peer.write(Deregister("orders", "old"))
+
+    assert "Anyone can call orders" in await begins_after_a_minute(server, "MtlsNotEnforced")
+    await state(server, True)
+    await wait_until(lambda: not problem(server, "MtlsNotEnforced"))
+
+
+async def test_enforcement_waits_for_a_first_report(server: LocalServer) -> None:
+    orders, request = await allow(server, "orders"), ProtectionRequest("orders", True)
+    enforcing = asyncio.create_task(request_protection(connection_string_for(server), request))
+
+    await asyncio.sleep(7)
+    await report(server, orders)
+
+    assert (await enforcing).setting == "enforced"
+
+
+async def test_old_report_cannot_show_that_enforcement_is_safe(server: LocalServer) -> None:
+    await report(server, await allow(server, "orders"))
+    await asyncio.sleep(40)
+
+    assert (await state(server)).unreported == ["o-1"]
+
+    with pytest.raises(Rejected, match="o-1 has not reported its callers"):
+        await request_protection(connection_string_for(server), ProtectionRequest("orders", True))
+
+
+async def test_revoked_certificate_is_listed_only_if_it_is_still_used(server: LocalServer) -> None:
+    orders, _ = await allow(server, "orders"), await allow(server, "web", calls=("orders",))
+    used = ReportedCaller("web", (await report(server, orders)).stamps["web"], True, 0)
+
+    async def verdicts(caller: ReportedCaller) -> list[str]:
+        await report(server, orders, callers=(caller,))
+        return [each.verdict for each in (await state(server)).callers or ()]
+
+    assert await verdicts(used) == ["verified"]
+    await administer(server, "revoke", "web")
+    await allow(server, "web", calls=("orders",))
+    assert await verdicts(used) == []
+    assert await verdicts(replace(used, was_verified=False)) == ["revoked"]
+
+
+async def test_plaintext_caller_leaves_no_dependency_verified(server: LocalServer) -> None:
+    orders, _ = await allow(server, "orders"), await allow(server, "web", calls=("orders",))
+    verified = ReportedCaller("web", (await report(server, orders)).stamps["web"], True, 0)
+
+    async def verdict(*callers: ReportedCaller) -> str:
+        await report(server, orders, callers=callers)
+        return (await server.features.diagnostics._mtls_verdicts("orders"))["web"]
+
+    assert await verdict(verified) == "verified"
+    assert await verdict(verified, plain := ReportedCaller("127.0.0.1", "", False, 0)) == ""
+    await state(server, True)
+    assert await verdict(verified, plain) == "verified"
+
+
+async def test_no_api_lets_a_user_claim_mutual_tls(server: LocalServer) -> None:
+    token, meta = await allow(server, "ann", admin=True), {MTLS_KEY: "1"}
+    service = {"Service": "a", "ID": "a", "Port": 1, "Meta": meta}
+    eureka = {"app": "A", "hostName": "127.0.0.1", "ipAddr": "127.0.0.1", "port": {"$": 1}}
+    eureka |= {"instanceId": "a", "dataCenterInfo": {"name": "MyOwn"}}
+    requests: list[tuple[str, str, object]] = [
+        ("PUT", "/api/v1/services/a/instances/a", {"host": "127.0.0.1", "port": 1, "meta": meta}),
+        ("PUT", "/v1/agent/service/register", {"Name": "a", "Port": 1, "Meta": meta}),
+        ("PUT", "/v1/catalog/register", {"Node": "n", "Address": "127.0.0.1", "Service": service}),
+        ("PUT", "/v1/txn", [{"Service": {"Verb": "set", "Node": "n", "Service": service}}]),
+        ("POST", "/eureka/apps/A", {"instance": eureka | {"metadata": meta}}),
+    ]
+
+    for method, path, body in requests:
+        response = await server.client.request(method, path, json=body, headers=bearer(token))
+        assert (response.status_code, "is reserved" in response.text) == (400, True), response.text
+    async with waypost.connect(connection_string_for(server, token), cache_dir=None) as registry:
+        with pytest.raises(Invalid, match="is reserved"):
+            await registry.register("a", host="127.0.0.1", port=1, meta=meta)

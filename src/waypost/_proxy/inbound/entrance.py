@@ -1,0 +1,176 @@
+"""Connects the callers of one inbound proxy to its program or refuses them, and logs the result."""
+
+import asyncio
+import errno
+import ssl
+from collections import deque
+from math import inf
+from time import monotonic
+from typing import Final
+
+from waypost._calls import access_log
+from waypost._net.connection import Connection, Connections
+from waypost._net.host_port import join_host_port
+from waypost._net.os_errors import failure_reason
+from waypost._net.tunnel import Tunnel, TunnelEnd
+from waypost._os.log_limit import LogLimit
+from waypost._protocol.access import mutual_tls
+from waypost._protocol.access.call_grants import how_to_grant
+from waypost._proxy.errors import ProxyError
+from waypost._proxy.inbound.admission import Authorizer, Peer
+from waypost._proxy.inbound.program import Program
+from waypost._proxy.inbound.refusals import refuse
+from waypost._proxy.loop_errors import LOG_EVERY_S, log
+
+_HANDSHAKES_PER_TURN: Final = 4
+"""The handshakes that begin in one iteration of the loop, so that open connections keep flowing."""
+_LINGER_S: Final = 0.25
+"""The pause that counts as the end of an upload. It covers a retransmission in a datacenter."""
+_LINGER_S_MAX: Final = 10.0
+"""How long the rest of an upload is discarded, which is enough for a gigabyte."""
+_CONNECT_FIXES: Final[dict[int | None, str]] = {
+    errno.ECONNREFUSED: "Check the program's log.",
+    errno.ETIMEDOUT: "Check whether it is frozen or overloaded.",
+    errno.EADDRNOTAVAIL: "Check that this machine has free ports, and still has its address.",
+    errno.EMFILE: "Raise the limit with 'ulimit -n'.",
+}
+
+
+class AdmittedEnd(TunnelEnd):
+    """A caller's connection.
+
+    Attributes:
+        peer: The caller once it is admitted. Every new admission must also admit it.
+        is_reported: Whether the connection counts as a call that enforcement could cut off.
+    """
+
+    peer: Peer | None = None
+    is_reported = False
+
+
+class Entrance:
+    """The state and the steps that the connections to one inbound proxy share.
+
+    Attributes:
+        context: The server's TLS context, which a renewal replaces.
+        issuers: The subjects of the roots that it trusts.
+        program: The program, or None while the proxy does not listen.
+        spares: The connections of outbound proxies that wait for another use.
+    """
+
+    context: ssl.SSLContext
+
+    def __init__(self, authorizer: Authorizer) -> None:
+        self.authorizer, self.connections = authorizer, Connections()
+        self.issuers = set[object]()
+        self.program: Program | None = None
+        self.spares = set[Connection]()
+        self._loop, self._turns = asyncio.get_running_loop(), deque[asyncio.Future[None]]()
+        self._log_limit = LogLimit(1, LOG_EVERY_S)
+
+    async def wait_for_turn(self) -> None:
+        """Wait until another handshake may begin."""
+        if not self._turns:
+            self._loop.call_soon(self._give_turns)
+        self._turns.append(turn := self._loop.create_future())
+        await turn
+
+    def _give_turns(self) -> None:
+        for _ in range(min(len(self._turns), _HANDSHAKES_PER_TURN)):
+            if not (turn := self._turns.popleft()).done():
+                turn.set_result(None)
+        if self._turns:
+            self._loop.call_soon(self._give_turns)
+
+    async def connect(self, program: Program) -> TunnelEnd | None:
+        """Return a new connection to the program, or log the failure and return None."""
+        try:
+            sock = await program.route.connect()
+            _, end = await self._loop.create_connection(
+                lambda: TunnelEnd(self.connections), sock=sock
+            )
+        except OSError as error:
+            address = join_host_port(program.route.host, program.route.port)
+            fix = _CONNECT_FIXES.get(error.errno, "Check the network settings of this machine.")
+            text = f"Cannot reach the program at {address} ({failure_reason(error)}). {fix}"
+            self.warn(f"connect {error.errno}", text)
+            return None
+        return end
+
+    def join(
+        self, caller: AdmittedEnd, end: TunnelEnd | None, program: Program, protocol: str
+    ) -> None:
+        """Copy bytes between an admitted caller and the result of ``connect``.
+
+        ``protocol`` is the caller's ALPN name, or "" for plaintext.
+        """
+        if end is not None:
+            if protocol == mutual_tls.PROXIED:
+                caller.write(mutual_tls.ACCEPTED + b"\n")
+            _LingeringTunnel(caller, end).start_unobserved()
+        elif protocol:
+            why = "The program behind the instance does not accept connections. Check its log."
+            refuse(caller, protocol, ProxyError("connection_refused", why), program.target)
+        else:
+            caller.reset()
+
+    def deny(self, caller: AdmittedEnd, peer: Peer, protocol: str) -> None:
+        """Refuse a caller that the authorizer does not admit."""
+        service, name = self.authorizer.full_name, peer.identity
+        match self.authorizer.verdict_on(peer):
+            case "plaintext":
+                why = (
+                    f"The service {service!r} accepts only calls with mutual TLS. Call it by name "
+                    "under 'waypost run', with --upstream for a program that is not in Python. "
+                    "Its option --open admits anyone's GET for an exact path."
+                )
+            case "revoked":
+                why = (
+                    f"The certificate of {name!r} was revoked, together with the token that "
+                    "obtained it. Give the caller the identity's current token."
+                )
+            case _:
+                fix = how_to_grant(name, service)
+                why = f"The identity {name!r} may not call {service!r}. To allow that, {fix}."
+        self.warn(f"deny {name}", f"Refused a connection from {peer.address}. {why}")
+        self.log_access(peer, "refused")
+        refuse(caller, protocol, ProxyError("http_request_denied", why))
+
+    def log_access(
+        self, peer: Peer, result: access_log.ConnectionResult, verdict: str = ""
+    ) -> None:
+        """Add a connection to the access log, by default with the authorizer's verdict."""
+        if access_log.FORM:
+            service = self.authorizer.full_name
+            verdict = verdict or self.authorizer.verdict_on(peer)
+            access_log.log_connection(service, peer.identity, peer.address, verdict, result)
+
+    def warn(self, kind: str, text: str) -> None:
+        """Log a warning, or count it if one of its kind has just been logged."""
+        omitted = self._log_limit.omitted(kind)
+        if self._log_limit.admit(kind, monotonic()):
+            log.warning("%s%s", text, f" Similar lines omitted: {omitted}." if omitted else "")
+
+
+class _LingeringTunnel(Tunnel):
+    """Discards the rest of an upload after the program has closed, as nginx's lingering close does.
+
+    A program may respond with an error before it has read the body. After a failed write, TLS
+    clients do not read that response, although plaintext clients do.
+    """
+
+    _timer: asyncio.TimerHandle | None = None
+    _ends_s = inf
+
+    def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:
+        self._ends_s = min(self._ends_s, monotonic() + _LINGER_S_MAX)
+        if self._timer is not None:
+            self._timer.cancel()
+        if sink is self._server or sink.has_eof or monotonic() >= self._ends_s:
+            super().pass_end(source, sink)
+            return
+        if not source.is_broken:
+            sink.write_eof()
+        source.is_full = False
+        sink.set_reading(True)  # All further input calls this method again.
+        self._timer = sink.loop.call_later(_LINGER_S, super().pass_end, source, sink)

@@ -1,0 +1,123 @@
+"""A connection to the inbound proxy that has begun with a TLS hello."""
+
+import asyncio
+import ssl
+from collections.abc import Mapping
+from typing import Any, Final
+
+from waypost._net.reusable_tls import ReusableTls
+from waypost._net.tls import TlsTransport
+from waypost._net.tunnel import TunnelEnd
+from waypost._protocol.access import mutual_tls
+from waypost._proxy.inbound.admission import Peer
+from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
+from waypost._proxy.inbound.program import Program
+
+HANDSHAKE_S: Final = 10.0
+"""The time limit for a handshake, which allows for a few lost packets."""
+SPARES_MAX: Final = 1_024
+"""The number of spares of all callers together, which then take about 50 MB."""
+
+
+async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, address: str) -> None:
+    """Take over a connection whose input has the start of the handshake."""
+    try:
+        async with asyncio.timeout(HANDSHAKE_S):
+            await entrance.wait_for_turn()
+            if tcp.has_eof or tcp.transport.is_closing():
+                raise ConnectionResetError
+            tls = TlsTransport(context := entrance.context, None, is_mutual=True)
+            tcp.set_reading(True)
+            entrance.connections.discard(tcp)
+            tls.take_over(tcp.transport, tcp.input)
+            await tls.handshake
+        peer, caller = _peer_of(address, tls.peer_certificate), AdmittedEnd(entrance.connections)
+        if context is not entrance.context and peer.issuer not in entrance.issuers:
+            raise ConnectionResetError  # Its root was dropped during the handshake.
+        if tls.protocol_name == mutual_tls.PROXIED:
+            FromOutboundProxy(entrance, program, tls, peer, context).start(caller)
+        else:
+            tls.start(caller)
+    except ssl.SSLError as error:  # The transport closes after the caller has read the alert.
+        why = getattr(error, "verify_message", "") or error.reason
+        entrance.warn("TLS", f"The TLS handshake with {address} has failed ({why}).")
+        entrance.log_access(Peer(address), "refused", "failed handshake")
+    except OSError:
+        entrance.log_access(Peer(address), "refused", "failed handshake")
+        tcp.transport.abort()
+    else:
+        await _admit(entrance, program, caller, peer, tls.protocol_name)
+
+
+async def _admit(
+    entrance: Entrance, program: Program, caller: AdmittedEnd, peer: Peer, protocol: str
+) -> None:
+    authorizer = entrance.authorizer
+    if not authorizer.admits(peer):
+        await authorizer.refresh_for(peer)
+    authorizer.note(peer)
+    if not authorizer.admits(peer):
+        entrance.deny(caller, peer, protocol)
+        return
+    caller.peer, caller.is_reported = peer, True
+    end = await entrance.connect(program)
+    entrance.log_access(peer, "admitted" if end else "failed")
+    entrance.join(caller, end, program, protocol)
+
+
+class FromOutboundProxy(ReusableTls):
+    """A connection that is reused only while a new handshake would have the same result.
+
+    Closing a spare never costs a call, because the caller then opens a new connection.
+    """
+
+    spare_s_max = 2 * mutual_tls.SPARE_S  # The caller normally closes first.
+    _task: asyncio.Task[None]
+
+    def __init__(
+        self,
+        entrance: Entrance,
+        program: Program,
+        tls: TlsTransport,
+        peer: Peer,
+        context: ssl.SSLContext,
+    ) -> None:
+        super().__init__(entrance.connections, tls)
+        self._entrance, self._program, self._context, self.peer = entrance, program, context, peer
+
+    @property
+    def is_reusable(self) -> bool:
+        entrance = self._entrance
+        is_current = entrance.program is self._program and entrance.context is self._context
+        return is_current and not self.has_expired and entrance.authorizer.admits(self.peer)
+
+    def on_spare(self) -> None:
+        if self.is_reusable and len(self._entrance.spares) < SPARES_MAX:
+            self._entrance.spares.add(self)
+        else:
+            self.close()
+
+    def on_begin(self) -> None:
+        self._entrance.spares.discard(self)
+        if not self.is_reusable:
+            self.close()
+            return
+        self.begin(caller := AdmittedEnd(self.open_connections))
+        self._task = self.loop.create_task(
+            _admit(self._entrance, self._program, caller, self.peer, mutual_tls.PROXIED)
+        )
+
+    def close(self) -> None:
+        self._entrance.spares.discard(self)
+        super().close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._entrance.spares.discard(self)
+        super().connection_lost(exc)
+
+
+def _peer_of(address: str, certificate: Mapping[str, Any]) -> Peer:
+    """Read a verified certificate, in the format of ``SSLSocket.getpeercert``."""
+    subject = dict(pair for part in certificate["subject"] for pair in part)
+    identity = mutual_tls.identity_in(dict(certificate.get("subjectAltName", ())).get("URI", ""))
+    return Peer(address, identity, subject.get("serialNumber", ""), certificate["issuer"])

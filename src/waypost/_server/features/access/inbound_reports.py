@@ -1,0 +1,171 @@
+"""Keep the latest report of each inbound proxy.
+
+The node that receives a report relays it to its peers, so that any node can show it. Reports stay
+in memory. An instance that leaves the catalog without having stopped may still serve, so its report
+is retained for a while.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from waypost._protocol.access.mutual_tls import InboundReport, decode_inbound_report, has_mutual_tls
+from waypost._protocol.native import wire
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Applied
+from waypost._server.indexes import add_count, discard_from
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import Steps
+from waypost._server.tenants import tenant_of
+from waypost.model import (
+    Instance,
+    InstanceKey,
+    Record,
+    Revision,
+    ServiceName,
+    lane_name,
+    split_lane,
+)
+
+RELAY_NS: Final = 5_000_000_000
+"""How often an unchanged report is relayed, so that a node that has restarted soon has it."""
+LOST_NS: Final = 600_000_000_000
+"""How long a lost instance counts as running. It is long enough for an alert to fire."""
+_TENANT_CALLERS_MAX: Final = 50_000
+"""The callers in all reports of one tenant, which then take at most about 25 MB."""
+_LOST_MAX: Final = 100
+"""The number of lost instances that are retained for a service. No quota counts them any more."""
+
+
+class Received(NamedTuple):
+    """A report.
+
+    Attributes:
+        owner: The identity that has registered the instance.
+        has_callers: False if the callers were dropped, because their tenant has too many.
+    """
+
+    report: InboundReport
+    at_ns: int
+    owner: str
+    has_callers: bool
+
+
+class Reported(NamedTuple):
+    """An instance, and the latest report of its inbound proxy if there is one."""
+
+    instance: Instance
+    received: Received | None
+    is_lost: bool = False
+
+
+class InboundReports:
+    """The reports of all services. A service includes its lanes."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._reports: dict[ServiceName, dict[InstanceKey, Received]] = {}
+        self._lost: dict[ServiceName, dict[InstanceKey, tuple[Instance, int]]] = {}
+        """The instances that have left the catalog but may still serve, each with that time."""
+        self._callers_by_tenant = Counter[str]()
+        self._channel = node.peers.channel("inbound reports", self._take_relayed)
+        node.observers.on_applied.append(self._note_losses)
+
+    def services(self) -> set[ServiceName]:
+        """Return the services that are enforced, or have a report or a lost instance."""
+        return {*self._node.catalog.enforced, *self._reports, *self._lost}
+
+    def is_used_by(self, service: ServiceName) -> bool:
+        """Return True if a service is enforced or has an inbound proxy."""
+        return service in self._node.catalog.enforced or service in self._reports
+
+    def add(self, report: InboundReport) -> None:
+        """Store and relay a report, unless it only repeats a recent one."""
+        known = self._find((report.service, report.id))
+        is_recent = known is not None and self._node.clock() - known.at_ns < RELAY_NS
+        if known and is_recent and _without_times(known.report) == _without_times(report):
+            return
+        if self._store(report):
+            self._channel.broadcast(wire.encode(report))
+
+    def instances_of(self, service: ServiceName) -> Iterator[Reported]:
+        """Yield the registered instances of a service, and then the lost ones."""
+        catalog, reports = self._node.catalog, dict(self._reports.get(service, {}))
+        lanes = [lane_name(service, each) for each in catalog.services.lanes.get(service, ())]
+        addresses = set[tuple[str, int]]()
+        for name in service, *lanes:
+            for instance in (each.instance for each in catalog.records(name)):
+                addresses.add((instance.host, instance.port))
+                received = reports.pop((name, instance.id), None)
+                is_own = received and received.report.incarnation == instance.incarnation
+                yield Reported(instance, received if is_own and has_mutual_tls(instance) else None)
+        for key, (instance, _) in list(self._lost.get(service, {}).items()):
+            if (instance.host, instance.port) not in addresses:
+                yield Reported(instance, reports.get(key), is_lost=True)
+
+    def expire(self, service: ServiceName) -> Steps[None]:
+        """Forget a service's former instances, in steps."""
+        lost = self._lost.get(service, {})
+        for key in {*self._reports.get(service, ()), *lost}:
+            if key not in lost or self._node.clock() - lost[key][1] >= LOST_NS:
+                if self._node.catalog.find(*key) is None:
+                    self._forget(key)
+                else:
+                    discard_from(self._lost, service, key)
+            yield
+
+    def _find(self, key: InstanceKey) -> Received | None:
+        return self._reports.get(split_lane(key[0])[0], {}).get(key)
+
+    def _store(self, report: InboundReport) -> bool:
+        """Store a report and return True, if it is from the current process of its instance."""
+        catalog, key = self._node.catalog, (report.service, report.id)
+        record = catalog.find(*key)
+        if record is None or record.instance.incarnation != report.incarnation:
+            return False
+        self._forget(key)
+        tenant = tenant_of(owner := catalog.owners.owner_of(key))
+        has_room = self._callers_by_tenant[tenant] + len(report.callers) <= _TENANT_CALLERS_MAX
+        report = report if has_room else replace(report, callers=())
+        add_count(self._callers_by_tenant, tenant, len(report.callers))
+        received = Received(report, self._node.clock(), owner, has_room)
+        self._reports.setdefault(split_lane(report.service)[0], {})[key] = received
+        return True
+
+    def _forget(self, key: InstanceKey) -> None:
+        discard_from(self._lost, service := split_lane(key[0])[0], key)
+        if known := self._find(key):
+            discard_from(self._reports, service, key)
+            add_count(self._callers_by_tenant, tenant_of(known.owner), -len(known.report.callers))
+
+    async def _take_relayed(self, body: bytes) -> bytes:
+        self._store(decode_inbound_report(body))
+        return b""
+
+    def _note_losses(self, _: Revision, applied: Applied) -> None:
+        catalog = self._node.catalog
+        if not (self._reports or catalog.enforced):
+            return
+        for name, kind, _author, row in applied.entry.changes:
+            if kind != "down" or not self.is_used_by(service := split_lane(name)[0]):
+                continue
+            record = unpack(row)
+            key = name, record.instance.id
+            if self._may_still_serve(key, record) and len(self._lost.get(service, ())) < _LOST_MAX:
+                self._lost.setdefault(service, {})[key] = record.instance, self._node.clock()
+            else:
+                self._forget(key)
+
+    def _may_still_serve(self, key: InstanceKey, removed: Record) -> bool:
+        """Return True if an instance was evicted for its silence, or its identity was revoked."""
+        catalog, known = self._node.catalog, self._find(key)
+        if removed.cause == "lost":  # A closed port would have ended the session too.
+            return catalog.sessions.find(removed.session) is not None
+        return bool(known and known.owner and known.owner not in catalog.identities.by_name)
+
+
+def _without_times(report: InboundReport) -> object:
+    callers = {(each.name, each.stamp, each.was_verified) for each in report.callers}
+    return replace(report, callers=(), certificate_age_s=0), callers

@@ -1,0 +1,116 @@
+"""Find the instances whose mutual TLS differs from the registry's settings or from their file."""
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+from waypost._protocol.access.mutual_tls import LIFETIME_S, OVERDUE_S, Admission, has_mutual_tls
+from waypost._protocol.problems import NodeProblem
+from waypost._server.features.access.inbound_reports import RELAY_NS, InboundReports, Reported
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import cooperatively, in_slices, list_cooperatively
+from waypost._server.runtime.problems import Shows, listed, per_service
+from waypost.model import InstanceId, ServiceName
+
+GRACE_NS: Final = 60_000_000_000
+"""How long a difference lasts before it is a problem, which covers a failover and an apply."""
+_OVERDUE: Final = (
+    "A certificate for mutual TLS of {0}. The log of 'waypost run' says why the instance cannot "
+    "renew it."
+)
+_UNCONFIRMED: Final = (
+    "Mutual TLS for {0} is not confirmed. These instances may admit or refuse the wrong "
+    "callers. Check that they run with --mtls and reach the registry, or stop them."
+)
+_NOT_ENFORCED: Final = (
+    "Anyone can call {0}, although its file has mtls = \"enforced\". Run 'waypost apply' with that "
+    "file, or change the file and restart the instances."
+)
+
+_Behind = dict[tuple[InstanceId, bytes], int]
+"""The time since which each instance has had an outdated admission, which has this digest."""
+
+
+class ProtectionProblems:
+    """Reviews the services that are enforced or have an inbound proxy, every few seconds."""
+
+    def __init__(
+        self,
+        node: Node,
+        reports: InboundReports,
+        admission_of: Callable[[ServiceName], Awaitable[Admission]],
+    ) -> None:
+        self._node, self._reports, self._admission_of = node, reports, admission_of
+        self._overdue: dict[ServiceName, str] = {}
+        self._behind: dict[ServiceName, _Behind] = {}
+        self._expected_ns: dict[ServiceName, int] = {}
+        """The time since which each service is not enforced, although a file expects that."""
+        self._reviewed_ns = 0
+        self._task: asyncio.Task[None] | None = None
+        node.on_tick.append(self._tick)
+        node.on_stop.append(self._close)
+        node.problems.add_filtered(self._problems)
+
+    def _tick(self) -> None:
+        node, is_idle = self._node, self._task is None or self._task.done()
+        if is_idle and node.clock() - self._reviewed_ns >= RELAY_NS:
+            self._reviewed_ns = node.clock()
+            if services := self._reports.services():
+                self._task = asyncio.create_task(
+                    self._review(services), context=contextvars.Context()
+                )
+                node.problems.watch(self._task, "review of mutual TLS")
+            else:
+                self._overdue, self._behind, self._expected_ns = {}, {}, {}
+
+    def _close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _review(self, services: set[ServiceName]) -> None:
+        overdue, behind = dict[ServiceName, str](), dict[ServiceName, _Behind]()
+        expected_ns = dict[ServiceName, int]()
+        async for service in cooperatively(services):
+            await in_slices(self._reports.expire(service))
+            if not (instances := await list_cooperatively(self._reports.instances_of(service))):
+                continue
+            reports = [e.received.report for e in instances if e.received and not e.is_lost]
+            if (age_s := max((e.certificate_age_s for e in reports), default=0)) >= OVERDUE_S:
+                overdue[service] = f"expires in {max(0, LIFETIME_S - age_s) / 86_400:.1f} days"
+            admission = await self._admission_of(service)
+            if found := await self._find_behind(service, instances, admission):
+                behind[service] = found
+            # Enforcement has to wait until a rolling update has replaced the other instances.
+            is_due = all(each.is_lost or has_mutual_tls(each.instance) for each in instances)
+            if is_due and not admission.is_enforced and any(e.expects_enforcement for e in reports):
+                expected_ns[service] = self._expected_ns.get(service, self._reviewed_ns)
+        self._overdue, self._behind, self._expected_ns = overdue, behind, expected_ns
+
+    async def _find_behind(
+        self, service: ServiceName, instances: list[Reported], admission: Admission
+    ) -> _Behind:
+        before, behind, digest = self._behind.get(service, {}), _Behind(), admission.digest
+        async for instance, received, _ in cooperatively(instances):
+            known = received.report.known if received else b""
+            matters = admission.is_enforced or (received and received.report.enforced_at)
+            if matters and known != digest:
+                # An instance that follows a series of changes starts again with each of them.
+                behind[instance.id, known] = before.get((instance.id, known), self._reviewed_ns)
+        return behind
+
+    def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
+        notes = {service: note for service, note in self._overdue.items() if shows(service)}
+        yield from per_service("CredentialEnding", "error", "mutual TLS", _OVERDUE, notes)
+        if self._node.is_cut_off:
+            return
+        before_ns, notes = self._node.clock() - GRACE_NS, dict[str, str]()
+        for service, behind in self._behind.items():
+            ids = sorted(key[0] for key, since_ns in behind.items() if since_ns <= before_ns)
+            if ids and shows(service):
+                notes[service] = f"at {listed(ids)}"
+        yield from per_service("MtlsUnconfirmed", "error", "", _UNCONFIRMED, notes)
+        notes = {
+            name: "" for name, at in self._expected_ns.items() if at <= before_ns and shows(name)
+        }
+        yield from per_service("MtlsNotEnforced", "error", "", _NOT_ENFORCED, notes)
