@@ -12,10 +12,10 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.apply.files import calls_text
 from waypost._cli.client_calls import client_command
+from waypost._cli.enforcement import protection_lines
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
-from waypost._cli.secure import protection_lines
 from waypost._client.registry import core_of
 from waypost._net.host_port import join_host_port
 from waypost._protocol.health_checks import CheckState

@@ -7,6 +7,13 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.allow import MODES
 from waypost._cli.client_calls import run
+from waypost._cli.enforcement import (
+    BACK_S,
+    CONFIRM_S,
+    confirmed,
+    protection_lines,
+    report_confirmation,
+)
 from waypost._cli.options import (
     anyway_option,
     is_given,
@@ -14,11 +21,10 @@ from waypost._cli.options import (
     namespace_option,
     server_option,
 )
-from waypost._cli.terminal import echo
+from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access, request_protection
 from waypost._client.registry import core_of
-from waypost._protocol.access.call_grants import caller_text
-from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest
+from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.admin_wire import AccessRequest
 
 
@@ -57,6 +63,9 @@ def secure(
         waypost run prices --mtls -- CMD     # for each instance
         waypost secure prices                # show its callers
         waypost secure prices --enforce      # refuse those without --calls prices
+
+    With SERVICE, --enforce waits up to 15 s for the instances to confirm. If some do not, it names
+    them and exits with 5, and the setting stays.
     """
     if service is not None:
         wanted = ProtectionRequest(service, enforce if enforce or back else None, anyway)
@@ -96,26 +105,14 @@ async def _protect(server: str, namespace: str | None, request: ProtectionReques
     async with waypost.connect(server, namespace=namespace) as registry:
         service = await core_of(registry).full_name(request.service)
     state = await request_protection(server, msgspec.structs.replace(request, service=service))
-    summary, *callers = protection_lines(state)
+    if state.unconfirmed and request.is_enforced is not None:
+        if output.is_for_people():
+            warn("Waiting for the instances to confirm.")
+        timeout_s = CONFIRM_S if request.is_enforced else BACK_S
+        state = (await confirmed(server, [service], timeout_s)).get(service, state)
+    summary, *details = protection_lines(state)
     output.print_result(
-        state, f"Mutual TLS for {service} is {summary}", *(f"  {line}" for line in callers)
+        state, f"Mutual TLS for {service} is {summary}", *(f"  {line}" for line in details)
     )
-    return exits.OK
-
-
-def protection_lines(state: Protection) -> list[str]:
-    """Describe the state in one line, followed by a line for each caller."""
-    mode = "enforced" if state.is_enforced else "not enforced, so anyone can call it"
-    if state.is_enforced and (state.bypasses or state.unprotected):
-        mode += ", with a bypass"
-    total = state.protected + state.unprotected
-    counts = f"Instances with --mtls: {state.protected} of {total}"
-    summary = f"{mode}. {counts if total else 'No service with this name has an instance'}."
-    if state.bypasses:
-        summary += (
-            f" The program itself listens on port {', '.join(map(str, state.bypasses))}, where "
-            "callers are neither seen nor refused. Close that in your firewall."
-        )
-    if state.callers is None:
-        return [summary, "The token may not see callers and bypasses, which needs --operate."]
-    return [summary, *(caller_text(each, state.service) for each in state.callers)]
+    has_failed = request.is_enforced and not report_confirmation(service, state)
+    return exits.NOT_AS_WANTED if has_failed else exits.OK

@@ -14,6 +14,7 @@ from waypost._cli.apply import differences
 from waypost._cli.apply.files import Written, entry_text, line_text, read_configuration
 from waypost._cli.apply.tables import TABLES, table_of, values_of
 from waypost._cli.client_calls import default_namespace, run
+from waypost._cli.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._cli.options import (
     anyway_option,
     is_json_chosen,
@@ -61,6 +62,9 @@ def apply(path: Path, server: str, **options: Any) -> int | None:
     Each program in the files gets an identity that may register it and call its dependencies.
     The registry makes all changes or none, and a second run changes nothing. Running rollouts
     and the splits that you have set stay as they are. See docs/how-to/gitops.md.
+
+    If the command switches mtls = "enforced" on, it waits up to 15 s for the instances to confirm.
+    If some do not, it names them and exits with 5, and the changes stay.
     """
     return run(_send("apply", path, server, **options), f"apply {path}", server)
 
@@ -135,6 +139,12 @@ async def _send(
     if result.refusal:
         warn(result.refusal)
         return exits.REFUSED
+    if result.enforced:
+        warn(f"Waiting for the instances of {', '.join(result.enforced)} to confirm mutual TLS.")
+        states = await confirmed(server, result.enforced, CONFIRM_S)
+        results = [report_confirmation(each, states.get(each)) for each in result.enforced]
+        if not all(results):
+            return exits.NOT_AS_WANTED
     return exits.NOT_AS_WANTED if has_changes and action == "diff" else exits.OK
 
 

@@ -98,7 +98,7 @@ function mostUsed(dependencies) {
 }
 
 const mtlsText = (verdict) =>
-  ({ verified: t("verified", "已验证"), "no grant": t("no grant", "未授权"), refused: t("refused", "被拒绝") })[verdict];
+  ({ verified: t("verified", "已验证"), "no grant": t("no grant", "未授权"), revoked: t("revoked", "已吊销"), refused: t("refused", "被拒绝") })[verdict];
 
 function caption(focus, isExact, drawn, around, all) {
   if (!focus)

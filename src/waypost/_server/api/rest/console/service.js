@@ -66,6 +66,7 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
     explanation(now.details),
     // The problems of rollouts and splits appear in their cards, whose buttons must not move.
     !causeText(now.details.health) && problemList(now.details.problems.filter((each) => each.kind.startsWith("Service")), status),
+    problemList(now.details.problems.filter((each) => each.kind.startsWith("Mtls")), status),
     h("div.tiles", healthTile(now.details.health, traffic.current), trafficTiles(traffic.current)),
     h("div.stack.charted", caveats(traffic), await charts(traffic, releases, Number(minutes), versionTone)),
     spillOver,
@@ -82,21 +83,27 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
 
 const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
 
-function protectionLine({ service, is_enforced: isEnforced, unprotected, bypasses, callers }) {
-  const hasBypass = unprotected > 0 || bypasses?.length > 0;
+function protectionLine({ service, setting, is_enforced: isEnforced, unprotected, unconfirmed, outdated, unreported, bypasses, callers }) {
+  const hasBypass = bypasses?.length > 0;
   const names = (verdict) =>
     (callers ?? [])
       .filter((each) => each.verdict === verdict)
       .map((each) => each.name)
       .join(", ");
-  const [verified, ungranted, plaintext] = ["verified", "no grant", "plaintext"].map(names);
+  const [verified, ungranted, revoked, plaintext] = ["verified", "no grant", "revoked", "plaintext"].map(names);
   const sentences = [
-    !isEnforced && t("Mutual TLS is not enforced, so anyone can call.", "双向 TLS 未强制，任何人都可以调用。"),
+    setting === "enforced" && !isEnforced && t("Mutual TLS is set to enforced, but not confirmed.", "双向 TLS 已设为强制，但尚未得到确认。"),
+    setting !== "enforced" && unconfirmed.length > 0 && t("Mutual TLS is set to optional, but not confirmed.", "双向 TLS 已设为可选，但尚未得到确认。"),
+    setting !== "enforced" && unconfirmed.length === 0 && t("Mutual TLS is not enforced, so anyone can call.", "双向 TLS 未强制，任何人都可以调用。"),
     isEnforced && !hasBypass && t("Mutual TLS is enforced.", "双向 TLS 已强制。"),
     isEnforced && hasBypass && t("Mutual TLS is enforced, with a bypass.", "双向 TLS 已强制，但可被绕过。"),
     unprotected > 0 && t(`Instances without --mtls: ${unprotected}.`, `未使用 --mtls 的实例：${unprotected}。`),
-    bypasses?.length > 0 && t(`Unprotected ports: ${bypasses.join(", ")}.`, `未受保护的端口：${bypasses.join(", ")}。`),
+    unconfirmed.length > 0 && t(`Instances that have not confirmed: ${unconfirmed.join(", ")}.`, `尚未确认的实例：${unconfirmed.join(", ")}。`),
+    outdated.length > 0 && t(`Instances with an outdated list of callers: ${outdated.join(", ")}.`, `调用方列表已过时的实例：${outdated.join(", ")}。`),
+    unreported.length > 0 && t(`Instances that have not reported their callers: ${unreported.join(", ")}.`, `尚未上报调用方的实例：${unreported.join(", ")}。`),
+    hasBypass && t(`Unprotected ports: ${bypasses.join(", ")}.`, `未受保护的端口：${bypasses.join(", ")}。`),
     verified && t(`Verified callers: ${verified}.`, `已验证的调用方：${verified}。`),
+    revoked && t(`Callers with a revoked certificate: ${revoked}.`, `使用已吊销证书的调用方：${revoked}。`),
     plaintext && t(`Callers in plaintext: ${plaintext}.`, `明文调用方：${plaintext}。`),
   ];
   const missing = t(

@@ -1,0 +1,103 @@
+"""Waits until the instances have confirmed a change of mutual TLS, and describes the state."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from waypost._cli.terminal import warn
+from waypost._client.admin import request_protection
+from waypost._protocol.access.call_grants import caller_text
+from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest
+from waypost.errors import Unavailable
+from waypost.model import ServiceName
+from waypost.model._names import command_argument
+
+CONFIRM_S: Final = 15.0
+"""How long instances have to confirm. They poll every 2 s, and may have to change their node."""
+BACK_S: Final = 5.0
+"""How long ``--back`` waits. It is short, because an operator may need it during an outage."""
+_LOOK_S: Final = 0.25
+"""The pause between two requests, which adds little to the wait."""
+_NAMES_MAX: Final = 10
+"""The number of instances that a line names. The JSON has more."""
+
+
+async def confirmed(
+    server: str, services: Sequence[ServiceName], timeout_s: float
+) -> dict[ServiceName, Protection]:
+    """Return the latest states once all are confirmed, or else after the timeout.
+
+    A service is missing from the result if no node has responded.
+    """
+    states = dict[ServiceName, Protection]()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while waiting := [e for e in services if e not in states or states[e].unconfirmed]:
+                for service in waiting:
+                    with suppress(Unavailable):  # The nodes may be electing a leader.
+                        states[service] = await request_protection(
+                            server, ProtectionRequest(service)
+                        )
+                if any(each not in states or states[each].unconfirmed for each in waiting):
+                    await asyncio.sleep(_LOOK_S)
+    return states
+
+
+def report_confirmation(service: ServiceName, state: Protection | None) -> bool:
+    """Return True if a service's new enforcement is confirmed, or else print the reason."""
+    see = f"'waypost secure {command_argument(service)}'"
+    if state is None:
+        warn(f"The registry has not reported whether {service} is enforced. Run {see} to check.")
+    elif state.unconfirmed:
+        warn(
+            f"Mutual TLS for {service} is set to enforced, but these instances have not confirmed "
+            f"it, and may admit anyone: {_names(state.unconfirmed)}. The setting stays. Check that "
+            f"they run with --mtls and reach the registry, or stop them, and then run {see}. "
+            "An instance that was evicted counts for ten more minutes."
+        )
+    elif not state.is_enforced:
+        warn(
+            f"Another change has ended the enforcement of {service}. Run 'waypost audit' to see it."
+        )
+    return state is not None and state.is_enforced
+
+
+def protection_lines(state: Protection) -> list[str]:
+    """Describe the state in one line, followed by a line for each fault and each caller."""
+    if state.is_enforced:
+        mode = "enforced, with a bypass" if state.bypasses else "enforced"
+    elif state.unconfirmed:
+        mode = f"set to {state.setting}, but not confirmed"
+    else:
+        mode = "not enforced, so anyone can call it"
+    total = state.protected + state.unprotected
+    counts = f"Instances with --mtls: {state.protected} of {total}"
+    if not total:
+        counts = "No instance is registered under this name"
+    lines = [f"{mode}. {counts}."]
+    if state.bypasses:
+        lines[0] += (
+            f" The program itself listens on port {', '.join(map(str, state.bypasses))}, where "
+            "callers are neither seen nor refused. Close that in your firewall."
+        )
+    if state.unconfirmed:
+        risk = "admit anyone" if state.setting == "enforced" else "refuse callers"
+        lines.append(
+            f"Instances that have not confirmed, and may {risk}: {_names(state.unconfirmed)}."
+        )
+    if state.outdated:
+        lines.append(f"Instances with an outdated list of callers: {_names(state.outdated)}.")
+    if state.unreported:
+        lines.append(f"Instances that have not reported their callers: {_names(state.unreported)}.")
+    if state.is_expected and state.setting != "enforced":
+        lines.append(
+            "An instance's file has mtls = \"enforced\". Run 'waypost apply' with that file."
+        )
+    if state.callers is None:
+        return [*lines, "The token may not see callers and bypasses, which needs --operate."]
+    return [*lines, *(caller_text(each, state.service) for each in state.callers)]
+
+
+def _names(ids: Sequence[str]) -> str:
+    return ", ".join(ids[:_NAMES_MAX]) + (" and others" if len(ids) > _NAMES_MAX else "")
