@@ -86,7 +86,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_ended_identity_loses_its_connections[recreate]",
         "test_open_path_forwards_nothing_of_the_caller",
         "test_enforcement_waits_for_the_callers_and_can_end",
+        "test_access_log_has_each_connection",
+        "test_server_that_closes_needs_one_handshake_until_a_drain",
     ),
+    "system/security/test_source_address.py": (),
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),
     "system/console/test_login.py": ("test_viewer_sees_every_view_behind_a_proxy",),

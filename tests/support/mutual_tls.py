@@ -76,7 +76,7 @@ class Mesh(contextlib.ExitStack):
 
     def enforce(self, served: "Served") -> None:
         self.run("secure", served.service, "--enforce", "--anyway")
-        poll_until(lambda: b" 403 " in exchange(served.port), "plaintext is refused")
+        assert b" 403 " in exchange(served.port)
 
     def proxy(self, identity: str, upstream: str) -> int:
         """Start an outbound proxy, and return its port."""

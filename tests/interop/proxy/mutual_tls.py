@@ -1,13 +1,24 @@
 """Mutual TLS on three secured nodes, where the replicas and the callers have their own machines."""
 
+import json
+import random
 import re
+import shutil
+import subprocess
 import sys
+import tempfile
+import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import cycle, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+import psutil
 
 from tests.interop.proxy.scenarios import HERE, NODES, caller_command
 from tests.support.clients.xds import programs as xds
@@ -55,8 +66,8 @@ class Application:
         self.hosts = hosts
         self.registry = RaftRegistry(hosts, "near", NODES)
         self.registry.start()
-        grants = {name: ["--register", name] for name in SERVICES}
-        grants["web"] = [word for name in SERVICES for word in ("--calls", name)]
+        grants = {name: ["--register", name] for name in (*SERVICES, "db")}
+        grants["web"] = [word for name in grants for word in ("--calls", name)]
         self.tokens = {
             name: hosts.write_private(f"{name}.token", self.registry.allow(name, *options))
             for name, options in grants.items()
@@ -174,6 +185,71 @@ def switching(hosts: Hosts) -> None:
         app.restart(replica, has_mtls=False)
     assert app.readable_payloads() == set(PAYLOADS)
     print(sum(len(_lines(each)) for each in app.callers), "calls")
+
+
+def switching_with_faults(hosts: Hosts) -> None:
+    """Enforce and go back, while the processes pause for 2 s in turn and the leader is killed."""
+    commands, app = grpc_commands(hosts.directory), Application(hosts)
+    redis = installed("redis-server", "redis-server"), "--bind", "HOST", "--protected-mode", "no"
+    replicas = [
+        _prices("one"),
+        _prices("two"),
+        Replica("catalog", "one", 3550, tuple(commands["go"])),
+        Replica("catalog", "two", 3550, tuple(commands["node"])),
+        Replica("cache", "one", 6379, (*redis, "--save", "")),
+        Replica("db", "two", 5432, _postgres(hosts), ("--stop-signal", "INT")),
+    ]
+    for replica in replicas:
+        app.restart(replica, has_mtls=True)
+    urls = {"CACHE_URL": "redis://cache.waypost", "DB_URL": "postgresql://postgres@db.waypost"}
+    app.call(*PROGRAMS, "http", "catalog.waypost", "redis", "postgres", **urls)
+    app.call(*PROGRAMS, "$CATALOG_ADDR", CATALOG_ADDR="catalog.waypost:3550")
+    app.call(*caller_command("go"), ORDERS_URL="http://prices.waypost/")
+    app.expect_calls(10)
+    registry, has_ended = app.registry, threading.Event()
+
+    def pause_in_turn() -> None:
+        for process in takewhile(lambda _: not has_ended.wait(0.5), cycle(processes)):
+            family = [parent := psutil.Process(process.pid), *parent.children(recursive=True)]
+            for action in psutil.Process.suspend, psutil.Process.resume:
+                for each in family:
+                    with suppress(psutil.NoSuchProcess):
+                        action(each)
+                time.sleep(2 if action is psutil.Process.suspend else 0)
+
+    processes = [*app.replicas.values(), *app.callers]
+    with ThreadPoolExecutor() as threads:
+        pausing = threads.submit(pause_in_turn)
+        try:
+            for option in ("--enforce", "--back") * 2:
+                for service in "prices", "catalog", "cache", "db":
+                    leader = wait_for(registry.leader, "there is a leader")
+                    others = ",".join(hosts.ips[name] for name in NODES if name != leader)
+                    login = re.sub("@.*#", f"@{others}#", registry.admin)
+                    switch = threads.submit(hosts.run, "secure", service, option, server=login)
+                    time.sleep(random.uniform(0, 2))
+                    registry.nodes[leader].kill()
+                    assert json.loads(switch.result())["is_enforced"] == (option == "--enforce")
+                    registry.nodes[leader].start()
+                    wait_for(partial(hosts.is_ready, leader), "the node is ready")
+                app.expect_calls(10)
+        finally:
+            has_ended.set()
+        pausing.result()
+    app.expect_calls(10)
+    print(dict(Counter(line.split()[0] for each in app.callers for line in _lines(each))))
+
+
+def _postgres(hosts: Hosts) -> tuple[str, ...]:
+    """Create a database, and return its command. PostgreSQL refuses to run as root."""
+    programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
+    nobody = "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"
+    data = hosts.enter_context(tempfile.TemporaryDirectory())
+    shutil.chown(data, 65534)
+    initdb = programs / "initdb", "-D", data, "-U", "postgres", "--no-sync"
+    subprocess.run([*nobody, *initdb], check=True, capture_output=True, cwd=data)
+    Path(data, "pg_hba.conf").write_text("host all all samehost trust\n")
+    return *nobody, str(programs / "postgres"), "-D", data, "-h", "HOST", "-k", data
 
 
 def time_passes(hosts: Hosts) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import select
+import subprocess
 import sys
 import threading
 from collections.abc import Callable
@@ -41,6 +42,13 @@ def echo() -> str:
         return "ok" if client.echo("redis-payload") == b"redis-payload" else "wrong"
 
 
+def query() -> str:
+    """Open a connection for one query, as Django does."""
+    command = "psql", "-XAtc", "SELECT 'ok'", os.environ["DB_URL"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    return done.stdout + done.stderr
+
+
 def repeat(name: str, call: Callable[[], str]) -> None:
     for _ in range(_CALLS_MAX):
         try:
@@ -52,9 +60,10 @@ def repeat(name: str, call: Callable[[], str]) -> None:
 
 
 def main() -> None:
-    """Call each argument, which is "http", "redis" or the address of a gRPC server."""
+    """Call each argument, which is "http", "redis", "postgres" or the address of a gRPC server."""
     for name in sys.argv[1:]:
-        call = {"http": post, "redis": echo}.get(name) or grpc_caller(name)
+        calls = {"http": post, "redis": echo, "postgres": query}
+        call = calls.get(name) or grpc_caller(os.path.expandvars(name))
         threading.Thread(target=repeat, args=(name, call)).start()
 
 

@@ -42,5 +42,10 @@ def test_mutual_tls_is_switched_on_and_off_without_a_failed_call(tmp_path: Path)
     run("switching", tmp_path, mutual_tls)
 
 
+def test_switch_loses_no_call_while_processes_pause_and_leaders_die(tmp_path: Path) -> None:
+    mutual_tls.grpc_commands(tmp_path)
+    run("switching_with_faults", tmp_path, mutual_tls)
+
+
 def test_mutual_tls_survives_renewals_a_rotation_a_restore_and_an_outage(tmp_path: Path) -> None:
     run("time_passes", tmp_path, mutual_tls)

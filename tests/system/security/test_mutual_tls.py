@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import socket
 import ssl
 import threading
@@ -13,17 +14,22 @@ from pathlib import Path
 import grpc
 import httpx2
 import msgspec
+import psutil
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
+import waypost
 from tests.support.mutual_tls import DAY, PROGRAM, Mesh, Served, exchange, forged, presenting
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._client.consumer.certificate import Certificate
+from waypost._client.settings.arguments import InboundMeta
 from waypost._net.tls import load_chain
 from waypost._protocol.access import certificates
 from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.access.mutual_tls import SPARE_S
 from waypost._server.pki.cluster_secret import ClusterSecret
+from waypost.model import MTLS_KEY
 
 pytestmark = pytest.mark.xdist_group("mutual TLS")
 
@@ -320,27 +326,29 @@ def test_rotation_with_an_overlap_keeps_the_certificate(mesh: Mesh, orders: Serv
 def test_caller_accepts_only_the_certificate_of_the_service(mesh: Mesh, serves: str) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_chain(context, *forged(secret_of(mesh).services_key, "orders", "1", serves=serves))
-    received: list[bytes] = []
+    received: list[bool] = []
 
     def serve(listener: socket.socket) -> None:
         while True:
             try:
                 with context.wrap_socket(listener.accept()[0], server_side=True) as sock:
-                    sock.sendall(b"200\n")
-                    received.append(sock.recv(4))
+                    sock.sendall(b"\0\0\0\4" + b"200\n")  # This is a frame for the proxy.
+                    received.append(b"POST" in sock.recv(8))
             except OSError:
                 if listener.fileno() < 0:
                     return
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=serve, args=(listener,), daemon=True).start()
-        where = "--id", "a", "--host", "127.0.0.1", "--port", str(listener.getsockname()[1])
-        mesh.run("register", "victim", *where, "--ttl", "0", "--meta", "waypost-mtls=1")
+        with waypost.connect(mesh.logins["admin"], cache_dir=None) as registry:
+            host, port = listener.getsockname()
+            meta = InboundMeta({MTLS_KEY: "1"})
+            registry.register("victim", id="a", host=host, port=port, ttl=0, meta=meta)
         for adapter in "requests", "unverified", "urllib", "httpx", "aiohttp":
             mesh.python("web", f"URL = 'http://victim.waypost/'\n{ADAPTERS[adapter]}")
         post(mesh.proxy("web", "victim"))
 
-    assert received == [b"POST"] * 6 * (serves == "victim")
+    assert received == [True] * 6 * (serves == "victim")
 
 
 # Open paths and checks
@@ -396,7 +404,67 @@ def test_enforcement_waits_for_the_callers_and_can_end(mesh: Mesh) -> None:
     assert "enforces mutual TLS. Start it with 'waypost run --mtls'" in plain.err
 
     mesh.run("secure", "stock", "--back")
-    poll_until(lambda: post(served.port).status_code == 200, "plaintext is admitted again")
+    assert post(served.port).status_code == 200
+
+
+@pytest.mark.parametrize("command", ["secure", "apply"])
+def test_enforcement_fails_without_a_confirmation_but_stays(mesh: Mesh, command: str) -> None:
+    served = mesh.serve(name := f"frozen-{command}", "--id", "one")
+    (file := mesh.directory / f"{name}.toml").write_text(f'services.{name}.mtls = "enforced"')
+    arguments = (name, "--enforce") if command == "secure" else (str(file),)
+    served.process.send_signal(signal.SIGSTOP)
+
+    result = mesh.attempt(command, *arguments, "--anyway")
+
+    assert (result.code, "may admit anyone: one." in result.err) == (5, True), result
+    shown = mesh.cli.show("describe", name, server=mesh.logins["admin"]).out
+    assert "set to enforced, but not confirmed" in shown
+    served.process.send_signal(signal.SIGCONT)
+    poll_until(lambda: mesh.state(name)["is_enforced"], "the instance confirms")
+    assert post(served.port).status_code == 403
+
+    served.process.send_signal(signal.SIGSTOP)
+    assert json.loads(mesh.run("secure", name, "--back"))["unconfirmed"] == ["one"]
+
+
+def test_access_log_has_each_connection(mesh: Mesh) -> None:
+    served = enforced(mesh, "logged", "--access-log", "--open", "/metrics")
+
+    for port in mesh.proxy("web", "logged"), mesh.proxy("monitor", "logged"), served.port:
+        post(port)
+    exchange(served.port, b"GET /metrics HTTP/1.1\r\n\r\n")
+    exchange(served.port, context=presenting())
+
+    for result, identity, verdict in (
+        ("admitted", "web", "verified"),
+        ("refused", "monitor", "no-grant"),
+        ("refused", "-", "plaintext"),
+        ("admitted", "-", "open-path"),
+        ("refused", "-", "failed-handshake"),
+    ):
+        line = f"Z logged {result} identity={identity} address=127.0.0.1 verdict={verdict}\n"
+        served.process.wait_for_stderr(line)
+
+
+def test_server_that_closes_needs_one_handshake_until_a_drain(mesh: Mesh) -> None:
+    served = mesh.serve("closing", "--id", "one")
+    port = mesh.proxy("web", "closing")
+
+    def connections() -> set[int]:
+        return {
+            each.laddr.port
+            for each in psutil.net_connections("tcp")
+            if each.raddr and each.raddr.port == served.port and each.status == "ESTABLISHED"
+        }
+
+    seen = set[int]()
+    for _ in range(20):
+        assert httpx2.get(f"http://127.0.0.1:{port}/early").status_code == 413
+        seen |= connections()
+    assert 0 < len(seen) < 10
+
+    mesh.run("drain", "closing", "one")
+    poll_until(lambda: not connections(), "the spares close", timeout_s=SPARE_S / 2)
 
 
 def test_probes_and_scrapes_do_not_delay_enforcement(mesh: Mesh) -> None:
@@ -420,8 +488,9 @@ def test_caller_of_an_enforced_service_never_uses_plaintext(mesh: Mesh) -> None:
     assert post(port).status_code == 200
     assert "runs without --mtls" in mesh.attempt("secure", "legacy", "--enforce").err
 
-    mesh.run("secure", "legacy", "--enforce", "--anyway")
+    result = mesh.attempt("secure", "legacy", "--enforce", "--anyway")
 
+    assert (result.code, json.loads(result.out)["is_enforced"]) == (5, False)
     poll_until(lambda: "enforces mutual TLS" in post(port).text, "the proxy avoids the instance")
 
 
