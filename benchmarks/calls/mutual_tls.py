@@ -38,7 +38,6 @@ def _proxies(deployment: Deployment, processes: Processes, rounds: int) -> Itera
 
     def cpu_us(port: int, *pids: int, closes: bool = False) -> float:
         before_ns = sum(map(processor_ns, pids))
-        # With several connections, many handshakes would be unfinished at the end.
         shape = (1, "--header", "Connection: close") if closes else (proxy.CONNECTIONS,)
         requests, _ = proxy.load("127.0.0.1", port, *shape)
         return (sum(map(processor_ns, pids)) - before_ns) / 1000 / requests
