@@ -261,9 +261,11 @@ def time_passes(hosts: Hosts) -> None:
     def advance(days: int) -> None:
         nonlocal day
         day += days
-        for machine in "one", "two", "web", *NODES:
-            hosts.set_clock(machine, day * DAY_S + skews_s.get(machine, 0))
-        time.sleep(1.5)  # libfaketime reads the file once per second.
+        # The nodes come last, so that no certificate is from a peer's future.
+        for machines in ("one", "two", "web"), NODES:
+            for machine in machines:
+                hosts.set_clock(machine, day * DAY_S + skews_s.get(machine, 0))
+            time.sleep(1.5)  # libfaketime reads the file once per second.
 
     def start_callers() -> None:
         app.call(*PROGRAMS, "http")

@@ -22,6 +22,8 @@ SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}, "LeasesExpiring": {"ServiceDe
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
 WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"}
 """The kinds whose alerts do not select a metric by its label ``kind``."""
+NOT_ABOUT_THE_CLUSTER = {*WITH_OWN_METRIC, "LoginFailing", "MtlsUnconfirmed", "MtlsNotEnforced"}
+"""The errors that the web console shows without its banner."""
 RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
 
 
@@ -99,7 +101,7 @@ def test_failure_turns_every_signal_red_until_it_is_repaired(
     poll_until(alerts_are(lab, incidental | SIDE_EFFECTS.get(kind, set()), kind))
     page.set_extra_http_headers(lab.headers)
     page.goto(f"http://{node.http}/")
-    if severity == "warning" or kind in {*WITH_OWN_METRIC, "LoginFailing"}:
+    if severity == "warning" or kind in NOT_ABOUT_THE_CLUSTER:
         expect(shown).to_have_class("verdict warn" if severity == "warning" else "verdict bad")
         expect(page.locator("#alarm")).to_be_empty()
     else:
