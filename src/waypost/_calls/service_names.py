@@ -12,6 +12,7 @@
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import cached_property, partial
 from math import inf
 from time import monotonic
@@ -24,6 +25,7 @@ from waypost._client.consumer.service import LiveService
 from waypost._client.settings.lanes import Mark, own_lane
 from waypost._os.client_thread import client_loop_of
 from waypost._protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
+from waypost.errors import Unavailable
 
 SUFFIX: Final = ".waypost"
 LITERAL: Final = "/"
@@ -164,12 +166,20 @@ class ServiceNames(ABC):
             route.look("" if self._is_explicit(host) else host)
         if (actual := self.candidates(host)) != assumed:
             return self._look(host, self.route_to(*actual[0]), actual, lane)
-        for candidate in () if route.service.records or route.has_had_instances else actual[1:]:
-            if _must_look(tagged := self.route_to(*candidate)):
+        if route.service.records or route.has_had_instances or not actual[1:]:
+            return self._decide(host, route, lane)
+        readings = [route]
+        for candidate in actual[1:]:
+            readings.append(tagged := self.route_to(*candidate))
+            if _must_look(tagged):
                 tagged.look("")
             if tagged.service.records:
-                return self._decide(host, tagged, lane)
-        return self._decide(host, route, lane)
+                break
+        # Without any instance, the first label is taken for a tag, as in a file's upstreams.
+        chosen = max((readings[1], *readings), key=_likelihood)
+        for each in readings:
+            _set_guess(each, is_guess=each is not chosen)
+        return self._decide(host, chosen, lane)
 
     def _find_by_port(self, host: str, port: int) -> Route | None:
         """Return the route for a short name with a port, such as ``search:9200``. This blocks."""
@@ -218,12 +228,24 @@ class ServiceNames(ABC):
     def _decide(self, host: str, route: Route, lane: str = "") -> Route | None:
         if route.service.records or route.has_had_instances:
             route.has_had_instances = True
+            _set_guess(route, is_guess=False)
             self.routes[host] = route
             if route.service.is_released:  # The client thread has just released the service.
                 self.routes.pop(host, None)
             return route
         is_service = self._is_explicit(host) or lane in route.service.lanes
         return route if is_service or not route.is_host else None
+
+
+def _likelihood(route: Route) -> tuple[bool, bool]:
+    """Prefer a reading that has instances, and then one whose instances only lack the tag."""
+    return bool(route.service.records), bool(route.service.live_view.view.records)
+
+
+def _set_guess(route: Route, *, is_guess: bool) -> None:
+    if (view := route.service.live_view).is_guess != is_guess:
+        with suppress(Unavailable):  # The client may be closed.
+            client_loop_of(route.service).soon(partial(view.set_guess, is_guess))
 
 
 def _must_look(route: Route) -> bool:

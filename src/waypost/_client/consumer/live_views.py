@@ -147,6 +147,8 @@ class LiveView:
         self.is_postponed = False
         """Whether a refresh is scheduled only for changes that all pools have postponed."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
+        self.is_guess = False
+        """Whether the service is only a reading of a host name, which the client does not call."""
         self.is_choice_wanted = False
         """Whether the web console has requested a report on the next load-balancing decision."""
         self.error: WaypostError | None = None
@@ -338,7 +340,7 @@ class LiveView:
             self.service,
             since,
             weights=True,
-            consumer=own_name(self._views.namespace.name),
+            consumer="" if self.is_guess else own_name(self._views.namespace.name),
             holds_other_sites=ages_ms is not None,
             site_ages_ms=ages_ms,
             since_age_ms=max(1, time.time_ns() // 1_000_000 - self._as_of_ms) if since else 0,
@@ -463,6 +465,14 @@ class LiveView:
         self._unwatch()
         self._waiting_since = asyncio.get_running_loop().time()
         self.begin()
+
+    def set_guess(self, is_guess: bool) -> None:
+        """Change ``is_guess``, and renew the watch, which tells the registry of its consumer."""
+        if is_guess != self.is_guess:
+            self.is_guess = is_guess
+            if self.watch_id:
+                self._unwatch()
+                self.begin()
 
     def _unwatch(self) -> None:
         self._views.by_id.pop(self.watch_id, None)
