@@ -34,6 +34,7 @@ from waypost._os.safe_logging import SafeLogger
 from waypost._os.tasks import cancel_and_wait, start_task, wait_for_event
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
+from waypost._serving.check_log import log_checks
 from waypost._serving.messages import InFlight
 from waypost._serving.ready_port import ReadyPort
 from waypost._serving.settings import WARN_S, InstanceSettings
@@ -162,6 +163,7 @@ class Lifecycle:
         self._wanted: dict[str, Any] = {}
         self._updating = asyncio.Lock()
         self._following: asyncio.Task[None] | None = None
+        self._check_log: asyncio.Task[None] | None = None
         self._draining: asyncio.Task[None] | None = None
         self._ready_port: ReadyPort | None = None
         self._ending: Ending | None = None
@@ -258,6 +260,10 @@ class Lifecycle:
             if self._following is None:
                 follow = partial(self._follow_readiness, self._core, registration)
                 self._following = start_task("readiness", follow)
+            if self._check_log is None and (checks := server.settings.get("checks")):
+                interval_s = min(each.interval for each in checks)
+                log_changes = partial(log_checks, self._core, registration, interval_s)
+                self._check_log = start_task("check log", log_changes)
 
     async def _apply(self, settings: InstanceSettings, listening: Listening) -> None:
         """Register the instance, or change it if its settings or its address have changed."""
@@ -387,6 +393,9 @@ class Lifecycle:
 
     async def _leave(self) -> None:
         self._stop_following()
+        if self._check_log is not None:
+            self._check_log.cancel()
+            self._check_log = None
         if (core := self._core) is None:
             return
         if self._ending == "disconnect":

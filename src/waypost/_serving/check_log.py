@@ -1,0 +1,38 @@
+"""Logs when an instance's health check fails and recovers, which only the registry knows."""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from waypost._client.core import ClientCore
+from waypost._client.provider.registration import Registration
+from waypost._client.registry import Registry
+from waypost._client.settings.namespace import verbatim
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.routing.readiness import ReadyRequest
+from waypost.errors import WaypostError
+
+log = SafeLogger("waypost.integrations")
+
+_OUTPUT_CHARS_MAX: Final = 300
+"""The length of a logged reason. The output of a check can be a whole page."""
+
+
+async def log_checks(core: ClientCore, registration: Registration, interval_s: float) -> None:
+    """Poll as often as the checks run. A watch would send all of the service's changes."""
+    is_failing = False
+    while True:
+        await asyncio.sleep(interval_s)
+        instance = registration.instance
+        service, name = verbatim(instance.service), f"{instance.service}/{instance.id}"
+        with suppress(WaypostError):  # The client logs an outage itself.
+            state = (await core.readiness(ReadyRequest(service, instance=instance.id))).state
+            if is_failing and state in ("ready", "canary"):
+                is_failing = False
+                log.announce(f"The health checks of {name} pass again.")
+            elif state == "unhealthy" and not is_failing:
+                # A check that has not run yet is critical too, but has no output.
+                for each in (await Registry(core).checks(service)).checks:
+                    if each.id == instance.id and each.status == "critical" and each.output:
+                        is_failing, why = True, each.output[:_OUTPUT_CHARS_MAX]
+                        log.warning("The health check %r of %s fails: %s", each.check.id, name, why)
