@@ -15,6 +15,7 @@ from waypost._cli.options import (
     namespace_option,
     with_options,
 )
+from waypost._cli.terminal import warn
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     ACCESS_LOG_VARIABLE,
@@ -127,6 +128,8 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
                 service=each.host,
                 scheme=each.scheme,
             )
+            if each.warning:
+                warn(each.warning)
         notify_systemd("READY=1")
         await asyncio.wrap_future(server.ended)
 

@@ -73,10 +73,33 @@ def test_proxy_listens_only_on_loopback() -> None:
         assert listener.getsockname()[0] == "127.0.0.1"
 
 
-def test_local_ports_are_exempt_from_a_company_proxy() -> None:
-    env = {"HTTP_PROXY": "http://proxy.invalid", "NO_PROXY": "a"}
+@pytest.mark.parametrize("name", ["HTTP_PROXY", "https_proxy", "grpc_proxy", "ALL_PROXY"])
+def test_local_ports_are_exempt_from_a_company_proxy(name: str) -> None:
+    env, local = {name: "http://proxy.invalid", "NO_PROXY": "a"}, "127.0.0.1,localhost"
 
-    assert loopback_exemptions(env) == dict.fromkeys(
-        ("no_proxy", "NO_PROXY"), "a,127.0.0.1,localhost"
-    )
-    assert loopback_exemptions({}) == loopback_exemptions(env | {"NO_PROXY": "*"}) == {}
+    assert loopback_exemptions(env) == dict.fromkeys(("no_proxy", "NO_PROXY"), f"a,{local}")
+    assert loopback_exemptions(env | {"no_grpc_proxy": "b"})["no_grpc_proxy"] == f"b,{local}"
+    assert loopback_exemptions(env | {"NO_PROXY": "*"}) == {"no_grpc_proxy": local}
+    assert not loopback_exemptions({})
+
+
+@pytest.mark.parametrize(
+    ("url", "remedy"),
+    [
+        ("mongodb://db.waypost/shop", "directConnection=true"),
+        ("mongodb://db.waypost/shop?directConnection=true", ""),
+        ("nats://queue.waypost", "--no_advertise"),
+        ("redis+sentinel://cache.waypost", "redis://"),
+        ("redis://cache.waypost", ""),
+    ],
+)
+def test_driver_that_can_bypass_the_proxy_gets_a_warning(url: str, remedy: str) -> None:
+    _, (upstream,) = open_in_variable("URL", {"URL": url})
+    upstream.sockets[0].close()
+
+    assert remedy in upstream.warning if remedy else not upstream.warning
+
+
+def test_scheme_that_needs_dns_is_refused() -> None:
+    with pytest.raises(Invalid, match="Write mongodb:// instead"):
+        open_in_variable("URL", {"URL": "mongodb+srv://db.waypost/shop"})

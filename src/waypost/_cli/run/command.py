@@ -24,6 +24,7 @@ from waypost._cli.proxy import access_log_variables, announcement, serving
 from waypost._cli.run.register import settings_of
 from waypost._cli.run.supervisor import die_of, fork_supervisor
 from waypost._cli.run_options import HELP_GROUPS, run_options
+from waypost._cli.terminal import warn
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     LANE_VARIABLE,
@@ -188,6 +189,8 @@ def run(
         env |= program.expanded_env(os.environ | env)
         env["PYTHONPATH"] = python_path(env["PYTHONPATH"])
         command = program.expanded_command(os.environ | env)
+    if upstreams:
+        env |= loopback_exemptions(os.environ | env)
     launch = _Launch(command, env, program and program.directory)
     if settings is None:
         follow = _start_caller(launch, sockets)
@@ -250,7 +253,6 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
         require_proxy()
         if lane := env.get(LANE_VARIABLE) or os.environ.get(LANE_VARIABLE):
             validate_lane(lane)
-        env |= loopback_exemptions(os.environ)
     waiting = list(dict.fromkeys(texts))
     while waiting:
         text, known = waiting.pop(0), os.environ | env
@@ -271,6 +273,8 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
     for each in upstreams:
         with suppress(OSError):
             click.echo(announcement(each), err=True)
+        if each.warning:
+            warn(each.warning)
     return upstreams
 
 

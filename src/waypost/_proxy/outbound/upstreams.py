@@ -13,6 +13,7 @@ from waypost._net.host_port import join_host_port
 from waypost._net.os_errors import failure_reason
 from waypost._protocol.calls.destinations import full_host_of
 from waypost._protocol.calls.service_hosts import parse_service_host
+from waypost._proxy.outbound.drivers import bypass_warning, refuse_unusable
 from waypost.errors import Invalid
 from waypost.model import validate_service
 
@@ -31,6 +32,8 @@ _IN_VARIABLE: Final = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 """Matches a service's host in a URL, or in ``a.waypost:9092,b:9092`` or ``dns:///a.waypost:80``."""
+_PROXY_VARIABLES: Final = "http_proxy", "https_proxy", "grpc_proxy", "all_proxy"
+"""gRPC uses the proxy for HTTPS even for a channel without TLS."""
 _IN_QUERY: Final = re.compile(r"://[^?]*\?\S*=$")
 
 
@@ -44,6 +47,8 @@ class Upstream(NamedTuple):
     port: int | None
     """The port in the user's URL, which selects one of an instance's ports."""
     sockets: list[socket.socket]
+    warning: str = ""
+    """The risk that the caller's driver bypasses the proxy, or ""."""
 
     @property
     def is_http(self) -> bool:
@@ -72,11 +77,12 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
         validate_service(host)
         host = full_host_of(host)
     validate_host(host)
+    refuse_unusable(scheme := match["scheme"] or "http")
     port = int(match["port"])
     # Many clients try IPv6 first for "localhost", and some try nothing else.
     addresses = [address, "::1"] if address == LOOPBACK and port and _has_ipv6() else [address]
     sockets = [_listen(each, port) for each in addresses]
-    return Upstream(match["scheme"] or "http", host, None, sockets)
+    return Upstream(scheme, host, None, sockets, bypass_warning(scheme, host))
 
 
 def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstream]]:
@@ -93,7 +99,8 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
             return match[0]
         scheme, port = (match["scheme"] or "").lower(), int(match["port"] or 0) or None
         validate_host(host := match["host"].lower())
-        upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)]))
+        warning = bypass_warning(scheme, host, value)
+        upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)], warning))
         prefix = match["scheme"] and f"{_LOCAL_SCHEMES.get(scheme, match['scheme'])}://"
         return f"{prefix or ''}{match['user'] or ''}{upstream.address}"
 
@@ -123,8 +130,9 @@ def open_in_pair(
             field="upstream",
         )
     validate_host(host := match["host"].lower())
-    scheme, listener = (match["scheme"] or "").lower(), _listen(LOOPBACK, 0)
-    upstream = Upstream(scheme, host, int(env[port_name]) or None, [listener])
+    refuse_unusable(scheme := (match["scheme"] or "").lower())
+    port, listener = int(env[port_name]) or None, _listen(LOOPBACK, 0)
+    upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host))
     return LOOPBACK, str(listener.getsockname()[1]), upstream
 
 
@@ -141,20 +149,22 @@ def _addresses_in(value: str) -> list[re.Match[str]]:
         # For a host that stands alone, the program gets the port from elsewhere.
         may_have_port = match["scheme"] or match["port"] or (found and before.endswith(","))
         if may_have_port and not _IN_QUERY.search(before):
+            refuse_unusable((match["scheme"] or "").lower())
             found.append(match)
     return found
 
 
 def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that keep calls to the local ports away from a company's proxy."""
-    if not any(env.get(each) or env.get(each.upper()) for each in ("http_proxy", "all_proxy")):
+    if not any(env.get(each) or env.get(each.upper()) for each in _PROXY_VARIABLES):
         return {}
     lower, upper = env.get("no_proxy", ""), env.get("NO_PROXY", "")
-    return {
-        name: f"{hosts},{LOOPBACK},localhost".lstrip(",")
-        for name, hosts in {"no_proxy": lower or upper, "NO_PROXY": upper or lower}.items()
-        if hosts != "*"
-    }
+    exempt = {"no_proxy": lower or upper, "NO_PROXY": upper or lower}
+    exempt = {name: hosts for name, hosts in exempt.items() if hosts != "*"}
+    # gRPC prefers this variable, and does not know the wildcard.
+    if "no_grpc_proxy" in env or "no_proxy" not in exempt:
+        exempt["no_grpc_proxy"] = env.get("no_grpc_proxy", "")
+    return {name: f"{hosts},{LOOPBACK},localhost".lstrip(",") for name, hosts in exempt.items()}
 
 
 def validate_host(host: str) -> str:
