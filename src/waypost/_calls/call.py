@@ -11,7 +11,7 @@ microsecond. A successful first attempt therefore avoids function calls where it
 
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
@@ -29,6 +29,7 @@ from waypost._balance.retries import (
     FailureKind,
     Return,
 )
+from waypost._balance.shares import NEVER
 from waypost._calls import access_log
 from waypost._calls.balancer import CallRouter
 from waypost._calls.failover import Failover, Step
@@ -61,7 +62,7 @@ from waypost._protocol.reports.statuses import (
     TIMEOUT,
     status_of_http,
 )
-from waypost._protocol.reports.traffic import PATIENCE_S
+from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import Instance
 from waypost.model._names import split_lane
@@ -103,6 +104,7 @@ class BalancedCall(ABC, Generic[_R]):
     needs_finish = True
     """Whether ``finish`` has any work to do."""
     tried: tuple[str, ...] = ()
+    _long_poll_until_s = 0.0
     _failover: Failover | None = None
     _report: CallReport | None = None
     _entry: access_log.AccessEntry | None = None
@@ -258,10 +260,24 @@ class BalancedCall(ABC, Generic[_R]):
         if self._report is not None:
             self._report.gave_up = why
         if isinstance(self._result, Exception) and self.route.service.is_ready:
-            # The caller's own code does not show the limits that the service has set.
-            values, names = self.settings.values, ("attempt_timeout", "deadline", "wait")
-            limits = "".join(f" The setting {n} is {values[n]:g} s." for n in names if values[n])
-            self._result.add_note(f"Waypost made no further attempt, because {why}.{limits}")
+            notes = " ".join(self._notes_on_settings())
+            self._result.add_note(
+                f"Waypost made no further attempt, because {why}. {notes}".strip()
+            )
+
+    def _notes_on_settings(self) -> Iterator[str]:
+        """Name the settings that have played a part, which the caller's own code does not show."""
+        settings, state, service = self.settings, self.failover.state, self.route.service
+        has_timed_out = monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s
+        for name, has_applied in {
+            "attempt_timeout": any(each.kind == "attempt_timeout" for each in state.failures),
+            "deadline": has_timed_out,
+            "wait": state.waited_s > 0,
+        }.items():
+            if has_applied:
+                yield f"The setting {name} is {settings.values[name]:g} s."
+        if service.pool.emptied_ns == -NEVER and not (self.tried or state.waited_s):
+            yield "To wait for a service's first instance, set wait in its call settings."
 
     def limit_to_time_left(self) -> None:
         left_s = self.ends_s - monotonic()
@@ -317,6 +333,11 @@ class BalancedCall(ABC, Generic[_R]):
         half_s = (self.ends_s - self.began_s) / 2
         return CONNECT_S if half_s >= CONNECT_S else max(half_s, _CONNECT_S_MIN)
 
+    def note_deadline(self, timeout_s: float) -> None:
+        """Record the deadline that the request itself states, as a long poll does."""
+        if timeout_s < inf:
+            self._long_poll_until_s = self.began_s + LONG_POLL_SHARE * timeout_s
+
     def forbid_resend(self) -> None:
         """Record that the body has become too large to keep for another attempt."""
         self.can_resend = self.is_idempotent = self.failover.state.is_idempotent = False
@@ -332,7 +353,7 @@ class BalancedCall(ABC, Generic[_R]):
             self._report.attempts.append(AttemptReport(service.pool.explain(endpoint)))
         if self._entry is not None:
             self._entry.begin(endpoint.instance)
-        return service.begin(endpoint, self.is_timed)
+        return service.begin(endpoint, self.is_timed, self._long_poll_until_s)
 
     def end(
         self,
@@ -448,8 +469,7 @@ class BalancedCall(ABC, Generic[_R]):
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         """Record the exception that an attempt raised, and return the next step."""
         if not isinstance(error, Exception):
-            self.end(started, None, CANCELED, "abandoned")
-            self.is_unharmed = monotonic() - self.began_s < PATIENCE_S
+            self.abandon(started)
         elif has_mutual_tls(started.instance) and _has_cause(error, _is_refused_certificate):
             error.add_note(f"A certificate for mutual TLS was refused. {CHECK_CLOCKS}")
             # TLS 1.3 shows that refusal only after the request was written, but nobody has read it.
@@ -468,6 +488,11 @@ class BalancedCall(ABC, Generic[_R]):
             self.is_unharmed = True
         self._result = error
         return _ENDED_BY_CALLER
+
+    def abandon(self, started: StartedCall, outcome: Outcome | None = None) -> None:
+        """End the call, because the caller has stopped waiting. The pool learns the ``outcome``."""
+        self.end(started, outcome, CANCELED, "abandoned")
+        self.is_unharmed = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
 
     def kind_of(self, error: Exception, outcome: Outcome, elapsed_s: float) -> FailureKind:
         if outcome == "failed_before_sending":

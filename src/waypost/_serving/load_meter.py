@@ -25,7 +25,16 @@ from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
 from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED, FAILURES
-from waypost._protocol.reports.tally import FAILED, OVERDUE, AttemptKey, RouteKey, Tally, bucket_for
+from waypost._protocol.reports.tally import (
+    FAILED,
+    LONG_POLL,
+    OVERDUE,
+    AttemptKey,
+    RouteKey,
+    Tally,
+    bucket_for,
+    long_poll_status,
+)
 from waypost._protocol.reports.traffic import OVERDUE_S, bucket_of
 from waypost._serving.messages import InFlight
 from waypost._serving.request_kinds import RequestKind
@@ -135,6 +144,7 @@ class MeasuredRequest:
         responded_ns: The time at which the response began, if it has.
         has_response: Whether ``respond`` has been called.
         phase: How the request counts as load. "unweighed" is an open request that adds no load.
+        long_poll_until_ns: The time until which it may be a long poll. See ``LONG_POLL_SHARE``.
     """
 
     __slots__ = (
@@ -149,6 +159,7 @@ class MeasuredRequest:
         "_tally",
         "began_ns",
         "has_response",
+        "long_poll_until_ns",
         "phase",
         "responded_ns",
     )
@@ -164,6 +175,7 @@ class MeasuredRequest:
         self._stream_key: AttemptKey | None = None
         self.has_response = self._is_overdue = False
         self.responded_ns: int | None = None
+        self.long_poll_until_ns = 0
         self.began_ns = now_ns = monotonic_ns()
         self._tally = None if kind == "probe" else meter.tally
         meter.running.add(self)
@@ -252,6 +264,11 @@ class MeasuredRequest:
                 self._tally.end_stream(self, key, monotonic_ns(), route)
                 return
             latency_ns = self._latency_ns
+            if self.long_poll_until_ns and monotonic_ns() < self.long_poll_until_ns:
+                bucket = bucket_for(status, latency_ns)
+                if (marked := long_poll_status(status, bucket)) != status:
+                    meter.count(self._kind, marked, bucket)
+                    return
             if not status and self._kind == "call" and latency_ns is not None:
                 meter.latencies_ns.append(latency_ns)
                 if len(meter.latencies_ns) >= BATCH_SIZE:
@@ -269,4 +286,6 @@ class MeasuredRequest:
         is_late = not self.has_response and now_ns - self.began_ns > OVERDUE_S * 1e9
         if is_late and self._tally is not None and not self._is_overdue:
             self._is_overdue = True
-            self._meter.count(self._kind, "", OVERDUE)
+            self._meter.count(
+                self._kind, LONG_POLL if now_ns < self.long_poll_until_ns else "", OVERDUE
+            )

@@ -318,6 +318,15 @@ async def test_grpc_server_reports_its_calls(
             call.cancel()
             assert await reports.take() == Counts(1, 1, overdue=1, statuses={"canceled": 1})
 
+            with monkeypatch.context() as patch:
+                patch.setattr("waypost._serving.load_meter.OVERDUE_S", 0)
+                call = get(b"hang", timeout=600)
+                await wait_until(lambda: reports.total().overdue, "the long poll is overdue")
+            call.cancel()
+            await wait_until(lambda: reports.total().errors, "the long poll has ended")
+            assert all(row.is_long_poll for row in reports.rows)
+            await reports.take()
+
         if style == "threads":
             _ = [each async for each in watch(b"")]
         else:

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from time import monotonic_ns, time
+from time import monotonic, monotonic_ns, time
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 from weakref import WeakSet
@@ -42,7 +42,16 @@ from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY, PolicyName
 from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
-from waypost._protocol.reports.tally import FAILED, OVERDUE, UNTIMED, CallResult, bucket_for
+from waypost._protocol.reports.tally import (
+    FAILED,
+    LONG_POLL,
+    OVERDUE,
+    OVERDUE_BUCKET,
+    UNTIMED,
+    CallResult,
+    bucket_for,
+    long_poll_status,
+)
 from waypost._protocol.reports.traffic import PATIENCE_S, bucket_of
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.queries import matching, select
@@ -376,18 +385,22 @@ class LiveService:
             self.count_failed_call("no_instance")
             raise
 
-    def begin(self, endpoint: TrackedEndpoint, is_timed: bool = True) -> "StartedCall":
+    def begin(
+        self, endpoint: TrackedEndpoint, is_timed: bool = True, long_poll_until_s: float = 0.0
+    ) -> "StartedCall":
         """Start tracking a call to an endpoint.
 
         When the call finishes, pass the returned object to ``end`` or ``release``. Only a timed
-        call can become overdue.
+        call can become overdue. See ``LONG_POLL_SHARE`` for the last argument.
         """
         if self.live_view.is_choice_wanted:
             self._report_choice(endpoint)
         with counter_lock:
             endpoint.in_flight += 1
             self.in_flight += 1
-        started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance)
+        started = StartedCall(
+            self, endpoint, self._clock_ns(), endpoint.record.instance, long_poll_until_s
+        )
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
             traffic.schedule()
@@ -444,6 +457,8 @@ class LiveService:
                     with counter_lock:
                         tally.calls[name, "answered"] += 1
             if SITE_KEY not in instance.meta:
+                if (status or bucket >= OVERDUE_BUCKET) and started.is_long_poll:
+                    status = long_poll_status(status, bucket)
                 key = name, instance.id, instance.version, self.is_marked, status, bucket
                 route = route_of(*request) if bucket == FAILED and request and request[1] else ""
                 if started in tally.streams:
@@ -697,6 +712,11 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     began_ns: int
     instance: Instance
     """The instance as it was registered when the call began."""
+    long_poll_until_s: float = 0.0
+
+    @property
+    def is_long_poll(self) -> bool:
+        return monotonic() < self.long_poll_until_s
 
     def stop(self) -> None:
         """Stop counting the call as in flight. A finalizer may call this method."""
@@ -709,7 +729,8 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
         service, instance = self.service, self.instance
         service.note_overdue(self)
         if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
-            key = service.name, instance.id, instance.version, service.is_marked, "", OVERDUE
+            status = LONG_POLL if self.is_long_poll else ""
+            key = service.name, instance.id, instance.version, service.is_marked, status, OVERDUE
             traffic.tally.count(key)
 
 

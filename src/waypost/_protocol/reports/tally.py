@@ -14,8 +14,9 @@ from typing import Final, Literal
 
 from waypost._os.counter_lock import counter_lock
 from waypost._protocol.reports.routes import RouteCounts
-from waypost._protocol.reports.statuses import CONNECT, FAILURES
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES
 from waypost._protocol.reports.traffic import (
+    OVERDUE_S,
     ROWS_PER_REPORT_MAX,
     SERVED_S,
     STREAM_S,
@@ -36,8 +37,11 @@ OVERDUE: Final = -3
 """The value that replaces the latency bucket of an open attempt that is overdue."""
 RETRACTED: Final = -4
 """The value that replaces the latency bucket of a success that has turned out to be an error."""
+LONG_POLL: Final = "long poll "
+"""The prefix of the status of an attempt that belongs into a row with ``is_long_poll``."""
 _RETRACTED_REPORTS: Final = 12
 """The number of reports in which a retraction can find a success, which take about a minute."""
+OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
 
 CallResult = Literal["answered", "failed", "no_instance"]
 _Row = tuple[ServiceName, InstanceId, str, bool]
@@ -50,6 +54,12 @@ def bucket_for(status: str, latency_ns: int | None) -> int:
     if status in FAILURES:
         return FAILED
     return UNTIMED if latency_ns is None else bucket_of(latency_ns)
+
+
+def long_poll_status(status: str, bucket: int) -> str:
+    """Return the status for the key of an attempt that may be a long poll."""
+    has_waited = not status and (bucket == OVERDUE or bucket >= OVERDUE_BUCKET)
+    return LONG_POLL + status if has_waited or status == CANCELED else status
 
 
 def is_early(age_ns: float) -> bool:
@@ -84,7 +94,8 @@ class Tally:
         """Count a failed attempt with its route, which is "" if the source does not know it."""
         with counter_lock:
             self.attempts[key] += 1
-            if route and key[4] != CONNECT:  # A failed connection says nothing about a route.
+            # A failed connection, or the end of a long poll, says nothing about a route.
+            if route and key[4] not in (CONNECT, LONG_POLL + CANCELED):
                 self.routes.add((*key[:5], route), 1)
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
@@ -151,9 +162,10 @@ class Tally:
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
             part = slice(start, start + ROWS_PER_REPORT_MAX)
             report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
-            for key, counts in rows[part]:
+            for (key, is_long_poll), counts in rows[part]:
                 service, instance_id, version, is_marked = key
-                row = InstanceCounts(instance_id, version, counts, is_marked, by_row.get(key, []))
+                failed = [] if is_long_poll else by_row.get(key, [])
+                row = InstanceCounts(instance_id, version, counts, is_marked, failed, is_long_poll)
                 report.services.setdefault(service, []).append(row)
             reports.append(report)
         return reports
@@ -178,10 +190,11 @@ class Tally:
             for route, count in routes:
                 self.routes.add((*row, *route[3:]), count)
 
-    def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[_Row, Counts]:
-        rows = defaultdict[_Row, Counts](Counts)
+    def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[tuple[_Row, bool], Counts]:
+        rows = defaultdict[tuple[_Row, bool], Counts](Counts)
         for key, count in self._without_retracted(attempts).items():
-            counts, (status, bucket) = rows[key[:4]], key[4:]
+            status, bucket = key[4].removeprefix(LONG_POLL), key[5]
+            counts = rows[key[:4], status != key[4]]
             if bucket == OVERDUE:
                 counts.overdue += count
                 continue

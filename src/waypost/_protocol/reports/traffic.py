@@ -37,6 +37,12 @@ PATIENCE_S: Final = 0.9
 The value is just below one second, the shortest common timeout. A caller that stops sooner has
 probably lost interest.
 """
+LONG_POLL_SHARE: Final = 0.9
+"""The part of a call's explicit deadline during which the call counts as a long poll.
+
+A server ends a long poll shortly before the deadline, and its caller cancels it on exit.
+Neither its waiting nor its cancellation affects the state of its service.
+"""
 STREAM_S: Final = 60.0
 """The age from which a broken stream is no error. Every deployment ends such streams."""
 SERVED_S: Final = 10.0
@@ -136,6 +142,8 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     """Whether the calls were marked with a lane, whose instances can make any call fail."""
     routes: list[tuple[str, str, int]] = []
     """The route, status and number of some of the errors. See ``routes``."""
+    is_long_poll: bool = False
+    """Whether the attempts are overdue or canceled long polls. See ``LONG_POLL_SHARE``."""
 
 
 class CallCounts(msgspec.Struct, array_like=True, gc=False):

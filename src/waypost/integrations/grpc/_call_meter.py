@@ -18,6 +18,7 @@ from waypost._client.settings.lanes import LaneScope
 from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import EXCEPTION
+from waypost._protocol.reports.traffic import LONG_POLL_SHARE
 from waypost._serving.load_meter import LoadMeter, MeasuredRequest
 from waypost._serving.request_kinds import PROBE_METHODS
 from waypost.integrations.grpc._internals import handlers_of
@@ -33,6 +34,8 @@ _ORCA: Final = struct.Struct("<BdBdBd")
 
 Each field is encoded as a one-byte tag followed by a double.
 """
+_DEADLINE_S_MAX: Final = 1e12
+"""A synchronous server reports a missing deadline as a time beyond any that a call can state."""
 _KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 _FAILURES: Final[dict[object, str]] = {
     key: code.name
@@ -106,6 +109,8 @@ class CallMeter(LoadMeter):
         request = MeasuredRequest(self, "marked" if lane else "call", GRPC, name, is_load=is_unary)
         if not is_unary:
             request.respond("", is_timed=False)
+        elif (left_s := context.time_remaining()) is not None and left_s < _DEADLINE_S_MAX:
+            request.long_poll_until_ns = request.began_ns + int(LONG_POLL_SHARE * left_s * 1e9)
         status: str | None = None  # An asyncio server cancels the method when its caller leaves.
         try:
             yield LaneScope(lane)

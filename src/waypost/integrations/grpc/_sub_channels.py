@@ -224,6 +224,7 @@ class GrpcCall(BalancedCall[Any]):
         timeout_s = inf if timeout_s is None else timeout_s
         super().__init__(method.channel.router, route, "POST", is_unary, timeout_s)
         self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
+        self.note_deadline(timeout_s)
         if not is_unary:  # A deadline in gRPC would end a stream that is still flowing.
             self.ends_s = self.began_s + timeout_s
 

@@ -213,6 +213,18 @@ async def test_describe_warns_of_calls_to_a_version_without_a_share() -> None:
         assert ("no share, but got calls recently: 1." in lines[-1]) == is_stray
 
 
+@pytest.mark.parametrize("is_long_poll", [False, True])
+async def test_long_polls_reach_only_the_rollouts(is_long_poll: bool) -> None:
+    async with traffic_harness() as harness:
+        counts = Counts(20, 20, overdue=20, statuses={"canceled": 20})
+        rows = [InstanceCounts("o-1", "1", counts, is_long_poll=is_long_poll)]
+        harness.traffic.report("", TrafficReport("worker", 1, {"orders": rows}))
+        await harness.close_slots()
+
+        assert harness.seen
+        assert ("overdue" in await described(harness.address, "orders")) != is_long_poll
+
+
 async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     async with traffic_harness() as harness:
         harness.traffic.shortest_s = 0.01

@@ -269,14 +269,16 @@ class Traffic:
         for name, rows in report.services.items():
             if not rows:
                 continue
-            by_version = _by_version(rows)
+            shown = _without_long_polls(rows)
+            by_version = _by_version(shown)
             for row in rows:
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
-                if row.counts.errors:
+                if row.counts.errors and not row.is_long_poll:
                     size += _ROWS_PER_ROUTE * len(row.routes)
                     self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
-            self.store.add(reporter, name, rows, by_version, period)
-            self.instance_calls.add(reporter, name, rows, ended_s)
+            if shown:
+                self.store.add(reporter, name, shown, by_version, period)
+                self.instance_calls.add(reporter, name, shown, ended_s)
             for callback in self.on_counts:
                 callback(reporter.identity, name, rows, reporter.source)
             size += 2 * len(by_version)
@@ -327,6 +329,15 @@ class Traffic:
         self._relay()
         if self._closing is not None:
             self._closing.cancel()
+
+
+def _without_long_polls(rows: list[InstanceCounts]) -> list[InstanceCounts]:
+    """Keep only the successes of long polls. Only a rollout uses the rest."""
+    return [row for row in rows if not row.is_long_poll] + [
+        replace(row, counts=Counts(answered, latency=row.counts.latency))
+        for row in rows
+        if row.is_long_poll and (answered := row.counts.requests - row.counts.errors)
+    ]
 
 
 def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
