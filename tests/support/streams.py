@@ -57,6 +57,9 @@ class MemoryStream(Parts):
     def abort(self) -> None:
         self.is_aborted = True
 
+    def refuse(self) -> bool:
+        return False
+
 
 class Recorder(Parts):
     """A receiver that records the events of its stream."""

@@ -44,7 +44,9 @@ _STREAM_ERRORS: Final = {
     "invalid": "The instance's response is not valid HTTP ({}). If the instance speaks another "
     "protocol, write the upstream with https:// or tcp://.",
     "broken": "The HTTP/2 connection to the instance failed ({}), and the instance may have acted "
-    "on the request. Check that none of its headers or error messages exceeds 64 KiB.",
+    "on the request. Check the instance's log.",
+    "too large": "The request's headers exceed the instance's limit of {}. Send less metadata, or "
+    "raise the server's limit.",
     "refused": "The instance refused the request without acting on it. Check its load, and whether "
     "it is stopping.",
     "reset": "The instance reset the stream with {}, " + _MAY_HAVE_ACTED,
@@ -101,6 +103,8 @@ def response_of(error: ProxyError, request: Request | None) -> Part[Response]:
 def stream_error(error: StreamError) -> ProxyError:
     """Describe a stream to an instance that has ended before its response was complete."""
     kind = "http_protocol_error" if error.kind in ("invalid", "broken") else "connection_terminated"
+    if error.kind == "too large":
+        kind = "http_request_error"
     described = ProxyError(kind, _STREAM_ERRORS[error.kind].format(error.detail))
     described.grpc_code = grpc.code_of(error)
     return described

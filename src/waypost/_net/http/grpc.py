@@ -6,6 +6,7 @@ repository.
 
 import binascii
 import re
+import zlib
 from collections.abc import Mapping
 from math import ceil, inf
 from typing import Final, NamedTuple
@@ -19,12 +20,12 @@ CONTENT_TYPE: Final = b"application/grpc"
 STATUS: Final = b"grpc-status"
 OK_TRAILER: Final = STATUS, b"0"
 TIMEOUT: Final = b"grpc-timeout"
-_CODES: Final = (
+CODES: Final = (
     "OK", "CANCELLED", "UNKNOWN", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED", "NOT_FOUND",
     "ALREADY_EXISTS", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "FAILED_PRECONDITION", "ABORTED",
     "OUT_OF_RANGE", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS", "UNAUTHENTICATED",
 )  # fmt: skip
-_NAMES: Final = {b"%d" % number: name for number, name in enumerate(_CODES)}
+_NAMES: Final = {b"%d" % number: name for number, name in enumerate(CODES)}
 _RESETS: Final = {
     "CANCEL": "CANCELLED",
     "ENHANCE_YOUR_CALM": "RESOURCE_EXHAUSTED",
@@ -35,7 +36,9 @@ _TIMEOUT_DIGITS: Final = 8
 _PRINTABLE: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _PREFIX_BYTES: Final = 5
 """The size of a frame's prefix, which has one byte of flags and four bytes of length."""
-_TRAILERS_FLAG: Final = 0x80
+TRAILERS_FLAG: Final = 0x80
+"""The flag of the frame that ends a response of gRPC-Web."""
+_COMPRESSED_FLAG: Final = 0x01
 _BASE64_RUN: Final = re.compile(rb"[^=]+=*")
 
 
@@ -71,14 +74,14 @@ def status_in(fields: Mapping[bytes, bytes]) -> Status | None:
 
 def encode_status(code: str, message: str) -> list[Header]:
     text = quote(message, _PRINTABLE, errors="replace").encode()
-    return [(STATUS, b"%d" % _CODES.index(code)), (b"grpc-message", text)]
+    return [(STATUS, b"%d" % CODES.index(code)), (b"grpc-message", text)]
 
 
 def code_of(error: StreamError) -> str:
     """Return the code that a client reports if its stream ends with this error."""
     if error.kind == "reset":
         return _RESETS.get(error.detail, "INTERNAL")
-    return "INTERNAL" if error.kind == "invalid" else "UNAVAILABLE"
+    return {"invalid": "INTERNAL", "too large": "RESOURCE_EXHAUSTED"}.get(error.kind, "UNAVAILABLE")
 
 
 def timeout_of(request: Head) -> float:
@@ -98,15 +101,20 @@ def encode_timeout(seconds: float) -> bytes:
     return next(b"%d%s" % each for each in counts if each[0] < 10**_TIMEOUT_DIGITS)
 
 
-class WebTrailers:
-    """Finds the trailers of a gRPC-Web response, which are the last frame of its body.
+def status_in_web_trailers(frame: bytes) -> Status | None:
+    lines = (each.partition(b":") for each in frame.splitlines())
+    return status_in({name.lower(): value.strip() for name, _, value in lines})
+
+
+class LastFrame:
+    """Finds the frame with the status, which ends a response of gRPC-Web or Connect.
 
     Attributes:
-        fields: The trailers by lowercase name. They stay empty if the body cannot be read.
+        content: The frame without its prefix. It stays empty if the body cannot be read.
     """
 
-    def __init__(self, response: Head) -> None:
-        self.fields: dict[bytes, bytes] = {}
+    def __init__(self, response: Head, flag: int) -> None:
+        self.content, self._flag = b"", flag
         self._is_text = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
         self._is_done = response.by_name.get(b"content-encoding", b"identity") != b"identity"
         self._text = b""
@@ -122,15 +130,13 @@ class WebTrailers:
         while start + _PREFIX_BYTES <= len(data):
             flags, size = data[start], int.from_bytes(data[start + 1 : start + _PREFIX_BYTES])
             end = start + _PREFIX_BYTES + size
-            if not flags & _TRAILERS_FLAG:
+            if not flags & self._flag:
                 start = end
                 continue
-            if flags != _TRAILERS_FLAG or size > BUFFER_BYTES:  # The frame may be compressed.
-                self._is_done = True
-            elif end <= len(data):
-                lines = (each.partition(b":") for each in data[end - size : end].splitlines())
-                self.fields = {name.lower(): value.strip() for name, _, value in lines}
-                self._is_done = True
+            self._is_done = size > BUFFER_BYTES or end <= len(data)
+            if end <= len(data) and size <= BUFFER_BYTES:
+                content = data[end - size : end]
+                self.content = _inflated(content) if flags & _COMPRESSED_FLAG else content
             break
         self._frame, self._skipped = data[start:], max(start - len(data), 0)
 
@@ -144,3 +150,11 @@ class WebTrailers:
         except binascii.Error:
             self._is_done = True
             return b""
+
+
+def _inflated(data: bytes) -> bytes:
+    """Decompress gzip or deflate, which every implementation has. Return b"" for anything else."""
+    try:
+        return zlib.decompressobj(zlib.MAX_WBITS | 32).decompress(data, BUFFER_BYTES)
+    except zlib.error:
+        return b""

@@ -190,5 +190,8 @@ class _Stream:
         if self._connection.stream is self:
             self._connection.abort()
 
+    def refuse(self) -> bool:
+        return False
+
     def take_over(self) -> TunnelEnd:
         return self._connection.take_over()

@@ -275,5 +275,8 @@ class _Stream:
         if (connection := self._connection).stream is self:
             (connection.end_stream if self.is_sent else connection.break_off)(self)
 
+    def refuse(self) -> bool:
+        return False
+
     def take_over(self) -> TunnelEnd:
         return self._connection.take_over(self)

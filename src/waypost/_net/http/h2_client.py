@@ -2,7 +2,9 @@
 
 To notice a dead server, the client sends an empty SETTINGS frame, which the server must
 acknowledge. A PING would serve as well, but a gRPC server disconnects a client that pings it more
-often than every five minutes (gRFC A8).
+often than every five minutes (gRFC A8). Tomcat 10 disconnects after about ten frames of either kind
+without a request in between. Each request therefore allows one such probe, and the client then
+tests the server with a new connection first.
 
 ``waypost run`` assumes that a request is in flight if a connection's client has sent the last data.
 A response to another stream or to a probe would hide the request, so the client follows such a
@@ -11,6 +13,7 @@ response with a window update of one byte.
 
 import asyncio
 import errno
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -23,20 +26,25 @@ from waypost._net.http.h2_connection import (
     Http2Connection,
     Http2Stream,
 )
+from waypost._net.http.h2_headers import has_too_long
 from waypost._net.http.stream import (
     CLOSED,
     ClientStream,
+    Header,
     Part,
     Request,
     Response,
     StreamError,
     index_of,
 )
+from waypost._os.tasks import start_task
 
 PROBE_AFTER_S: Final = 5
 """The silence after which a connection with streams probes its server. A probe has nine bytes."""
 PROBE_REQUEST_AFTER_S: Final = 25
 """The silence before a probe while a request waits, whose handler may block the whole server."""
+_TEST_S: Final = 5
+"""How long a new connection has to show that the server is alive, before a probe follows."""
 PROBE_TIMEOUT_S: Final = 20
 """How long a server may take to acknowledge a probe, as for gRPC's keepalive by default."""
 
@@ -50,13 +58,26 @@ class Http2Client(Http2Connection):
         streams_max: The number of streams that the connection can carry at a time.
     """
 
-    def __init__(self, open_connections: Connections, scheme: bytes, unused_s: float) -> None:
-        """Prepare a connection, which closes itself after ``unused_s`` without traffic."""
+    def __init__(
+        self,
+        open_connections: Connections,
+        scheme: bytes,
+        unused_s: float,
+        connect_again: Callable[[], Awaitable["Http2Client"]],
+    ) -> None:
+        """Prepare a connection, which closes itself after ``unused_s`` without traffic.
+
+        ``connect_again`` returns another connection to the server once that has sent its settings.
+        """
         super().__init__(open_connections, ngh2.Role.CLIENT)
         self._scheme, self._unused_s = scheme, unused_s
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.streams_max = STREAMS_MAX
         self._silent_s = self._unanswered_s = self._updates = 0
+        self._connect_again = connect_again
+        self._may_probe = False
+        """Whether a request has been sent since the latest probe."""
+        self._test: asyncio.Task[None] | None = None
         self._waiting: Http2Stream | None = None
         """The oldest stream that had no response at the latest call of ``close_if_unused``."""
 
@@ -94,8 +115,8 @@ class Http2Client(Http2Connection):
         ]
         if head.accepts_trailers:
             fields.append((b"te", b"trailers"))
-        stream.id = self.http2.send_request(fields, end_stream=is_all)
-        self.streams[stream.id] = stream
+        stream.id = self.http2.send_request(self.to_send(fields), end_stream=is_all)
+        self.streams[stream.id], self._may_probe = stream, True
 
     def send_abort(self, stream: Http2Stream) -> None:
         if stream.id:
@@ -122,11 +143,12 @@ class Http2Client(Http2Connection):
     def on_event(self, event: ngh2.Event) -> None:
         if type(event) is ngh2.ResponseReceived:
             if (stream := self.streams.get(event.stream_id)) is not None:
-                stream.head, stream.has_last = _response_of(event), event.end_stream
                 stream.has_response, self.changed[stream] = True, None
+                if (fields := self.received(stream, event.headers)) is not None:
+                    stream.head, stream.has_last = _response_of(fields), event.end_stream
         elif type(event) is ngh2.InformationalResponseReceived:
-            if (stream := self.streams.get(event.stream_id)) is not None:
-                stream.receiver.on_part(Part(_response_of(event)))
+            if (stream := self.streams.get(event.stream_id)) and not has_too_long(event.headers):
+                stream.receiver.on_part(Part(_response_of(event.headers)))
         elif type(event) is ngh2.SettingsReceived:
             # With a limit of 0, a stream waits in nghttp2 instead of causing endless connections.
             limit = event.settings.get(Setting.MAX_CONCURRENT_STREAMS, self.streams_max)
@@ -136,6 +158,8 @@ class Http2Client(Http2Connection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        if self._test is not None:
+            self._test.cancel()
         if not self.ready.done():
             why = "it closed the connection" if self.error == CLOSED else "it sent something else"
             self.ready.set_exception(OSError(errno.EPROTO, why))
@@ -148,7 +172,8 @@ class Http2Client(Http2Connection):
         )
         if self._silent_s == 1:
             self._show_request()
-        probe_after_s = PROBE_AFTER_S if self._waiting is None else PROBE_REQUEST_AFTER_S
+        is_early = self._may_probe and self._waiting is None
+        probe_after_s = PROBE_AFTER_S if is_early else PROBE_REQUEST_AFTER_S
         if self.streams and self.open_connections.is_patient:
             self._unanswered_s = 0
         elif self._unanswered_s >= PROBE_TIMEOUT_S:
@@ -156,12 +181,21 @@ class Http2Client(Http2Connection):
         elif self._unanswered_s:
             self._unanswered_s += 1
         elif self.streams and self._silent_s >= probe_after_s:
-            self._unanswered_s = 1
+            self._unanswered_s, self._may_probe = 1, False
             with suppress(NGH2Error):
                 self.http2.update_settings({})
             self.write_soon()
+        elif self.streams and not self._may_probe and self._silent_s == probe_after_s - _TEST_S:
+            self._test = start_task("server test", self._test_server)
         elif self._silent_s > self._unused_s:
             self.close_if_idle()
+
+    async def _test_server(self) -> None:
+        # Any failure only leads to a probe, because a server that is stopping accepts nothing.
+        with suppress(Exception):
+            async with asyncio.timeout(_TEST_S):
+                (await self._connect_again()).close_if_idle()
+            self._silent_s = min(self._silent_s, 1)
 
     def close_if_idle(self) -> None:
         if self.ready.done() and not self.streams:
@@ -170,9 +204,9 @@ class Http2Client(Http2Connection):
             self.close()
 
 
-def _response_of(event: ngh2.ResponseReceived | ngh2.InformationalResponseReceived) -> Response:
+def _response_of(fields: Sequence[Header]) -> Response:
     """Convert the fields, whose only pseudo-header nghttp2 has checked to be a status."""
-    (_, status), *headers = event.headers
+    (_, status), *headers = fields
     by_name = dict(headers)
     return Response(
         headers, by_name if len(by_name) == len(headers) else index_of(headers), int(status)

@@ -12,17 +12,19 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import chain
+from math import inf
 from typing import Any, Final, final
 
 import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
 
 from waypost._net.connection import BatchedConnection, Connections
+from waypost._net.http.h2_headers import HeaderFilter, has_too_long, size_of, with_short_status
 from waypost._net.http.stream import (
     CLOSED,
     FIELDS_MAX,
     HEAD_BYTES_MAX,
+    HTTP2_PREFACE,
     REFUSED,
     Head,
     Header,
@@ -56,8 +58,6 @@ It gives each stream the 8 KiB that gRPC allows by default.
 """
 UNCOUNTED_STREAMS: Final = _HEADS_BYTES_MAX // HEAD_BYTES_MAX
 """The streams that need no count, because even the largest heads would fit that limit."""
-_FIELD_BYTES: Final = 32
-"""The overhead that a header's size includes (section 6.5.2)."""
 _PING_ACK: Final = b"\x00\x00\x08\x06\x01"
 _PING_BYTES: Final = 17
 _PING_ACK_S: Final = 0.05
@@ -65,6 +65,11 @@ _PING_ACK_S: Final = 0.05
 
 gRPC pings after each message to estimate the bandwidth, which would double the number of writes.
 """
+_TOO_LONG: Final = StreamError("invalid", "a header exceeds 64 KiB")
+
+
+class _TooLargeError(Exception):
+    """Headers or trailers exceed the limit that the peer has announced."""
 
 
 class Http2Connection(BatchedConnection):
@@ -83,6 +88,9 @@ class Http2Connection(BatchedConnection):
         """The reason why the connection has ended."""
         self.will_write = False
         self.heads_size = 0
+        self.filter = HeaderFilter(len(HTTP2_PREFACE) if role is ngh2.Role.SERVER else 0)
+        self.head_bytes_max = inf
+        """The peer's limit. Some peers end the whole connection if a stream exceeds it."""
         self._ack_timer: asyncio.TimerHandle | None = None
 
     @abstractmethod
@@ -112,7 +120,7 @@ class Http2Connection(BatchedConnection):
         self.write()
 
     def data_received(self, data: bytes) -> None:
-        http2, start = self.http2, 0
+        http2, start, data = self.http2, 0, self.filter.read(data)
         try:
             while start < len(data) and self.error is None:
                 http2.receive_data(data[start : (start := start + _PARSED_BYTES)])
@@ -137,7 +145,9 @@ class Http2Connection(BatchedConnection):
                     stream.error, changed[stream] = stream.error or _error_of_close(event), None
             elif type(event) is ngh2.TrailersReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
-                    stream.trailers, stream.has_last, changed[stream] = event.headers, True, None
+                    changed[stream] = None
+                    if (trailers := self.received(stream, event.headers)) is not None:
+                        stream.trailers, stream.has_last = trailers, True
                     if len(streams) > UNCOUNTED_STREAMS:
                         self.count_head(stream, event.headers)
             elif type(event) is ngh2.WindowUpdated:
@@ -152,13 +162,31 @@ class Http2Connection(BatchedConnection):
                 detail = event.debug_data.decode(errors="replace") or _name_of(event.error_code)
                 self.error = StreamError("broken", detail) if event.error_code else CLOSED
             elif type(event) is not ngh2.PingReceived:
-                if type(event) is ngh2.SettingsReceived:  # It can enlarge all windows.
-                    self.unblocked |= self.full
+                if type(event) is ngh2.SettingsReceived:
+                    self.unblocked |= self.full  # The settings can enlarge all windows.
+                    limit = event.settings.get(Setting.MAX_HEADER_LIST_SIZE, self.head_bytes_max)
+                    self.head_bytes_max = limit
                 self.on_event(event)
+
+    def received(self, stream: "Http2Stream", fields: Sequence[Header]) -> Sequence[Header] | None:
+        """Return headers or trailers, or fail their stream if the filter has had to remove one."""
+        is_affected = self.filter.has_replaced and has_too_long(fields)
+        if is_affected and has_too_long(fields := with_short_status(fields)):
+            stream.error, stream.reset_code = _TOO_LONG, ErrorCode.ENHANCE_YOUR_CALM
+            del self.streams[stream.id]  # Its further frames must not be delivered.
+            return None
+        return fields
+
+    def to_send(self, fields: Sequence[Header]) -> Sequence[Header]:
+        """Return headers or trailers within the peer's limit, or raise ``_TooLargeError``."""
+        is_large = self.head_bytes_max < HEAD_BYTES_MAX and size_of(fields) > self.head_bytes_max
+        if is_large and size_of(fields := with_short_status(fields)) > self.head_bytes_max:
+            raise _TooLargeError
+        return fields
 
     def count_head(self, stream: "Http2Stream", fields: Sequence[Header]) -> None:
         """Count headers or trailers, and end the connection if its streams hold too many."""
-        size = sum(map(len, chain.from_iterable(fields))) + _FIELD_BYTES * len(fields)
+        size = size_of(fields)
         stream.heads_size += size
         self.heads_size += size
         if self.heads_size > _HEADS_BYTES_MAX:
@@ -248,10 +276,12 @@ class Http2Stream:
         has_response: Whether the head of the final response has been sent or received.
         has_last: Whether the end of the peer's message has arrived.
         error: The reason why the stream has failed, which follows the input.
+        reset_code: The code with which a server's ``abort`` resets the stream.
     """
 
     receiver: Receiver[Any]
     window_size = WINDOW_BYTES
+    reset_code = ErrorCode.INTERNAL_ERROR
 
     def __init__(self, connection: Http2Connection, stream_id: int) -> None:
         self._connection, self.id = connection, stream_id
@@ -290,7 +320,7 @@ class Http2Stream:
         self.head, self.chunks, self.has_last = None, [], self._is_received
 
     def send(self, part: Part[Any]) -> None:
-        if not self.is_open:
+        if not self.is_open or self.error:
             return
         connection, data = self._connection, part.data if self.may_send_body else b""
         if not connection.will_write:
@@ -302,12 +332,16 @@ class Http2Stream:
             if part.trailers:
                 if data:
                     connection.http2.send_data(self.id, data)
-                connection.http2.send_trailers(self.id, part.trailers)
+                connection.http2.send_trailers(self.id, connection.to_send(part.trailers))
             elif data or (part.is_last and not is_all):
                 connection.http2.send_data(self.id, data, end_stream=part.is_last)
         except NGH2Error:
-            self.error = self.error or (CLOSED if self.id else REFUSED)
+            self.error = CLOSED if self.id else REFUSED
             connection.changed[self] = None
+            return
+        except _TooLargeError:
+            self.error = StreamError("too large", f"{connection.head_bytes_max} bytes")
+            self.reset_code, connection.changed[self] = ErrorCode.ENHANCE_YOUR_CALM, None
             return
         if part.is_last:
             self.is_sent = True
@@ -341,6 +375,11 @@ class Http2Stream:
             with suppress(NGH2Error):  # The peer may have ended the stream.
                 self._connection.send_abort(self)
             self._connection.write_soon()
+
+    def refuse(self) -> bool:
+        self.reset_code = ErrorCode.REFUSED_STREAM
+        self.abort()
+        return True
 
     def detach(self) -> None:
         """End the stream for its receiver. The connection discards any further input."""

@@ -51,9 +51,10 @@ class Http2Server(Http2Connection):
             return
         stream = self.streams[event.stream_id] = Http2Stream(self, event.stream_id)
         self.accept(stream)
-        stream.head = request = _request_of(event.headers, not event.end_stream)
-        stream.has_last, stream.may_send_body = event.end_stream, request.method != b"HEAD"
         self.changed[stream] = None
+        if (fields := self.received(stream, event.headers)) is not None:
+            stream.head = request = _request_of(fields, not event.end_stream)
+            stream.has_last, stream.may_send_body = event.end_stream, request.method != b"HEAD"
         if len(self.streams) > UNCOUNTED_STREAMS:
             self.count_head(stream, event.headers)
 
@@ -66,7 +67,7 @@ class Http2Server(Http2Connection):
         super().deliver()
 
     def send_head(self, stream: Http2Stream, head: Response, is_all: bool) -> None:
-        fields = (b":status", b"%d" % head.status), *head.headers
+        fields = self.to_send(((b":status", b"%d" % head.status), *head.headers))
         if head.status >= 200:
             stream.has_response = True
             self.http2.send_response(stream.id, fields, end_stream=is_all)
@@ -77,7 +78,7 @@ class Http2Server(Http2Connection):
         if stream.is_sent:
             self._answered.append(stream.id)
         else:
-            self.http2.reset_stream(stream.id, ErrorCode.INTERNAL_ERROR)
+            self.http2.reset_stream(stream.id, stream.reset_code)
 
     def write(self, data: bytes = b"") -> None:
         super().write(data)

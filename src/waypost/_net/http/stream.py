@@ -97,11 +97,14 @@ class StreamError(NamedTuple):
     - ``broken``: The whole connection has failed, for the violation or the limit in the detail.
     - ``refused``: The server guarantees that it has not processed the request.
     - ``reset``: The peer has ended only this stream. The detail is the name of its error code.
+    - ``too large``: The head exceeds the peer's limit, which is the detail. It was not sent.
     - ``silent``: The peer has stopped responding, for the time in the detail.
     - ``withdrawn``: This side has ended the stream, for the reason in the detail.
     """
 
-    kind: Literal["closed", "invalid", "broken", "refused", "reset", "silent", "withdrawn"]
+    kind: Literal[
+        "closed", "invalid", "broken", "refused", "reset", "too large", "silent", "withdrawn"
+    ]
     detail: str = ""
 
 
@@ -156,6 +159,10 @@ class Stream(Protocol[_Out_contra, _In]):
 
         A response whose last part has been sent still reaches the peer.
         """
+
+    def refuse(self) -> bool:
+        """End a client's stream so that it may repeat its request, or return False for HTTP/1.1."""
+        ...
 
     def take_over(self) -> TunnelEnd:
         """End the stream after the status 101, and return the tunnel's end that replaces it."""

@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.instance_pools import UNUSED_S
@@ -28,6 +28,13 @@ _OPENING_S: Final = 20.0
 
 
 class ClientConnection(Protocol):
+    label: Any
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the instance accepts further requests on the connection."""
+        ...
+
     def open_stream(self) -> ClientStream: ...
 
 
@@ -94,10 +101,16 @@ class Http2Pool(Pool):
         return connection
 
     async def _open(self, limit_s: float) -> "Http2Client":
+        connection = await self._connect(limit_s)
+        self._connections = [each for each in self._connections if each.is_usable] + [connection]
+        self._streams_max = connection.streams_max
+        return connection
+
+    async def _connect(self, limit_s: float = _OPENING_S) -> "Http2Client":
         from waypost._net.http.h2_client import Http2Client  # It imports ngh2.
 
         scheme = b"https" if self.to.has_own_tls else b"http"
-        make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S)
+        make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S, connect_again=self._connect)
         async with asyncio.timeout(_OPENING_S):
             connection = await self._dialer.dial(self.to, make, limit_s, ("h2",))
             try:
@@ -106,8 +119,6 @@ class Http2Pool(Pool):
             except BaseException:
                 connection.transport.abort()
                 raise
-        self._connections = [each for each in self._connections if each.is_usable] + [connection]
-        self._streams_max = connection.streams_max
         return connection
 
     def close(self) -> None:
@@ -164,6 +175,10 @@ class PooledConnection(Http1Client):
         self._pool = pool
         self.chunked_type: str | None = None
         """The content type of the previous response, if that response was chunked."""
+
+    @property
+    def is_usable(self) -> bool:
+        return not self.transport.is_closing()
 
     async def stays_open(self) -> bool:
         """Watch whether the instance closes the connection after its previous response."""

@@ -50,10 +50,13 @@ def test_web_trailers_are_found_however_the_body_is_split(size: int, is_text: bo
     frames = MESSAGE, frame(0, b""), frame(0x80, TRAILERS)
     body = b"".join(map(b64encode, frames) if is_text else frames)
     kind = b"application/grpc-web-text" if is_text else b"application/grpc-web+proto"
-    trailers = grpc.WebTrailers(response_head(200, (b"Content-Type", kind)))
+    trailers = grpc.LastFrame(response_head(200, (b"Content-Type", kind)), grpc.TRAILERS_FLAG)
     for start in range(0, len(body), size):
         trailers.read(body[start : start + size])
-    assert (grpc.status_in(trailers.fields) or grpc.OK)[:2] == ("UNAVAILABLE", "no room")
+    assert (grpc.status_in_web_trailers(trailers.content) or grpc.OK)[:2] == (
+        "UNAVAILABLE",
+        "no room",
+    )
 
 
 @pytest.mark.parametrize(
@@ -64,9 +67,9 @@ def test_web_trailers_are_found_however_the_body_is_split(size: int, is_text: bo
         (b"", b"identity", frame(0x80, TRAILERS * 10_000)),
         (b"-text", b"identity", b"A==="),
     ],
-    ids=["compressed body", "compressed frame", "too large", "invalid base64"],
+    ids=["compressed body", "unknown compression", "too large", "invalid base64"],
 )
 def test_unreadable_web_trailers_stay_empty(kind: bytes, encoding: bytes, body: bytes) -> None:
     headers = (b"Content-Type", b"application/grpc-web" + kind), (b"Content-Encoding", encoding)
-    (trailers := grpc.WebTrailers(response_head(200, *headers))).read(body)
-    assert not trailers.fields
+    (trailers := grpc.LastFrame(response_head(200, *headers), grpc.TRAILERS_FLAG)).read(body)
+    assert not trailers.content

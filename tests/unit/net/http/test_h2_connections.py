@@ -2,7 +2,10 @@
 
 import asyncio
 import errno
+from typing import Any
+from unittest.mock import AsyncMock, Mock
 
+import hpack
 import ngh2
 import pytest
 from ngh2 import ErrorCode, Setting
@@ -40,10 +43,16 @@ async def served() -> tuple[Server, Http2Peer]:
     return server, client
 
 
+def new_client(connect_again: Any = None) -> Http2Client:
+    return Http2Client(
+        Connections(), b"http", UNUSED_S, connect_again or AsyncMock(side_effect=OSError)
+    )
+
+
 async def connected(
     settings: dict[Setting, int] | None = None, window: int = 1 << 30
 ) -> tuple[Http2Client, Http2Peer]:
-    server = Http2Peer(client := Http2Client(Connections(), b"http", UNUSED_S), settings, window)
+    server = Http2Peer(client := new_client(), settings, window)
     await exchange(server)
     return client, server
 
@@ -291,7 +300,7 @@ async def test_body_that_is_shorter_than_its_length_is_invalid() -> None:
 
 
 async def test_server_without_http2_never_becomes_ready() -> None:
-    server = Http2Peer(client := Http2Client(Connections(), b"http", UNUSED_S))
+    server = Http2Peer(client := new_client())
     client.data_received(b"HTTP/1.1 400 Bad Request\r\n\r\n")
     await exchange(server)
     with pytest.raises(OSError, match="sent something else") as caught:
@@ -315,6 +324,71 @@ async def test_silent_server_is_probed_without_pings(is_alive: bool, has_respons
     await exchange(server)
     assert [each.kind for each in response.errors] == ([] if is_alive else ["silent"])
     assert not server.received(ngh2.PingReceived)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+async def test_quiet_stream_costs_one_probe_while_the_server_accepts(is_frozen: bool) -> None:
+    """Tomcat 10.1 ends a connection after about ten SETTINGS frames without a request."""
+    server = Http2Peer(client := new_client(connect_again := AsyncMock(return_value=Mock())))
+    response = send(client)
+    await exchange(server)
+    server.http2.send_response(1, OK)
+    for _ in range(10 * PROBE_REQUEST_AFTER_S):
+        await exchange(server)
+        client.close_if_unused()
+    assert len(server.received(ngh2.SettingsReceived)) == 2  # The first one opens the connection.
+
+    connect_again.side_effect = TimeoutError if is_frozen else None
+    for _ in range(PROBE_REQUEST_AFTER_S + PROBE_TIMEOUT_S):
+        client.close_if_unused()
+        await asyncio.sleep(0)
+    await exchange(server)
+    assert [each.kind for each in response.errors] == (["silent"] if is_frozen else [])
+
+
+async def test_closed_client_can_still_be_swept() -> None:
+    client, _ = await connected()
+    client.close_if_idle()
+    client.close_if_unused()
+
+
+async def test_request_beyond_the_announced_limit_is_not_sent() -> None:
+    client, server = await connected({Setting.MAX_HEADER_LIST_SIZE: 8_192})
+    large, small = Recorder(client.open_stream()), send(client)
+    large.stream.send(Part(request_head(b"GET", (b"a", b"x" * 9_000)), b"", True))
+    await exchange(server)
+    assert (large.errors, small.errors) == ([StreamError("too large", "8192 bytes")], [])
+    assert len(server.received(ngh2.RequestReceived)) == 1
+
+
+@pytest.mark.parametrize("step", [7, 16_393, 1 << 20])
+@pytest.mark.parametrize("name", [b"other", b"grpc-message"])
+async def test_header_beyond_64_kib_affects_only_its_stream(name: bytes, step: int) -> None:
+    client, server = await connected()
+    first, second = send(client), send(client)
+    await exchange(server)
+    # Both blocks refer to the dynamic table, which the long field empties.
+    encoder, frames = hpack.Encoder(), b""
+    for number, value in (1, b"x" * 70_000), (3, b"x"):
+        block = encoder.encode(
+            [*OK, (b"kept", b"1"), (name, value), (b"kept", b"1")], huffman=False
+        )
+        starts = range(0, len(block), 16_384)
+        for start in starts:
+            kind, flags = (9, 0) if start else (1, 1)
+            flags |= 4 if start == starts[-1] else 0
+            fragment = block[start : start + 16_384]
+            frames += (
+                len(fragment).to_bytes(3) + bytes((kind, flags)) + number.to_bytes(4) + fragment
+            )
+    for start in range(0, len(frames), step):
+        client.data_received(frames[start : start + step])
+    await asyncio.sleep(0)
+    assert second.heads[0].by_name == {b"kept": b"1,1", name: b"x"}
+    if name == b"other":
+        assert first.errors == [StreamError("invalid", "a header exceeds 64 KiB")]
+    else:
+        assert b"has shortened this text" in first.heads[0].by_name[name]
 
 
 async def test_patient_client_waits_for_a_silent_server() -> None:
