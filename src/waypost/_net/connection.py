@@ -9,7 +9,7 @@ import struct
 import sys
 from abc import ABC, abstractmethod
 from contextlib import suppress
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from waypost._net.keepalive import Keepalive, prepare_close
 from waypost._net.tls import TCP_TRANSPORT
@@ -52,6 +52,8 @@ class Connection(asyncio.Protocol, ABC):
     """A connection that reads only while its input can be forwarded."""
 
     transport: asyncio.Transport
+    label: Any = None
+    """A value of the connection's owner, which passes to a protocol that replaces this one."""
 
     def __init__(self, open_connections: Connections) -> None:
         self.open_connections = open_connections
@@ -74,6 +76,7 @@ class Connection(asyncio.Protocol, ABC):
     def replace(self, old: "Connection") -> None:
         """Become the protocol of another connection's transport."""
         self.is_full, self.is_reading, self.has_eof = old.is_full, old.is_reading, old.has_eof
+        self.label = old.label
         old.transport.set_protocol(self)
         self.connection_made(old.transport)
         if old not in old.open_connections:  # Its last input was read after a reset.

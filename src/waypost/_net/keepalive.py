@@ -19,8 +19,11 @@ SILENCE_S: Final = 27
 """How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s."""
 _UNANSWERED_MIN: Final = 2
 """One unanswered packet proves nothing, because it may have just been sent."""
-_TCP_INFO: Final = struct.Struct("=2xBB48xII")
-"""The retransmissions, the probes, and the milliseconds since the last data and acknowledgment."""
+_TCP_INFO: Final = struct.Struct("=2xBB4xI40xII")
+"""The retransmissions, the probes, the microseconds until the next retransmission, and the
+milliseconds since the last data and the last acknowledgment."""
+UNACKNOWLEDGED_S: Final = 5
+"""The silence that shows a dead machine, if the registry has lost contact with it too."""
 _TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
 """An option of Linux 6.15. Without it, the probes of a full window are up to 120 s apart."""
 _RTO_MAX_MS_DEFAULT: Final = 120_000
@@ -52,16 +55,11 @@ class Keepalive:
             self._is_patient = is_patient
             self._set_options(is_patient=is_patient)
         self._wait_s -= 1
-        if is_patient or self._wait_s > 0 or sys.platform != "linux":
+        if is_patient or self._wait_s > 0 or (counters := _counters_of(self._transport)) is None:
             return False
-        with suppress(OSError):  # The connection may have just ended.
-            if sock := self._transport.get_extra_info("socket"):
-                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-                retransmissions, probes, *silent_ms = _TCP_INFO.unpack(info)
-                self._wait_s = SILENCE_S - min(silent_ms) // 1000
-                unanswered: int = max(retransmissions, probes)
-                return self._wait_s <= 0 and unanswered >= _UNANSWERED_MIN
-        return False
+        retransmissions, probes, _, silent_s = counters
+        self._wait_s = SILENCE_S - silent_s
+        return self._wait_s <= 0 and max(retransmissions, probes) >= _UNANSWERED_MIN
 
     def _set_options(self, *, is_patient: bool) -> None:
         if not (sock := self._transport.get_extra_info("socket")):
@@ -72,6 +70,24 @@ class Keepalive:
             if option is not None:
                 with suppress(OSError):  # The kernel may be older than the option.
                     sock.setsockopt(socket.IPPROTO_TCP, option, patient if is_patient else usual)
+
+
+def _counters_of(transport: asyncio.BaseTransport) -> tuple[int, int, int, int] | None:
+    """Return the counters of ``_TCP_INFO``, with the times in seconds."""
+    if sys.platform == "linux" and (sock := transport.get_extra_info("socket")):
+        with suppress(OSError):  # The connection may have just ended.
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            retransmissions, probes, timeout_us, *silent_ms = _TCP_INFO.unpack(info)
+            return retransmissions, probes, timeout_us // 10**6, min(silent_ms) // 1000
+    return None
+
+
+def is_unacknowledged(transport: asyncio.BaseTransport) -> bool:
+    """Return True if the peer has ignored data or keepalive probes for ``UNACKNOWLEDGED_S``."""
+    retransmissions, probes, timeout_s, silent_s = _counters_of(transport) or (0, 0, 0, 0)
+    # The timeout doubles with each retransmission, so it is about the age of the data.
+    is_old = retransmissions >= _UNANSWERED_MIN and timeout_s >= UNACKNOWLEDGED_S
+    return silent_s >= UNACKNOWLEDGED_S and (is_old or probes >= _UNANSWERED_MIN)
 
 
 def prepare_close(transport: asyncio.BaseTransport) -> None:

@@ -12,8 +12,11 @@ from waypost._protocol.reports.traffic import PATIENCE_S
 Side = Literal["caller", "instance"]
 Upload = Literal["complete", "waits_for_caller", "waits_for_instance"]
 """The state of a request. An instance delays it by not reading, or by not sending a 100."""
-Cause = Literal["caller", "instance", "wait"]
-"""With "wait", the caller has stopped waiting. The duration then decides, as for Python callers."""
+Cause = Literal["caller", "instance", "wait", "deadline"]
+"""With "wait", the caller has stopped waiting. The duration then decides, as for Python callers.
+
+With "deadline", a response has had no message, and only its duration counts against the instance.
+"""
 
 
 class Ending(NamedTuple):
@@ -30,19 +33,27 @@ class Ending(NamedTuple):
     """Whether the caller has closed its sending side."""
     had_slow_caller: bool = False
     """Whether the response has ever had to wait for the caller."""
-    is_event_stream: bool = False
+    may_pause: bool = False
+    """Whether silence is normal, as in an event stream or a gRPC stream that only a caller ends."""
     is_malformed: bool = False
     """Whether the instance has sent an invalid response."""
+    has_expired: bool = False
+    """Whether the call's own deadline has passed."""
+    has_message: bool = False
 
 
 def cause_of(ending: Ending, limit_s: float = inf) -> Cause:
     """Return the cause of an ending. ``limit_s`` is the attempt's time limit for a response."""
     is_callers_turn = ending.upload == "waits_for_caller"
+    if ending.has_expired:
+        # A deadline is the usual way to limit a stream, but a call without a message may be hung.
+        if ending.has_response:
+            return "caller" if ending.has_message or ending.upload != "complete" else "deadline"
+        return "caller" if is_callers_turn else "instance"
     if ending.by == "caller":
         if not ending.has_response:
             return "caller" if is_callers_turn else "wait"
-        # Silence is normal in an event stream, which only its caller ends.
-        may_pause = ending.is_event_stream or ending.had_slow_caller or ending.upload != "complete"
+        may_pause = ending.may_pause or ending.had_slow_caller or ending.upload != "complete"
         return "caller" if may_pause else "wait"
     # An instance may give up on a caller that has closed, reads slowly or has stopped its upload.
     if ending.has_response:

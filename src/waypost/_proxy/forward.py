@@ -78,6 +78,7 @@ class Forwarder:
     """
 
     request: Request
+    kept_bytes_max = RETRY_BYTES_MAX
 
     def __init__(self, caller: ServerStream, handler: Handler) -> None:
         self.caller, self._handler = caller, handler
@@ -130,7 +131,12 @@ class Forwarder:
     @property
     def has_whole_request(self) -> bool:
         """Whether all of the request that an attempt has sent is kept for another attempt."""
-        return self.size <= RETRY_BYTES_MAX
+        return self.size <= self.kept_bytes_max
+
+    @property
+    def body(self) -> bytes:
+        """The part of the request's body that is kept."""
+        return b"".join(self._body)
 
     def send(self, attempt: "Attempt") -> None:
         """Start an attempt with all of the request that has arrived."""
@@ -142,7 +148,7 @@ class Forwarder:
             instance.half_close()
 
     def _upload(self, attempt: "Attempt", part: Part[Request]) -> None:
-        if self.size > RETRY_BYTES_MAX:
+        if self.size > self.kept_bytes_max:
             self._body.clear()
         attempt.sent_s = monotonic()
         attempt.instance.send(part)
@@ -154,7 +160,7 @@ class Forwarder:
     def regulate_upload(self) -> None:
         """Read the request only as fast as the instance does, or until the buffer is full."""
         if self.attempt is None:
-            self.caller.set_reading(self.size <= RETRY_BYTES_MAX)
+            self.caller.set_reading(self.size <= self.kept_bytes_max)
         else:
             self.caller.set_reading(not self.attempt.instance.is_full)
 
@@ -169,6 +175,12 @@ class Forwarder:
     def refuse(self, error: ProxyError) -> None:
         """End the call with the proxy's own response."""
         self._send_error(error, self.request)
+
+    def let_caller_repeat(self) -> bool:
+        """Show the caller that no instance has seen its request. Return False for HTTP/1.1."""
+        if is_refused := self.caller.refuse():
+            self.call = None
+        return is_refused
 
     def _send_error(self, error: ProxyError, request: Request | None) -> None:
         self.call = None
@@ -254,7 +266,7 @@ class Attempt:
             upload_idle_s=monotonic() - self.sent_s,
             is_half_closed=self.forwarder.is_half_closed,
             had_slow_caller=self._had_slow_caller,
-            is_event_stream=bool(self.response and is_event_stream(self.response.content_type)),
+            may_pause=bool(self.response and is_event_stream(self.response.content_type)),
             is_malformed=self.error is not None and self.error.kind == "invalid",
         )
 
@@ -367,6 +379,8 @@ class Attempt:
         cause = cause_of(self.ending(by))
         if cause == "wait":
             body.abandon(monotonic() - self._received_s)
+        elif cause == "deadline":
+            body.expire()
         else:
             body.end_with(RESET if cause == "instance" else "")
 

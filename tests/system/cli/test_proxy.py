@@ -69,6 +69,32 @@ def test_zone_option_reaches_the_program_and_its_proxy(
                     received += connection.recv(100)
 
 
+def test_run_logs_the_failure_and_the_recovery_of_a_check(
+    cli: Cli, server: str, tmp_path: Path
+) -> None:
+    (page := tmp_path / "health").touch()
+    program = sys.executable, "-m", "http.server", "-b", "127.0.0.1", "-d", str(tmp_path), "0"
+    options = "--check", "http=/health", "--check-interval", "1s"
+    with cli.start("run", "checked", *options, "--", *program, server=server) as process:
+        process.wait_for_stderr("registered")
+        page.unlink()
+        process.wait_for_stderr("fails: ")
+        page.touch()
+        process.wait_for_stderr("pass again")
+
+    assert "404" in process.err.partition("fails: ")[2].splitlines()[0]
+
+
+def test_error_names_only_the_setting_that_helps(cli: Cli, server: str) -> None:
+    script = "import os, urllib3; print(urllib3.request('GET', os.environ['URL']).data)"
+    env = {"URL": "http://absent.waypost/"}
+    result = cli.spawn(
+        "run", "--upstream", "URL", "--", sys.executable, "-c", script, server=server, env=env
+    )
+
+    assert ("set wait in" in result.out, "The setting" in result.out) == (True, False), result
+
+
 def test_data_of_a_job_arrives_after_its_exit(cli: Cli) -> None:
     port = free_port()
     script = f"sleep 600 & echo done > /dev/tcp/127.0.0.1/{port}"

@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import grpc
@@ -15,7 +16,8 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._protocol.reports.traffic import Counts
+from waypost._protocol.reports.traffic import Counts, InstanceCounts
+from waypost._proxy.outbound import health_watch
 
 
 def channel_to(url: str) -> grpc.aio.Channel:
@@ -136,3 +138,85 @@ async def test_stop_lets_a_call_finish() -> None:
 
         assert await started == b"x"
         await channel.close()
+
+
+class HealthServer:
+    """A server whose health the test changes."""
+
+    def __init__(self) -> None:
+        self.status = health_watch.SERVING
+        watch = {"Watch": grpc.unary_stream_rpc_method_handler(self._watch)}
+        handler = grpc.method_handlers_generic_handler("grpc.health.v1.Health", watch)
+        self.server = grpc.aio.server(handlers=[handler])
+        self.port = self.server.add_insecure_port("127.0.0.1:0")
+
+    async def _watch(self, *_: object) -> AsyncIterator[bytes]:
+        yield self.status[5:]
+        await asyncio.Future()
+
+
+async def test_health_watch_describes_the_whole_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health_watch, "POLL_S", 0.01)
+    one, two = HealthServer(), HealthServer()
+    one.status = health_watch.NOT_SERVING
+    await asyncio.gather(one.server.start(), two.server.start())
+    balancer = waypost.Balancer(f"static:orders=127.0.0.1:{one.port},127.0.0.1:{two.port}", wait=0)
+    async with proxy_url(balancer) as url, channel_to(url) as channel:
+        method = channel.unary_stream(health_watch.WATCH.decode())
+        watches = [method(b"", timeout=TIMEOUT_S) for _ in range(8)]
+        for two.status in health_watch.SERVING, health_watch.NOT_SERVING, health_watch.SERVING:
+            assert {await each.read() for each in watches} == {two.status[5:]}
+        # A graceful stop waits for the open streams.
+        await asyncio.wait_for(one.server.stop(2 * TIMEOUT_S), TIMEOUT_S)
+    await two.server.stop(0)
+
+
+async def test_health_watch_waits_for_the_first_instance(server: LocalServer) -> None:
+    await (first := HealthServer()).server.start()
+    balancer = waypost.Balancer(str(server.native_address), wait=TIMEOUT_S)
+    async with proxy_url(balancer) as url, channel_to(url) as channel:
+        watch = channel.unary_stream(health_watch.WATCH.decode())(b"", timeout=TIMEOUT_S)
+        await channel.channel_ready()
+        await server.register("orders", "a", host="127.0.0.1", port=first.port)
+        assert await watch.read() == health_watch.SERVING[5:]
+    await first.server.stop(0)
+
+
+async def test_health_watch_of_a_server_without_that_service_is_unimplemented() -> None:
+    async with (
+        grpc_replicas() as group,
+        proxy_url(group.balancer()) as url,
+        channel_to(url) as channel,
+    ):
+        watch = channel.unary_stream(health_watch.WATCH.decode())(b"", timeout=TIMEOUT_S)
+        assert await watch.code() is StatusCode.UNIMPLEMENTED
+
+
+@pytest.mark.parametrize("timeout_s", [None, 600])
+async def test_only_a_call_with_time_left_is_long_poll(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch, timeout_s: int | None
+) -> None:
+    monkeypatch.setattr("waypost._client.consumer.traffic.OVERDUE_S", 0.05)
+    rows = list[InstanceCounts]()
+    server.features.traffic.on_counts.append(lambda _, __, new, ___: rows.extend(new))
+    async with grpc_replicas("hangs", count=1) as group:
+        await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
+        balancer = waypost.Balancer(str(server.native_address))
+        async with proxy_url(balancer) as url, channel_to(url) as channel:
+            poll = channel.unary_unary("/t.T/Post")(b"x", timeout=timeout_s)
+            await wait_until(lambda: any(e.counts.overdue for e in rows), "the call is overdue")
+            poll.cancel()
+            await wait_until(lambda: any(e.counts.errors for e in rows), "its end is reported")
+
+    assert {each.is_long_poll for each in rows} == {timeout_s is not None}
+
+
+@pytest.mark.parametrize("upstream", ["orders", "grpc://orders"])
+async def test_tls_on_a_plain_port_is_logged(
+    upstream: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with grpc_replicas() as group, proxy_url(group.balancer(), upstream) as url:
+        address, tls = url.removeprefix("http://"), grpc.ssl_channel_credentials()
+        async with grpc.aio.secure_channel(address, tls) as channel:
+            await channel.unary_unary("/t.T/Post")(b"x", timeout=TIMEOUT_S).code()
+    assert "A caller has started TLS" in caplog.text

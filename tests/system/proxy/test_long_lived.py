@@ -161,6 +161,48 @@ async def test_ejected_instance_is_no_replacement(
         assert connection.port._why_reset(service, instance)
 
 
+@pytest.mark.parametrize("kind", _OPENINGS)
+@pytest.mark.parametrize(
+    "signals",
+    [("silence", "removal"), ("removal", "silence"), ("silence", "arrival")],
+    ids=" and ".join,
+)
+async def test_reset_of_a_dead_machine_needs_two_signals(
+    server: LocalServer,
+    connection: Connection,
+    monkeypatch: pytest.MonkeyPatch,
+    kind: str,
+    signals: tuple[str, str],
+) -> None:
+    async with connection.open(kind):
+        assert await connection.is_open()
+        connection.port._arrivals.clear()  # The instance "b" has just arrived.
+        for signal in signals:
+            assert await connection.is_open()
+            if signal == "silence":
+                monkeypatch.setattr("waypost._proxy.outbound.port.is_unacknowledged", bool)
+            elif signal == "arrival":
+                await connection.register("c", connection.other_port)
+            else:
+                await server.client.delete("/api/v1/services/db/instances/a")
+        assert not await connection.is_open()
+
+
+@pytest.mark.parametrize("tags", [["primary"], []])
+async def test_host_with_a_tag_is_no_service_of_its_own(
+    server: LocalServer, tags: list[str]
+) -> None:
+    async def calls_only_db() -> bool:
+        graph = (await server.client.get("/api/v1/graph")).json()
+        return [each["service"] for each in graph["dependencies"]] == ["db"]
+
+    async with replicas(count=1) as group:
+        await server.register("db", "a", host="127.0.0.1", port=group.ports[0], tags=tags)
+        balancer = waypost.Balancer(str(server.native_address))
+        async with proxy_url(balancer, "tcp://primary.db.service.waypost"):
+            await wait_until(calls_only_db, "the proxy is a consumer of db alone")
+
+
 async def test_static_instance_needs_no_tag(connection: Connection) -> None:
     async with (
         replicas(count=2) as group,

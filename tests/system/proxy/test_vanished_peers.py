@@ -4,14 +4,18 @@ The connections of all cases run at the same time, because each case takes 30 s.
 """
 
 import socket
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import product
 from select import POLLERR, poll
+from unittest.mock import Mock
 
 from tests.support.namespaces import GATEWAY, Network, run_in_namespace
+from tests.support.waiting import poll_until
 from waypost import Balancer
+from waypost._net.keepalive import UNACKNOWLEDGED_S, is_unacknowledged
 from waypost._proxy.outbound.upstreams import open_fixed
 from waypost._proxy.server import Proxy
 
@@ -22,6 +26,12 @@ WATCHED_S = 45
 
 def test_only_a_vanished_peer_resets_the_other_side() -> None:
     result = run_in_namespace("tests.system.proxy.test_vanished_peers")
+
+    assert result.code == 0, result.out
+
+
+def test_only_a_vanished_peer_leaves_data_unacknowledged() -> None:
+    result = run_in_namespace("tests.system.proxy.test_vanished_peers", "unacknowledged")
 
     assert result.code == 0, result.out
 
@@ -83,6 +93,23 @@ def main() -> None:
             assert each < LIMIT_S
 
 
+def unacknowledged() -> None:
+    with Network(["gone", "alive"]) as network, ExitStack() as stack:
+        near = dict[str, socket.socket]()
+        for machine, host in network.hosts.items():
+            with network.inside(machine):
+                listener = stack.enter_context(socket.create_server((host, 0)))
+            near[machine] = stack.enter_context(socket.create_connection(listener.getsockname()))
+        gone, alive = (Mock(get_extra_info={"socket": each}.get) for each in near.values())
+        fill(near["alive"])
+        network.unplug("gone")
+        near["gone"].send(b"query")
+        began_s = time.monotonic()
+        poll_until(lambda: is_unacknowledged(gone) or is_unacknowledged(alive))
+        assert UNACKNOWLEDGED_S - 1 < time.monotonic() - began_s < 2 * UNACKNOWLEDGED_S
+        assert not is_unacknowledged(alive)
+
+
 def has_limit_on_probe_interval() -> bool:
     """Return True if the kernel has TCP_RTO_MAX_MS."""
     with socket.socket() as sock, suppress(OSError):
@@ -91,4 +118,4 @@ def has_limit_on_probe_interval() -> bool:
 
 
 if __name__ == "__main__":
-    main()
+    unacknowledged() if sys.argv[1:] else main()

@@ -15,7 +15,7 @@ STOPPED_UPLOAD = Ending("instance", False, "waits_for_caller", upload_idle_s=0.3
         (Ending("instance", False, "waits_for_caller", upload_idle_s=9), "caller"),
         (STOPPED_UPLOAD, "instance"),
         (Ending("instance", False, is_half_closed=True), "caller"),
-        (Ending("instance", True, is_event_stream=True), "instance"),
+        (Ending("instance", True, may_pause=True), "instance"),
         (Ending("instance", True, had_slow_caller=True), "caller"),
         (Ending("instance", True, had_slow_caller=True, is_malformed=True), "instance"),
         (Ending("instance", True, is_half_closed=True), "caller"),
@@ -25,7 +25,11 @@ STOPPED_UPLOAD = Ending("instance", False, "waits_for_caller", upload_idle_s=0.3
         (Ending("caller", True), "wait"),
         (Ending("caller", True, "waits_for_instance"), "caller"),
         (Ending("caller", True, had_slow_caller=True), "caller"),
-        (Ending("caller", True, is_event_stream=True), "caller"),
+        (Ending("caller", True, may_pause=True), "caller"),
+        (Ending("caller", False, has_expired=True), "instance"),
+        (Ending("instance", False, "waits_for_caller", has_expired=True), "caller"),
+        (Ending("caller", True, has_expired=True), "deadline"),
+        (Ending("instance", True, has_expired=True, has_message=True), "caller"),
     ],
 )
 def test_cause_follows_from_the_facts(ending: Ending, cause: str) -> None:

@@ -1,6 +1,7 @@
 """The proxy balances gRPC calls between in-memory HTTP/2 peers, with the real balancer."""
 
 import asyncio
+import gzip
 import ssl
 from collections.abc import AsyncIterator
 from typing import Any
@@ -17,7 +18,6 @@ from waypost._calls.balancer import router_of
 from waypost._client.consumer.service import LiveService
 from waypost._net.http.stream import Header
 from waypost._protocol.reports.tally import Tally
-from waypost._proxy.forward import RETRY_BYTES_MAX
 from waypost._proxy.outbound import grpc_call
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.handler import HttpHandler
@@ -26,6 +26,7 @@ from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.upstreams import Upstream
 
 GRPC, WEB = (b"content-type", b"application/grpc"), (b"content-type", b"application/grpc-web")
+CONNECT = b"content-type", b"application/connect+proto"
 HEAD = [(b":status", b"200"), GRPC]
 MESSAGE = bytes(5)
 
@@ -248,12 +249,76 @@ async def test_second_refusal_moves_any_call_to_another_instance(proxy: Proxy) -
     assert proxy.ended == [("failed_before_sending", "connect")]
 
 
-async def test_refused_request_that_was_not_kept_is_not_repeated(proxy: Proxy) -> None:
-    await proxy.call(data=bytes(RETRY_BYTES_MAX + 1))
+async def test_refused_request_of_256_kib_is_repeated(proxy: Proxy) -> None:
+    """grpcio 1.86.1 repeats it after a GOAWAY, but not after a reset with REFUSED_STREAM."""
+    proxy.settings[Setting.INITIAL_WINDOW_SIZE] = 1 << 20
+    await proxy.call(data=bytes(256 << 10))
     proxy.latest.http2.reset_stream(1, ErrorCode.REFUSED_STREAM)
+    await proxy.settle()
+    assert len(proxy.latest.peer.body(3)) == 256 << 10
+
+
+@pytest.mark.parametrize("way", ["reset", "goaway"])
+async def test_caller_may_repeat_a_refused_request_that_was_not_kept(
+    proxy: Proxy, way: str
+) -> None:
+    proxy.settings[Setting.INITIAL_WINDOW_SIZE] = 1 << 20
+    await proxy.call(data=bytes(grpc_call.KEPT_BYTES_MAX + 1))
+    if way == "reset":
+        proxy.latest.http2.reset_stream(1, ErrorCode.REFUSED_STREAM)
+    else:
+        proxy.latest.peer.ours.data_received(b"\0\0\x08\x07" + bytes(13))
+    await proxy.settle()
+    (reset,) = proxy.caller.received(ngh2.StreamReset)
+    assert (reset.error_code, len(proxy.ports)) == (ErrorCode.REFUSED_STREAM, 1)
+    assert proxy.ended == ([("failed_before_sending", "connect")] if way == "reset" else [])
+
+
+async def test_caller_may_not_repeat_a_request_that_an_instance_has_seen(proxy: Proxy) -> None:
+    proxy.settings[Setting.INITIAL_WINDOW_SIZE] = 1 << 20
+    await proxy.call(b"Find", is_last=False)
+    proxy.latest.fail(14)
+    await proxy.settle()
+    proxy.caller.http2.send_data(1, bytes(grpc_call.KEPT_BYTES_MAX), end_stream=True)
+    await proxy.settle()
+    proxy.latest.http2.reset_stream(1, ErrorCode.REFUSED_STREAM)
+    assert (await proxy.result())[0] == 14
+
+
+async def test_large_metadata_uses_a_connection_of_its_own(proxy: Proxy) -> None:
+    """nginx 1.22 announces no limit, but ends a connection if a header exceeds 8 KiB."""
+    for size in 1, 1, 1, 1, 9_000:
+        await proxy.call(b"Get", (b"token", b"x" * size))
+    assert len(proxy.latest.peer.received(ngh2.RequestReceived)) == 1
+
+
+async def test_metadata_beyond_the_limit_of_an_instance_is_no_failure(proxy: Proxy) -> None:
+    proxy.settings[Setting.MAX_HEADER_LIST_SIZE] = 8_192
+    await proxy.call(b"Get", (b"token", b"x" * 9_000))
     code, message = await proxy.result()
-    assert (code, "exceeds 64 KiB" in message, len(proxy.ports)) == (14, True, 1)
-    assert proxy.ended == [("failed_before_sending", "connect")]
+    assert (code, "limit of 8192 bytes" in message, proxy.ports) == (8, True, [])
+    assert [outcome for outcome, _ in proxy.ended] == [None]
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+@pytest.mark.parametrize(
+    ("end", "ended"),
+    [
+        (b"{}", ("success", "")),
+        (b'{"error": {"code": "unavailable"}}', ("failed_after_sending", "UNAVAILABLE")),
+        (b'{"error": {"code": "not_found"}}', ("client_error", "NOT_FOUND")),
+    ],
+)
+async def test_last_frame_of_a_connect_stream_decides_the_outcome(
+    proxy: Proxy, end: bytes, ended: tuple[str, str], is_compressed: bool
+) -> None:
+    await proxy.call(b"Get", CONNECT)
+    end = gzip.compress(end) if is_compressed else end
+    body = MESSAGE + bytes([2 + is_compressed]) + len(end).to_bytes(4) + end
+    proxy.latest.http2.send_response(1, [(b":status", b"200"), CONNECT])
+    proxy.latest.http2.send_data(1, body, end_stream=True)
+    await proxy.settle()
+    assert (proxy.ended, proxy.caller.body(1)) == ([ended], body)
 
 
 async def test_call_that_another_service_rejects_moves_on(proxy: Proxy) -> None:
@@ -318,6 +383,17 @@ async def test_streams_beyond_the_limit_of_an_instance_open_more_connections(pro
         proxy.caller.http2.send_request(request_fields(GRPC))
     await proxy.call()
     assert (len(proxy.requests), len(proxy.instances)) in ((12, 6), (12, 7))
+
+
+async def test_health_watch_reads_404_as_unimplemented(proxy: Proxy) -> None:
+    """connect-go responds like this if it has no health service."""
+    fields = dict(request_fields(GRPC)) | {b":path": b"/grpc.health.v1.Health/Watch"}
+    proxy.caller.http2.send_data(
+        proxy.caller.http2.send_request(fields.items()), MESSAGE, end_stream=True
+    )
+    await proxy.settle()
+    proxy.latest.http2.send_response(1, [(b":status", b"404")], end_stream=True)
+    assert (await proxy.result())[0] == 12
 
 
 async def test_foreign_authority_is_denied(proxy: Proxy) -> None:

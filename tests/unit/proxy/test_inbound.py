@@ -15,6 +15,7 @@ from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.admin import request_configuration
 from waypost._net.tls import TlsTransport
+from waypost._net.tls_hello import is_tls_hello
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.access.mutual_tls import HTTP1
 from waypost._protocol.calls.call_settings import CallSettings
@@ -22,7 +23,7 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._proxy.inbound import caller as inbound_caller
-from waypost._proxy.inbound.first_bytes import OpenRequests, is_tls_hello, needs_more
+from waypost._proxy.inbound.first_bytes import OpenRequests, needs_more
 from waypost._proxy.outbound import dialer
 
 pytestmark = pytest.mark.slow

@@ -10,11 +10,12 @@ from contextlib import suppress
 from typing import Final
 
 from waypost._net.http.stream import HTTP2_SETTINGS
+from waypost._net.tls_hello import is_tls_hello
 from waypost._net.tunnel import Tunnel, TunnelEnd
 from waypost._protocol.access.mutual_tls import SILENCE_S
 from waypost._proxy.inbound.admission import Peer
 from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
-from waypost._proxy.inbound.first_bytes import GET, OpenRequests, is_tls_hello, needs_more
+from waypost._proxy.inbound.first_bytes import GET, OpenRequests, needs_more
 from waypost._proxy.inbound.program import CHECKS_PATH, Program
 from waypost._proxy.inbound.refusals import protocol_of, send_and_close
 from waypost._proxy.inbound.tls_caller import serve_tls

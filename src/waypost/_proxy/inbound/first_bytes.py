@@ -1,34 +1,21 @@
-"""Tells from a caller's bytes whether it begins TLS, or requests only open paths."""
+"""Tells from a caller's bytes whether more must arrive, and whether it requests only open paths."""
 
 import re
 from collections.abc import Collection
 from typing import Final
+
+from waypost._net.tls_hello import may_become_tls_hello
 
 GET: Final = re.compile(rb"GET (\S+) (HTTP/1\.[01])\r\n")
 _LINE_BYTES_MAX: Final = 2_048
 """The length at which a request line can no longer be that of an open path."""
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
 """Many servers also accept a line feed without a carriage return (RFC 9112, section 2.2)."""
-_TLS_HELLO: Final = re.compile(
-    rb"\x16\x03[\x00-\x03][\x00-\x40].\x01\x00..\x03[\x00-\x03]", re.DOTALL
-)
-"""The start of a record with a ClientHello (RFC 8446, sections 4.1.2 and 5.1).
-
-The first byte alone proves nothing, because a message of MongoDB begins with its length.
-"""
-_SOME_HELLO: Final = b"\x16\x03\x01\x01\x00\x01\x00\x00\xfc\x03\x03"
-"""A match of that pattern, which completes bytes that are too few for it."""
-
-
-def is_tls_hello(received: bytes) -> bool:
-    return _TLS_HELLO.match(received) is not None
 
 
 def needs_more(received: bytes) -> bool:
     """Return True if the bytes may still become a TLS hello, or the request line of a GET."""
-    if len(received) < len(_SOME_HELLO) and is_tls_hello(received + _SOME_HELLO[len(received) :]):
-        return True
-    return _may_become_get(received)
+    return may_become_tls_hello(received) or _may_become_get(received)
 
 
 def _may_become_get(received: bytes) -> bool:

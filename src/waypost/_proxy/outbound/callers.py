@@ -6,6 +6,7 @@ from typing import Final
 from waypost._net.connection import Connection
 from waypost._net.http.h1_server import HEAD_S_MAX, Http1Server
 from waypost._net.http.stream import HTTP2_PREFACE, ServerStream
+from waypost._net.tls_hello import is_tls_hello, may_become_tls_hello
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.errors import bad_request
 from waypost._proxy.forward import Forwarder
@@ -17,6 +18,10 @@ _SILENT_S: Final = 3.0
 _SILENT_CALLER: Final = (
     "A caller has connected, but has sent no HTTP request. If it speaks another protocol, such as "
     "MySQL, write the upstream with tcp://."
+)
+_TLS_CALLER: Final = (
+    "A caller has started TLS, but the local port has none. Switch the caller's TLS off. If the "
+    "instances need TLS, write the upstream with https:// or grpcs://."
 )
 
 
@@ -40,7 +45,10 @@ class NewCaller(Connection):
         self._input += data
         if self._input.startswith(HTTP2_PREFACE):
             serve_http2(self._port, self, self._input)
-        elif not HTTP2_PREFACE.startswith(self._input):
+        elif is_tls_hello(self._input):
+            self._port.warn(bad_request(_TLS_CALLER))
+            self.close()
+        elif not (HTTP2_PREFACE.startswith(self._input) or may_become_tls_hello(self._input)):
             handler = HttpHandler(self._port, self.local_address, self._port.http1_pools)
             (caller := _Http1Caller(self._port, handler)).replace(self)
             caller.data_received(self._input)

@@ -1,4 +1,4 @@
-"""A call whose outcome is a status of gRPC or gRPC-Web, although its HTTP status is 200.
+"""A call whose outcome is a status of gRPC, gRPC-Web or Connect, although its HTTP status is 200.
 
 The proxy does not know a method's definition. It retries a stream like a unary call until the
 response begins, and treats a unary call like a stream from then on.
@@ -16,19 +16,26 @@ from waypost._calls.instance_pools import InstancePools
 from waypost._calls.open_body import OpenBody
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
-from waypost._net.http import grpc
+from waypost._net.http import connect, grpc
 from waypost._net.http.stream import ClientStream, Part, Response, StreamError, index_of
 from waypost._protocol.calls.call_target import REJECTED_HEADER
 from waypost._protocol.reports.traffic import PATIENCE_S
-from waypost._proxy.blame import Side
+from waypost._proxy.blame import Ending, Side, cause_of
 from waypost._proxy.errors import ProxyError, stream_error
 from waypost._proxy.forward import Attempt, Forwarder
 from waypost._proxy.outbound.http_call import HttpCall
 from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.port import LocalPort
 
+KEPT_BYTES_MAX: Final = 256 << 10
+"""The largest request that is kept for another attempt.
+
+gRPC's C core keeps as much on a direct connection, but does not repeat a refused stream.
+"""
 _EARLY_S: Final = 0.05
 """The margin before a deadline. The caller's timer fires first, because it has started first."""
+_OVER_HTTP: Final = b"application/grpc-web", connect.CONTENT_TYPE
+"""The protocols that any HTTP server can serve."""
 _NO_STATUS: Final = grpc.Status("INTERNAL")
 """The status that a gRPC client reports for a response that has none."""
 
@@ -59,55 +66,56 @@ class _GrpcAttempt(Attempt):
         status = grpc.status_in(index_of(last.trailers)) or grpc.status_in(response.by_name)
         return status or (_NO_STATUS if response.status == 200 else None)
 
+    @property
+    def has_expired(self) -> bool:
+        return monotonic() >= self.expires_s
+
+    def ending(self, by: Side) -> Ending:
+        return (
+            super()
+            .ending(by)
+            ._replace(may_pause=True, has_expired=self.has_expired, has_message=self._has_message)
+        )
+
     def end_record(self, body: OpenBody) -> None:
         status = self.grpc_status
         if status is None or status is grpc.OK:
             super().end_record(body)
-        elif monotonic() >= self.expires_s:
-            self._record_deadline(body)
+        elif self.has_expired:  # The status only confirms that.
+            self.record_ending("instance")
         else:
             body.end_with(status.code, _outcome_of(status))
-
-    def record_ending(self, by: Side) -> None:
-        if (body := self.open_body) is None:
-            return
-        if monotonic() >= self.expires_s:
-            self._record_deadline(body)
-        elif by == "caller":
-            body.close()  # Silence is normal in a stream, which only its caller may end.
-        else:
-            super().record_ending(by)
-
-    def _record_deadline(self, body: OpenBody) -> None:
-        # A deadline is the usual way to limit a stream, but a call without a message may be hung.
-        (body.close if self._has_message or not self.forwarder.is_complete else body.expire)()
 
     def break_off(self, error: StreamError) -> None:
         response = self.response
         assert response is not None
         has_trailers = not (grpc.is_web(response) or b"content-length" in response.by_name)
         if has_trailers and grpc.is_grpc(response) and not self.is_complete:
-            why = _deadline_error() if monotonic() >= self.expires_s else stream_error(error)
+            why = _deadline_error() if self.has_expired else stream_error(error)
             self.forwarder.caller.send(Part(None, b"", True, why.grpc_status))
         super().break_off(error)
 
 
 class _WebAttempt(_GrpcAttempt):
-    """Also finds a status at the end of the body, where gRPC-Web puts its trailers."""
+    """Also finds a status at the end of the body, where gRPC-Web and Connect put it."""
 
-    _trailers: grpc.WebTrailers | None = None
+    _last: grpc.LastFrame | None = None
 
     def on_part(self, part: Part[Response]) -> None:
         if part.head is not None and grpc.is_web(part.head):
-            self._trailers = grpc.WebTrailers(part.head)
-        if self._trailers is not None:
-            self._trailers.read(part.data)
+            self._last = grpc.LastFrame(part.head, grpc.TRAILERS_FLAG)
+        elif part.head is not None and connect.is_stream(part.head):
+            self._last = grpc.LastFrame(part.head, connect.END_FLAG)
+        if self._last is not None:
+            self._last.read(part.data)
         super().on_part(part)
 
     def status_of(self, response: Response, last: Part[Response]) -> grpc.Status | None:
-        if self._trailers is None:
+        if self._last is None:
             return super().status_of(response, last)
-        return grpc.status_in(self._trailers.fields) or grpc.status_in(response.by_name)
+        if connect.is_stream(response):
+            return connect.status_in(self._last.content)
+        return grpc.status_in_web_trailers(self._last.content) or grpc.status_in(response.by_name)
 
 
 class _StatusError(Exception):
@@ -134,17 +142,22 @@ class GrpcCall(HttpCall):
         names_proxy: bool,
     ) -> None:
         """Prepare a call, or raise ``ProxyError`` if it has no time for an attempt."""
-        request = forwarder.request
-        timeout_s = grpc.timeout_of(request) if grpc.TIMEOUT in request.by_name else inf
+        request, forwarder.kept_bytes_max = forwarder.request, KEPT_BYTES_MAX
+        timeout_s = inf
+        if grpc.TIMEOUT in request.by_name:
+            timeout_s = grpc.timeout_of(request)
+        elif connect.TIMEOUT in request.by_name:
+            timeout_s = connect.timeout_of(request)
         if timeout_s < SHORTEST_S:
             raise _deadline_error()
-        self._is_web = grpc.is_web(request)
+        self._is_web = request.by_name[b"content-type"].startswith(_OVER_HTTP)
         super().__init__(port, pools, route, forwarder, local, names_proxy, timeout_s)
         self._timeout_s = self._expires_s = timeout_s
         if timeout_s < inf:
             self._expires_s += self.began_s - min(_EARLY_S, timeout_s / 10)
             self.limit_s = min(self.limit_s, timeout_s)
-        if not self._is_web:  # gRPC-Web uses the port for HTTP.
+            self.note_deadline(timeout_s)
+        if not self._is_web:
             self.wanted_port = port.grpc_port
 
     def may_repeat(self) -> bool:
@@ -152,7 +165,8 @@ class GrpcCall(HttpCall):
         return bool(globs and globs.match(self.target())) or (self._is_web and super().may_repeat())
 
     def open_attempt(self, instance: ClientStream) -> Attempt:
-        if self._timeout_s < inf and (used_s := monotonic() - self.began_s) >= SHORTEST_S:
+        has_timeout = self._timeout_s < inf and grpc.TIMEOUT in self.request.by_name
+        if has_timeout and (used_s := monotonic() - self.began_s) >= SHORTEST_S:
             self.request.set(grpc.TIMEOUT, grpc.encode_timeout(self._timeout_s - used_s))
         if not self.forwarder.is_complete:
             self.timers["stream"] = self.port.loop.call_later(PATIENCE_S, self._note_stream)
@@ -172,16 +186,13 @@ class GrpcCall(HttpCall):
         assert isinstance(response, _GrpcAttempt)
         if (status := response.grpc_status) is None or status is grpc.OK:
             return super().after_response(started, response)
-        outcome = _outcome_of(status)
-        if self._has_limited_a_stream(response):
+        # A status that arrives with the head has ended the call before any response.
+        outcome, ending = _outcome_of(status), response.ending("instance")
+        if ending.has_expired and cause_of(ending._replace(has_response=False)) == "caller":
             outcome = "client_error"
         elif status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target:
             outcome = "failed_before_sending" if self.forwarder.has_whole_request else outcome
         return self.after_error(started, _StatusError(response, status, outcome))
-
-    def _has_limited_a_stream(self, attempt: Attempt) -> bool:
-        """Return True if the deadline has expired while the instance waited for the caller."""
-        return attempt.upload == "waits_for_caller" and monotonic() >= self._expires_s
 
     def result(self) -> Attempt:
         if isinstance(self._result, _StatusError):
@@ -191,13 +202,8 @@ class GrpcCall(HttpCall):
         return super().result()
 
     def error_of(self, attempt: Attempt) -> ProxyError:
-        error = _deadline_error() if monotonic() >= self._expires_s else super().error_of(attempt)
-        if self._has_limited_a_stream(attempt):
-            error.outcome = "client_error"
-        return error
-
-    def is_overdue(self, waited_s: float) -> bool:
-        return monotonic() >= self._expires_s or super().is_overdue(waited_s)
+        assert isinstance(attempt, _GrpcAttempt)
+        return _deadline_error() if attempt.has_expired else super().error_of(attempt)
 
     def classify(self, error: Exception) -> Outcome:
         return error.outcome if isinstance(error, _StatusError) else super().classify(error)

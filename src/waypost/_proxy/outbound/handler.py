@@ -1,17 +1,27 @@
 """Admits a caller's requests, and starts a call for each."""
 
+from typing import Final
+
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.route import Route
 from waypost._client.settings.lanes import Mark, mark_of
-from waypost._net.http.grpc import is_grpc
+from waypost._net.http import connect, grpc
 from waypost._net.http.stream import Request
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.forward import Forwarder
 from waypost._proxy.outbound.grpc_call import GrpcCall
+from waypost._proxy.outbound.health_watch import WATCH, watch_health
 from waypost._proxy.outbound.hosts import Hosts
 from waypost._proxy.outbound.http_call import HttpCall
 from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.port import LocalPort
+
+_RPC_TYPES: Final = grpc.CONTENT_TYPE, connect.CONTENT_TYPE
+_USUAL_HEAD_BYTES: Final = 8_000
+"""The size of the headers above which a request does not share a connection with the usual ones.
+
+nginx announces no limit, but ends a whole connection if one header exceeds 8 KiB.
+"""
 
 
 class HttpHandler:
@@ -45,12 +55,23 @@ class HttpHandler:
 
     def _call(self, route: Route, forwarder: Forwarder, names_proxy: bool) -> None:
         request = forwarder.request
-        kind = GrpcCall if request.has_body and is_grpc(request) else HttpCall
+        port, pools, fields = self._port, self._pools, request.by_name
+        is_rpc = request.has_body and fields.get(b"content-type", b"").startswith(_RPC_TYPES)
+        if pools is port.http2_pools:
+            if request.target == WATCH and grpc.is_grpc(request) and not grpc.is_web(request):
+                forwarder.run_task(watch_health(port, route, forwarder))
+                return
+            if sum(map(len, fields.values())) > _USUAL_HEAD_BYTES:
+                pools = port.large_head_pools
         try:
-            call = kind(self._port, self._pools, route, forwarder, self._local, names_proxy)
+            call = (GrpcCall if is_rpc else HttpCall)(
+                port, pools, route, forwarder, self._local, names_proxy
+            )
         except ProxyError as error:
             forwarder.refuse(error)
         else:
+            if connect.TIMEOUT in fields and not is_rpc:
+                call.note_deadline(connect.timeout_of(request))
             call.start()
 
     def _mark(self, request: Request) -> Mark | None:

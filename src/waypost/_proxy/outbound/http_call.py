@@ -8,10 +8,9 @@ import asyncio
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Final
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.retries import Return, Wait
+from waypost._balance.retries import UNSENT_KINDS, Return, Wait
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.open_body import OpenBody
@@ -24,12 +23,10 @@ from waypost._protocol.calls.destinations import WantedPort
 from waypost._protocol.reports.statuses import CONNECT
 from waypost._proxy.blame import cause_of
 from waypost._proxy.errors import ProxyError, bad_request, stream_error, timeout_error
-from waypost._proxy.forward import RETRY_BYTES_MAX, TARGET, Attempt, Forwarder
+from waypost._proxy.forward import TARGET, Attempt, Forwarder
 from waypost._proxy.outbound.hosts import has_signed_host, through_proxy
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort, ProxyCall
-
-_TOO_LARGE: Final = Return(f"the request exceeds {RETRY_BYTES_MAX >> 10} KiB")
 
 
 class HttpCall(ProxyCall[Attempt]):
@@ -50,6 +47,9 @@ class HttpCall(ProxyCall[Attempt]):
     """Whether the caller's ``Origin`` has the same address as its ``Host``."""
     _was_refused = False
     """Whether an instance has refused a stream of this call."""
+    _is_unseen = False
+    """Whether a request that is too large to keep was refused, and no instance has acted on it."""
+    _connection: ClientConnection
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class HttpCall(ProxyCall[Attempt]):
         self.needs_tls = port.needs_tls
         length = request.by_name.get(b"content-length")
         # Unlike ``int``, ``float`` accepts any number of leading zeros.
-        can_resend = length is None or float(length) <= RETRY_BYTES_MAX
+        can_resend = length is None or float(length) <= forwarder.kept_bytes_max
         super().__init__(port.router, route, request.method.decode(), can_resend, timeout_s)
 
     def headers(self) -> HeaderItems:
@@ -135,7 +135,9 @@ class HttpCall(ProxyCall[Attempt]):
         return Attempt(self.forwarder, instance)
 
     def _send(self, connection: ClientConnection) -> None:
-        request, pool = self.request, self.pool
+        request, pool, self._connection = self.request, self.pool, connection
+        if connection.label is None and self.started is not None:
+            connection.label = self.route.service, self.started.instance
         if pool.needs_name or self._has_new_host or self.settings.server_name or not self._own_host:
             self._choose_host()
         request.set(TARGET, pool.target)
@@ -174,7 +176,7 @@ class HttpCall(ProxyCall[Attempt]):
         assert started is not None
         while self.timers:
             self.timers.popitem()[1].cancel()
-        if self.attempt is not None and self.forwarder.size > RETRY_BYTES_MAX:
+        if self.attempt is not None and not self.forwarder.has_whole_request:
             self.forbid_resend()
         self.attempt = None
         return started
@@ -206,10 +208,16 @@ class HttpCall(ProxyCall[Attempt]):
     def _after_refusal(self, started: StartedCall, error: ProxyError) -> Step:
         error.outcome = "failed_before_sending"
         if not self.forwarder.has_whole_request:
-            self.end(started, error.outcome, CONNECT, self.name_of(error))
-            error.add_note(f"Waypost made no further attempt, because {_TOO_LARGE.why}.")
+            self._is_unseen = all(e.kind in UNSENT_KINDS for e in self.failover.state.failures)
+            if self._connection.is_usable:
+                self.end(started, error.outcome, CONNECT, self.name_of(error))
+            else:  # The instance has only retired the connection, and the caller will try again.
+                self.forget(started)
+                self.is_unharmed = True
+            why = f"the request exceeds {self.forwarder.kept_bytes_max >> 10} KiB"
+            error.add_note(f"Waypost made no further attempt, because {why}.")
             self._result = error
-            return _TOO_LARGE
+            return Return(why)
         if self._was_refused:
             return self.after_error(started, error)
         # A healthy server refuses streams too, as when it retires an old connection.
@@ -226,13 +234,20 @@ class HttpCall(ProxyCall[Attempt]):
         if self.started is not None:
             error: BaseException = asyncio.CancelledError()
             if self.attempt is not None:
-                ending = self.attempt.ending("caller")
-                if cause_of(ending) == "caller":
+                cause = cause_of(ending := self.attempt.ending("caller"))
+                if cause == "caller":
                     error = bad_request("The caller left before its request was complete.")
-                elif self.is_overdue(ending.upload_idle_s):
+                elif cause == "instance" or self.is_overdue(ending.upload_idle_s):
                     self.ends_s = 0  # The caller's own timeout has expired.
                     error = timeout_error(ending.upload_idle_s, "the caller's timeout")
-            self.after_error(self._end_attempt(), error)
+            if (
+                isinstance(error, ProxyError)
+                and self.is_timeout(error)
+                and self.started.is_long_poll
+            ):
+                self.abandon(self._end_attempt(), error.outcome)
+            else:
+                self.after_error(self._end_attempt(), error)
         self.finish()
 
     def _give_up(self) -> None:
@@ -240,7 +255,10 @@ class HttpCall(ProxyCall[Attempt]):
             attempt = self.result()
         except ProxyError as error:
             self.finish()
-            self.forwarder.refuse(error)
+            if self._is_unseen and self.forwarder.let_caller_repeat():
+                self.port.warn(error)
+            else:
+                self.forwarder.refuse(error)
         else:
             self._respond(attempt)
 
@@ -259,7 +277,10 @@ class HttpCall(ProxyCall[Attempt]):
     def error_of(self, attempt: Attempt) -> ProxyError:
         """Describe an attempt that has ended without a response."""
         if attempt.error is None:
-            return timeout_error(self.limit_s, "the service's attempt_timeout or deadline")
+            name = (
+                "attempt_timeout" if self.limit_s == self.settings.attempt_timeout_s else "deadline"
+            )
+            return timeout_error(self.limit_s, f"the service's {name}")
         return stream_error(attempt.error)
 
     def has_open_body(self, response: Attempt) -> bool:

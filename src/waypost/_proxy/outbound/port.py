@@ -19,7 +19,7 @@ from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.settings.lanes import Mark, mark_of
 from waypost._net.connection import Connections
 from waypost._net.host_port import join_host_port
-from waypost._net.keepalive import SILENCE_S
+from waypost._net.keepalive import SILENCE_S, UNACKNOWLEDGED_S, is_unacknowledged
 from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.destinations import Destination, GrpcPort
@@ -29,7 +29,13 @@ from waypost._proxy.forward import Attempt
 from waypost._proxy.loop_errors import LOG_EVERY_S
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.pools import Http1Pool, Http2Pool, Pool
-from waypost._proxy.outbound.resets import LONG_LIVED_S, has_replacement, why_wrong
+from waypost._proxy.outbound.resets import (
+    LONG_LIVED_S,
+    Arrivals,
+    has_replacement,
+    is_doubted,
+    why_wrong,
+)
 from waypost._proxy.outbound.upstreams import Upstream
 from waypost._proxy.tunnel import CallTunnel
 from waypost.errors import WaypostError
@@ -42,6 +48,7 @@ _PEER_IS_GONE: Final = (
     "Resetting a connection for %s, because %s has been silent for %d s. If the network has long "
     "interruptions, set keep_connections for the service."
 )
+_DEAD: Final = f"its machine has acknowledged nothing for {UNACKNOWLEDGED_S} s"
 _C = TypeVar("_C")
 _R = TypeVar("_R")
 
@@ -67,7 +74,11 @@ class LocalPort:
         self.dialer = Dialer(self.connections, tls_context)
         self.http1_pools = InstancePools[Pool](partial(Http1Pool, self.dialer))
         self.http2_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
-        self.has_had_request = self.has_tunneled_http2 = False
+        self.large_head_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
+        """The HTTP/2 connections for requests whose headers an instance may not accept."""
+        self.has_had_request = False
+        self._logged = set[str]()
+        self._arrivals: dict[LiveService, Arrivals] = {}
         self._sees_calls = upstream.is_http
         self.has_tcp_responses = False
         """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
@@ -118,8 +129,9 @@ class LocalPort:
 
     def sweep(self) -> None:
         """Close the connections that are unused, dead or wrong. Call this method every second."""
-        for pool in *self.http1_pools.take_unused(), *self.http2_pools.take_unused():
-            pool.close()
+        for pools in self.http1_pools, self.http2_pools, self.large_head_pools:
+            for pool in pools.take_unused():
+                pool.close()
         host = self.upstream.host
         if route := self.router.routes.get(host) or self.tcp_router.routes.get(host):
             view = route.service.live_view
@@ -136,6 +148,25 @@ class LocalPort:
                 each.time_out()
         if not self.connections.is_patient:
             self._reset_wrong_calls()
+            self._reset_dead_connections()
+
+    def _reset_dead_connections(self) -> None:
+        """Time out the connections to a silent machine, if the registry gives a second signal."""
+        labeled = [each for each in self.connections if each.label is not None]
+        services, now_s = {each.label[0] for each in labeled}, monotonic()
+        self._arrivals = {each: self._arrivals.get(each) or Arrivals() for each in services}
+        for service, arrivals in self._arrivals.items():
+            arrivals.update((each.record for each in service.pool.serving), now_s)
+        for each in labeled:
+            service, instance = each.label
+            if not (view := service.live_view).watch_id:  # The registry is down, or there is none.
+                continue
+            has_signal = now_s - self._arrivals[service].latest_s < SILENCE_S or is_doubted(
+                instance, view.view.records.get((instance.service, instance.id))
+            )
+            is_dead = has_signal and is_unacknowledged(each.transport)
+            if is_dead and self._may_reset(service, instance, _DEAD):
+                each.time_out()
 
     def _reset_wrong_calls(self) -> None:
         reasons = dict[tuple[LiveService, str, str, int], str]()
@@ -152,21 +183,32 @@ class LocalPort:
 
     def _why_reset(self, service: LiveService, instance: Instance) -> str:
         """Return and log the reason to reset the connections to an instance, or return ""."""
-        view, now_ns = service.live_view, monotonic_ns()
+        view = service.live_view
         if view.is_static:  # Its instances have no tags, and nothing is known about them.
             return ""
         record = view.view.records.get((instance.service, instance.id))
         why = why_wrong(instance, record, service.query, view.rule)
+        return why if why and self._may_reset(service, instance, why) else ""
+
+    def _may_reset(self, service: LiveService, instance: Instance, why: str) -> bool:
+        """Return True, and log the reason, if a new connection would reach a healthy instance."""
+        now_ns = monotonic_ns()
         usable = (e.record for e in service.pool.serving if e.ejection.returns_ns <= now_ns)
-        if not (why and has_replacement(instance, usable, view.rule)):
-            return ""
+        if not has_replacement(instance, usable, service.live_view.rule):
+            return False
         if self._log_limit.admit(f"reset {why}", monotonic()):
             address = join_host_port(instance.host, instance.port)
             log.warning(
-                "Resetting the long-lived connections to %s/%s at %s, because %s.",
+                "Resetting connections to %s/%s at %s, because %s.",
                 instance.service, instance.id, address, why,
             )  # fmt: skip
-        return why
+        return True
+
+    def log_once(self, warning: str) -> None:
+        """Log a warning about the upstream, whose host replaces ``%s``."""
+        if warning not in self._logged:
+            self._logged.add(warning)
+            log.warning(warning, self.upstream.host)
 
     def warn(self, error: ProxyError) -> None:
         """Log an error, because a TCP caller gets no message, and many HTTP callers hide it."""

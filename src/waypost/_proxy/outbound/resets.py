@@ -1,12 +1,14 @@
 """Decides when a long-lived connection must leave its instance.
 
 A reset interrupts whatever the connection carries, so it needs a fact about the instance. Silence,
-a timeout, an eviction and a deregistration may only mean that the registry has lost contact.
+a timeout, an eviction and a deregistration may only mean that the registry has lost contact. They
+count only for a connection whose packets are not acknowledged either.
 
 Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a timeout.
 """
 
 from collections.abc import Iterable
+from math import inf
 from typing import Final
 
 from waypost._protocol.overrides import is_maintenance
@@ -42,6 +44,31 @@ def why_wrong(
     if now.has_failed_check and not is_stopping:
         return "it has answered its health check with a failure"
     return ""
+
+
+def is_doubted(then: Instance, now: Record | None) -> bool:
+    """Return True if the registry has removed or moved an instance, or finds it unhealthy."""
+    return now is None or now.suspect or now.health == "critical" or now.instance.host != then.host
+
+
+class Arrivals:
+    """Notices an instance that becomes healthy, as a promoted standby does.
+
+    The check of a dead primary can take 20 s longer to time out than that of its successor to pass.
+
+    Attributes:
+        latest_s: The time of the latest arrival.
+    """
+
+    def __init__(self) -> None:
+        self.latest_s = -inf
+        self._healthy: set[str] | None = None
+
+    def update(self, serving: Iterable[Record], now_s: float) -> None:
+        healthy = {each.instance.id for each in serving if is_pickable(each)}
+        if self._healthy is not None and not healthy <= self._healthy:
+            self.latest_s = now_s
+        self._healthy = healthy
 
 
 def has_replacement(

@@ -21,12 +21,13 @@ from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost._client.settings.lanes import mark_of
 from waypost._net.http.stream import HTTP2_PREFACE, HTTP2_SETTINGS
+from waypost._net.tls_hello import is_tls_hello
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.calls.destinations import tcp_destination_of
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.outbound.callers import serve_http2
-from waypost._proxy.outbound.port import LocalPort, ProxyCall, log
+from waypost._proxy.outbound.port import LocalPort, ProxyCall
 from waypost._proxy.tunnel import CallTunnel
 
 _PREFACE_S: Final = 0.5
@@ -34,6 +35,14 @@ _PREFACE_S: Final = 0.5
 
 A gRPC caller then gets the cause instead of a reset. A JVM that has just started needs that long.
 """
+_HTTP2_IN_TUNNEL: Final = (
+    "A caller speaks HTTP/2 to %s through tcp://, so all of its calls go to one instance. To "
+    "balance each call, write the upstream without tcp://."
+)
+_TLS_IN_TUNNEL: Final = (
+    "A caller has started TLS to %s. The proxy passes the whole connection to one instance. "
+    "For gRPC, switch the caller's TLS off. For another protocol, write the upstream with tcp://."
+)
 
 
 class TcpCaller(TunnelEnd):
@@ -67,7 +76,9 @@ class TcpCaller(TunnelEnd):
                 return
             self._has_spoken, self.may_be_http2 = True, False
             if received.startswith(HTTP2_PREFACE) and not self._port.upstream.detects_http2:
-                self._warn_of_http2()
+                self._port.log_once(_HTTP2_IN_TUNNEL)
+            elif not self._port.upstream.scheme and is_tls_hello(received):
+                self._port.log_once(_TLS_IN_TUNNEL)
         super().data_received(data)
 
     def _switch_to_http2(self, received: bytes) -> None:
@@ -76,15 +87,6 @@ class TcpCaller(TunnelEnd):
         if isinstance(self.tunnel, _TcpTunnel):
             self.tunnel.discard()
         serve_http2(self._port, self, received)
-
-    def _warn_of_http2(self) -> None:
-        if not self._port.has_tunneled_http2:
-            self._port.has_tunneled_http2 = True
-            log.warning(
-                "A caller speaks HTTP/2 to %s through tcp://, so all of its calls go to one "
-                "instance. To balance each call, write the upstream without tcp://.",
-                self._port.upstream.host,
-            )
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -125,7 +127,9 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
         instance = endpoint.instance
         to = tcp_destination_of(instance, self.port.upstream.port)
         to = secured(to, instance, self.route.service)
-        return await self.connect(to, partial(self.port.dialer.dial, to, TunnelEnd))
+        end = await self.connect(to, partial(self.port.dialer.dial, to, TunnelEnd))
+        end.label = self.route.service, instance
+        return end
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if not self._caller.is_http2:

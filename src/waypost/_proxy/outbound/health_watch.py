@@ -1,0 +1,142 @@
+"""Responds to gRPC's ``Health/Watch`` for a whole service.
+
+A caller with ``healthCheckConfig`` stops using its channel while that stream reports anything but
+SERVING (gRFC A17), so no single instance may respond to it. The proxy polls instead. It reads only
+the first message of an instance's own watch, which therefore never delays that instance's stop.
+"""
+
+import asyncio
+from time import monotonic
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._calls.call import CONNECT_S
+from waypost._calls.route import Route
+from waypost._net.http import grpc
+from waypost._net.http.stream import Header, Part, Response, StreamError, index_of
+from waypost._os.rng import random
+from waypost._proxy.errors import ProxyError
+from waypost._proxy.forward import TARGET, Forwarder
+from waypost._proxy.outbound.port import LocalPort
+
+WATCH: Final = b"/grpc.health.v1.Health/Watch"
+SERVING, NOT_SERVING = b"\0\0\0\0\2\x08\x01", b"\0\0\0\0\2\x08\x02"
+"""The messages, with their prefixes."""
+POLL_S: Final = 5.0
+"""The time between polls while the service serves. Each costs one short call."""
+RETRY_S: Final = 0.5
+"""The time between other polls, during which the caller makes no calls."""
+_ASKED_MAX: Final = 10
+"""The number of instances in one poll, which limits its cost while a large service is down."""
+_MESSAGE_BYTES_MAX: Final = 1_024
+"""The length from which a response is not a health status, which has a single number."""
+
+_Result = bytes | list[Header]
+"""A message, or the status that ends the stream."""
+
+
+async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> None:
+    """Send each change of the service's health, until the caller leaves."""
+    while not forwarder.is_complete:  # noqa: ASYNC110 (The message normally arrives with the head.)
+        await asyncio.sleep(RETRY_S / 10)
+    forwarder.request.remove((b"grpc-accept-encoding", grpc.TIMEOUT))
+    headers = [(b"content-type", grpc.CONTENT_TYPE)]
+    head: Response | None = Response(headers, dict(headers), 200)
+    sent: _Result | None = None
+    served_s = monotonic()
+    while True:
+        route = await port.route(port.router, None) if route.service.is_released else route
+        result = await _poll(port, route, forwarder)
+        if is_usable := _is_usable(result):
+            served_s = monotonic() + POLL_S
+        # NOT_SERVING fails the caller's calls at once, so it must not shorten their wait.
+        wait_s = port.router.settings_for(route.service).wait_s
+        if result != sent and (is_usable or not wait_s or monotonic() >= served_s + wait_s):
+            if not isinstance(result, bytes):
+                forwarder.caller.send(Part(head, b"", True, result))
+                return
+            forwarder.caller.send(Part(head, result))
+            head, sent = None, result
+        await asyncio.sleep(POLL_S if result == SERVING else RETRY_S)
+
+
+async def _poll(port: LocalPort, route: Route, forwarder: Forwarder) -> _Result:
+    """Return the result of an instance that the caller would use, or else that of any instance."""
+    route.service.idle_s = 0.0
+    result: _Result = NOT_SERVING
+    for endpoint in sorted(route.service.pool.serving, key=lambda _: random())[:_ASKED_MAX]:
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                result = await _ask(port, route, endpoint, forwarder) or result
+        except TimeoutError:  # A direct caller also keeps using an instance that is only busy.
+            return SERVING
+        except ProxyError as error:
+            port.warn(error)
+            result = error.grpc_status
+        except OSError:
+            continue
+        if _is_usable(result):
+            break
+    return result
+
+
+def _is_usable(result: _Result) -> bool:
+    """Return True if a caller sends calls after this result."""
+    if isinstance(result, bytes):
+        return result == SERVING
+    return (grpc.status_in(dict(result)) or grpc.OK).code == "UNIMPLEMENTED"
+
+
+async def _ask(
+    port: LocalPort, route: Route, endpoint: TrackedEndpoint, forwarder: Forwarder
+) -> _Result:
+    service, original = route.service, forwarder.request
+    name = port.router.settings_for(service).server_name
+    pool = port.http2_pools.of(
+        service, endpoint, port.upstream.host, port.grpc_port, port.needs_tls, name
+    )
+    request = replace(original, headers=[*original.headers], by_name={**original.by_name})
+    request.set(TARGET, pool.target)
+    if pool.needs_name or name:
+        request.authority = pool.authority
+    stream = (await pool.acquire(endpoint, False, CONNECT_S)).open_stream()
+    stream.receiver = first = _FirstMessage()
+    try:
+        stream.send(Part(request, forwarder.body, True))
+        return await first.result
+    finally:
+        stream.abort()
+
+
+class _FirstMessage:
+    """Receives the start of a response. The result is empty if it has no message and no status."""
+
+    def __init__(self) -> None:
+        self.result: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
+        self._data = b""
+
+    def on_part(self, part: Part[Response]) -> None:
+        self._data = data = (self._data + part.data)[:_MESSAGE_BYTES_MAX]
+        if part.head is not None and part.head.status == 404:  # gRPC's clients read it this way.
+            self._set(grpc.encode_status("UNIMPLEMENTED", "The instance has responded with 404."))
+        elif len(data) >= (size := 5 + int.from_bytes(data[1:5])):
+            self._set(data[:size])
+        elif part.is_last:
+            fields = index_of(part.trailers or (part.head.headers if part.head else ()))
+            status = grpc.status_in(fields)
+            self._set(grpc.encode_status(status.code, status.message) if status else b"")
+
+    def on_error(self, error: StreamError) -> None:  # noqa: ARG002
+        self._set(b"")
+
+    def _set(self, result: _Result) -> None:
+        if not self.result.done():
+            self.result.set_result(result)
+
+    def on_writable(self) -> None:
+        pass
+
+    def on_half_close(self) -> None:
+        pass
