@@ -68,7 +68,7 @@ class HeaderFilter:
         """The bytes that pass before the next frame begins."""
         self._held = bytearray()
         """The start of a frame's header, or of a header block that needs several frames."""
-        self._scanned = 0
+        self._scanned: int = 0
         """The bytes of ``_held`` that belong to the frames found so far."""
 
     def read(self, data: bytes) -> bytes:
@@ -97,8 +97,8 @@ class HeaderFilter:
         """Return the bytes that can pass and the bytes after them, or None to wait for more."""
         held = self._held
         while self._scanned + 9 <= len(held):
-            start = self._scanned
-            head, flags = map(int, _FRAME.unpack_from(held, start))
+            start: int = self._scanned
+            head, flags = _FRAME.unpack_from(held, start)
             end, size = start + 9 + (head >> 8), head >> 8
             is_expected = head & 0xFF == (_CONTINUATION if start else _HEADERS)
             is_whole = not start and flags & _END_HEADERS
@@ -108,7 +108,7 @@ class HeaderFilter:
                 return bytes(held[: start + 9]), bytes(held[start + 9 :])
             if end > len(held):
                 break
-            self._scanned = end
+            self._scanned += 9 + int(size)
             if flags & _END_HEADERS:
                 self._held = bytearray()
                 return self._filtered(bytes(held[:end])), bytes(held[end:])
