@@ -44,7 +44,7 @@ class Proxy:
     async def _connect(self, to: Any, *_: Any) -> Any:
         self.ports.append(to.port)
         self.opened.put_nowait(stream := MemoryStream())
-        return SimpleNamespace(open_stream=lambda: stream)
+        return SimpleNamespace(open_stream=lambda: stream, label=None)
 
     def call(
         self, method: bytes = b"GET", *headers: Header, data: bytes = b"", is_last: bool = True

@@ -73,7 +73,7 @@ class HeaderFilter:
 
     def read(self, data: bytes) -> bytes:
         """Return the input for nghttp2. Anything invalid passes unchanged, for it to reject."""
-        passed = list[bytes]()
+        passed: list[bytes] = []
         while True:
             if self._held:
                 self._held += data
