@@ -101,6 +101,7 @@ class Wait(msgspec.Struct, frozen=True):
     subject: Literal["instance", "pushback", "registry"]
 
 
+EARLIER_WAIT: Final = Return("an earlier wait for an instance has expired")
 NO_OTHER_INSTANCE: Final = Return("there is no other instance")
 
 
@@ -165,7 +166,7 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
         if not call.wait_s or now_s - lost_s > RECENT_S:
             return NO_OTHER_INSTANCE
         if now_s + SHORTEST_S >= service.first_wait_s + call.wait_s:
-            return Return("an earlier wait for an instance has expired")
+            return EARLIER_WAIT
     # The attempt after the wait needs some time too.
     left_s = min(call.wait_s - call.waited_s, call.ends_s - now_s - POLL_S)
     if left_s < SHORTEST_S:

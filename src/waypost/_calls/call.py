@@ -22,6 +22,7 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import RATE_LIMITS, Outcome, outcome_of_status
 from waypost._balance.pool import KNOWN_S
 from waypost._balance.retries import (
+    EARLIER_WAIT,
     SHORTEST_S,
     UNSENT_KINDS,
     CallState,
@@ -260,19 +261,19 @@ class BalancedCall(ABC, Generic[_R]):
         if self._report is not None:
             self._report.gave_up = why
         if isinstance(self._result, Exception) and self.route.service.is_ready:
-            notes = " ".join(self._notes_on_settings())
+            notes = " ".join(self._notes_on_settings(why))
             self._result.add_note(
                 f"Waypost made no further attempt, because {why}. {notes}".strip()
             )
 
-    def _notes_on_settings(self) -> Iterator[str]:
+    def _notes_on_settings(self, why: str) -> Iterator[str]:
         """Name the settings that have played a part, which the caller's own code does not show."""
         settings, state, service = self.settings, self.failover.state, self.route.service
         has_timed_out = monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s
         for name, has_applied in {
             "attempt_timeout": any(each.kind == "attempt_timeout" for each in state.failures),
             "deadline": has_timed_out,
-            "wait": state.waited_s > 0,
+            "wait": state.waited_s > 0 or why == EARLIER_WAIT.why,
         }.items():
             if has_applied:
                 yield f"The setting {name} is {settings.values[name]:g} s."
