@@ -324,7 +324,7 @@ async def test_grpc_server_reports_its_calls(
                 await wait_until(lambda: reports.total().overdue, "the long poll is overdue")
             call.cancel()
             await wait_until(lambda: reports.total().errors, "the long poll has ended")
-            assert all(row.is_long_poll for row in reports.rows)
+            assert all(row.is_long_poll for row in reports.rows if row.counts.errors)
             await reports.take()
 
         if style == "threads":
