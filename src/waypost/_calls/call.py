@@ -254,26 +254,27 @@ class BalancedCall(ABC, Generic[_R]):
         step = failover.next_step(frozenset(avoided))
         self.limit_to_time_left()
         if isinstance(step, Return):
-            self._explain(step.why)
+            self._explain(step)
         return step
 
-    def _explain(self, why: str) -> None:
+    def _explain(self, step: Return) -> None:
+        why = step.why
         if self._report is not None:
             self._report.gave_up = why
         if isinstance(self._result, Exception) and self.route.service.is_ready:
-            notes = " ".join(self._notes_on_settings(why))
+            notes = " ".join(self._notes_on_settings(step))
             self._result.add_note(
                 f"Waypost made no further attempt, because {why}. {notes}".strip()
             )
 
-    def _notes_on_settings(self, why: str) -> Iterator[str]:
+    def _notes_on_settings(self, step: Return) -> Iterator[str]:
         """Name the settings that have played a part, which the caller's own code does not show."""
         settings, state, service = self.settings, self.failover.state, self.route.service
         has_timed_out = monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s
         for name, has_applied in {
             "attempt_timeout": any(each.kind == "attempt_timeout" for each in state.failures),
             "deadline": has_timed_out,
-            "wait": state.waited_s > 0 or why == EARLIER_WAIT.why,
+            "wait": state.waited_s > 0 or step is EARLIER_WAIT,
         }.items():
             if has_applied:
                 yield f"The setting {name} is {settings.values[name]:g} s."
