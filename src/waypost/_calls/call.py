@@ -258,13 +258,12 @@ class BalancedCall(ABC, Generic[_R]):
         return step
 
     def _explain(self, step: Return) -> None:
-        why = step.why
         if self._report is not None:
-            self._report.gave_up = why
+            self._report.gave_up = step.why
         if isinstance(self._result, Exception) and self.route.service.is_ready:
             notes = " ".join(self._notes_on_settings(step))
             self._result.add_note(
-                f"Waypost made no further attempt, because {why}. {notes}".strip()
+                f"Waypost made no further attempt, because {step.why}. {notes}".strip()
             )
 
     def _notes_on_settings(self, step: Return) -> Iterator[str]:

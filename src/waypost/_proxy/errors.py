@@ -52,6 +52,8 @@ _STREAM_ERRORS: Final = {
     "reset": "The instance reset the stream with {}, " + _MAY_HAVE_ACTED,
     "silent": "The instance has not responded on its connection for {}, and may have acted on "
     "the request. Check whether it is frozen, or whether a handler blocks its event loop.",
+    "unreachable": "The instance's machine has stopped responding, and the instance may have acted "
+    "on the request. Check that machine and the network.",
     "withdrawn": "The proxy has ended this call to an instance, because {}. Call again.",
 }
 

@@ -24,6 +24,7 @@ from waypost._net.http.stream import (
     Request,
     Response,
     StreamError,
+    error_of_loss,
 )
 from waypost._net.tunnel import TunnelEnd
 
@@ -109,7 +110,7 @@ class Http1Client(BatchedConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self.deliver()
-        self.fail(CLOSED)
+        self.fail(error_of_loss(exc))
         self.reader.close()
 
     def fail(self, error: StreamError) -> None:

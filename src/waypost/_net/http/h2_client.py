@@ -28,13 +28,13 @@ from waypost._net.http.h2_connection import (
 )
 from waypost._net.http.h2_headers import has_too_long
 from waypost._net.http.stream import (
-    CLOSED,
     ClientStream,
     Header,
     Part,
     Request,
     Response,
     StreamError,
+    error_of_loss,
     index_of,
 )
 from waypost._os.tasks import start_task
@@ -161,7 +161,8 @@ class Http2Client(Http2Connection):
         if self._test is not None:
             self._test.cancel()
         if not self.ready.done():
-            why = "it closed the connection" if self.error == CLOSED else "it sent something else"
+            is_lost = self.error == error_of_loss(exc)
+            why = "it closed the connection" if is_lost else "it sent something else"
             self.ready.set_exception(OSError(errno.EPROTO, why))
 
     def close_if_unused(self) -> None:

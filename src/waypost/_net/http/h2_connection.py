@@ -12,7 +12,6 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
-from math import inf
 from typing import Any, Final, final
 
 import ngh2
@@ -31,6 +30,7 @@ from waypost._net.http.stream import (
     Part,
     Receiver,
     StreamError,
+    error_of_loss,
 )
 from waypost._net.tunnel import TunnelEnd
 
@@ -75,6 +75,12 @@ class _TooLargeError(Exception):
 class Http2Connection(BatchedConnection):
     """Collects each stream's frames into parts, and writes the frames of all streams together."""
 
+    # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
+    __slots__ = (
+        "_ack_timer", "changed", "error", "filter", "full", "head_bytes_max", "heads_size", "http2",
+        "streams", "unblocked", "will_write",
+    )  # fmt: skip
+
     def __init__(self, open_connections: Connections, role: ngh2.Role) -> None:
         super().__init__(open_connections)
         self.http2 = ngh2.Connection(role, _CONFIGURATION)
@@ -89,7 +95,7 @@ class Http2Connection(BatchedConnection):
         self.will_write = False
         self.heads_size = 0
         self.filter = HeaderFilter(len(HTTP2_PREFACE) if role is ngh2.Role.SERVER else 0)
-        self.head_bytes_max = inf
+        self.head_bytes_max = HEAD_BYTES_MAX
         """The peer's limit. Some peers end the whole connection if a stream exceeds it."""
         self._ack_timer: asyncio.TimerHandle | None = None
 
@@ -120,10 +126,10 @@ class Http2Connection(BatchedConnection):
         self.write()
 
     def data_received(self, data: bytes) -> None:
-        http2, start, data = self.http2, 0, self.filter.read(data)
+        http2, start = self.http2, 0
         try:
             while start < len(data) and self.error is None:
-                http2.receive_data(data[start : (start := start + _PARSED_BYTES)])
+                http2.receive_data(self.filter.read(data[start : (start := start + _PARSED_BYTES)]))
                 self._collect(http2.events())
         except NGH2Error as error:
             self.end_for_limit(str(error))
@@ -261,7 +267,7 @@ class Http2Connection(BatchedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self.error = self.error or CLOSED
+        self.error = self.error or error_of_loss(exc)
         self.deliver()
 
 

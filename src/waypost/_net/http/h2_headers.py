@@ -73,24 +73,22 @@ class HeaderFilter:
 
     def read(self, data: bytes) -> bytes:
         """Return the input for nghttp2. Anything invalid passes unchanged, for it to reject."""
-        passed: list[bytes] = []
+        passed = b""
         while True:
             if self._held:
                 self._held += data
                 if (released := self._release()) is None:
-                    return b"".join(passed)
-                passed.append(released[0])
-                data = released[1]
-            start, last = self._skipped, len(data) - 9
-            while start <= last:
-                head, flags = _FRAME.unpack_from(data, start)
-                if head & 0xFF == _HEADERS and not flags & _END_HEADERS:
+                    return passed
+                passed, data = passed + released[0], released[1]
+            start, size = self._skipped, len(data)
+            while start + 9 <= size:
+                if data[start + 3] == _HEADERS and not data[start + 4] & _END_HEADERS:
                     break
-                start += 9 + (head >> 8)
-            if start >= len(data):
-                self._skipped = start - len(data)
-                return b"".join((*passed, data)) if passed else data
-            passed.append(data[:start])
+                start += 9 + data[start + 2] + 256 * (data[start + 1] + 256 * data[start])
+            if start >= size:
+                self._skipped = start - size
+                return passed + data
+            passed += data[:start]
             self._held, self._skipped, self._scanned, data = bytearray(data[start:]), 0, 0, b""
 
     def _release(self) -> tuple[bytes, bytes] | None:

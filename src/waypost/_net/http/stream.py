@@ -99,12 +99,14 @@ class StreamError(NamedTuple):
     - ``reset``: The peer has ended only this stream. The detail is the name of its error code.
     - ``too large``: The head exceeds the peer's limit, which is the detail. It was not sent.
     - ``silent``: The peer has stopped responding, for the time in the detail.
+    - ``unreachable``: The peer's machine has stopped acknowledging packets.
     - ``withdrawn``: This side has ended the stream, for the reason in the detail.
     """
 
     kind: Literal[
-        "closed", "invalid", "broken", "refused", "reset", "too large", "silent", "withdrawn"
-    ]
+        "closed", "invalid", "broken", "refused", "reset", "too large", "silent", "unreachable",
+        "withdrawn",
+    ]  # fmt: skip
     detail: str = ""
 
 
@@ -113,6 +115,11 @@ REFUSED: Final = StreamError("refused")
 _Out_contra = TypeVar("_Out_contra", bound=Head, contravariant=True)
 _In_contra = TypeVar("_In_contra", bound=Head, contravariant=True)
 _In = TypeVar("_In", bound=Head)
+
+
+def error_of_loss(exc: Exception | None) -> StreamError:
+    """Return the error for the streams of a connection that has ended with this exception."""
+    return StreamError("unreachable") if isinstance(exc, TimeoutError) else CLOSED
 
 
 class Receiver(Protocol[_In_contra]):

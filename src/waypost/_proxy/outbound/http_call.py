@@ -39,6 +39,12 @@ class HttpCall(ProxyCall[Attempt]):
         timers: The timers of the current attempt, by their purpose.
     """
 
+    # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
+    __slots__ = (
+        "_connection", "_local", "_names_proxy", "_own_host", "_pools", "attempt", "forwarder",
+        "pool", "port", "request", "started", "timers", "wanted_port",
+    )  # fmt: skip
+
     status_field = "status"
     pool: Pool
     _has_new_host = False

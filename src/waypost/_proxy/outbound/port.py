@@ -151,7 +151,7 @@ class LocalPort:
             self._reset_dead_connections()
 
     def _reset_dead_connections(self) -> None:
-        """Time out the connections to a silent machine, if the registry gives a second signal."""
+        """Time out the connections to a silent machine, if the registry also suggests a failure."""
         labeled = [each for each in self.connections if each.label is not None]
         services, now_s = {each.label[0] for each in labeled}, monotonic()
         self._arrivals = {each: self._arrivals.get(each) or Arrivals() for each in services}

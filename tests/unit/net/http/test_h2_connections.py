@@ -431,3 +431,11 @@ async def test_unused_connection_closes() -> None:
         client.close_if_unused()
     await exchange(server)
     assert (server.wire.is_closed, len(server.received(ngh2.GoAwayReceived))) == (True, 1)
+
+
+async def test_timed_out_connection_does_not_look_closed_by_its_server() -> None:
+    client, server = await connected()
+    response = send(client)
+    await exchange(server)
+    client.connection_lost(TimeoutError())
+    assert [each.kind for each in response.errors] == ["unreachable"]
