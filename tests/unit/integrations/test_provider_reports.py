@@ -220,10 +220,12 @@ def test_grpc_method_on_a_thread_fails_after_its_deadline(provider: Provider) ->
     assert [row.counts for row in provider.rows()] == [one_request("canceled")]
 
 
-def grpc_methods(style: str) -> dict[str, Any]:
+def grpc_methods(style: str, received: list[bytes] | None = None) -> dict[str, Any]:
     """Return a unary and a streaming method, which do what the request says."""
 
     def begin(request: bytes, context: Any) -> None:
+        if received is not None:
+            received.append(request)
         if request == b"raise":
             raise ValueError
         if request == b"missing":
@@ -294,7 +296,7 @@ async def test_grpc_server_reports_its_calls(
     style: str, has_interceptor: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """``.ci/full floors`` runs this with grpcio 1.49.1, whose asyncio ``code()`` is a number."""
-    methods = grpc_methods(style)
+    methods = grpc_methods(style, received := list[bytes]())
     async with (
         provider_reports() as reports,
         grpc_provider(reports, style, methods, has_interceptor=has_interceptor) as channel,
@@ -318,13 +320,14 @@ async def test_grpc_server_reports_its_calls(
             call.cancel()
             assert await reports.take() == Counts(1, 1, overdue=1, statuses={"canceled": 1})
 
+            call = get(b"hang", timeout=600)
+            await wait_until(lambda: received.count(b"hang") == 2, "the server knows the deadline")
             with monkeypatch.context() as patch:
                 patch.setattr("waypost._serving.load_meter.OVERDUE_S", 0)
-                call = get(b"hang", timeout=600)
                 await wait_until(lambda: reports.total().overdue, "the long poll is overdue")
             call.cancel()
             await wait_until(lambda: reports.total().errors, "the long poll has ended")
-            assert all(row.is_long_poll for row in reports.rows if row.counts.errors)
+            assert all(row.is_long_poll for row in reports.rows)
             await reports.take()
 
         if style == "threads":
