@@ -22,10 +22,10 @@ from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.servers import PYTHON, processor_s
 from benchmarks.tls import enforce, start_cluster
 from waypost._client.admin import read_status
+from waypost._compat.agent.app import Agent, AgentConfig
 from waypost._os.open_files import raise_files_max
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.health_checks import SESSION_TTL_MS
-from waypost._server.agent.app import Agent, AgentConfig
 
 AGENTS = 200
 PROCESSES = 20

@@ -16,7 +16,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
 
-from tests.interop.sync.servers import Consul, Waypost, sync_of
+from tests.compat.sync.interop.servers import Consul, Waypost, sync_of
 
 NODES = 1_000
 

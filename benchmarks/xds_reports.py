@@ -9,7 +9,7 @@ from pathlib import Path
 
 import waypost
 from benchmarks.checks import cpu_s
-from tests.interop.xds.report_load import (
+from tests.compat.xds.interop.report_load import (
     admin_at,
     counted_calls,
     flood,

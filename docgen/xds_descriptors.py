@@ -14,7 +14,7 @@ from typing import Any
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto, FileDescriptorSet
 
-OUTPUT = Path(__file__).parents[1] / "src/waypost/_server/api/xds/vendor/envoy.binpb"
+OUTPUT = Path(__file__).parents[1] / "src/waypost/_compat/xds/vendor/envoy.binpb"
 MODULES = (
     "config.cluster.v3.cluster",
     "config.endpoint.v3.endpoint",

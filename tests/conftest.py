@@ -17,12 +17,15 @@ pytest_plugins = [
     "tests.virtual.plugin",
     "tests.support.forked_workers",
     "tests.support.cpu_times",
+    "tests.support.extensions",
     "tests.gate",
 ]
 
 LONGEST = ("interop/dns/test_outage.py", "system/docs/test_tutorial.py")
 """These tests wait for minutes, so they start first and overlap with the others."""
 ON_SERVER_LOOP = (
+    *(f"compat/{name}/unit" for name in ("across", "agent", "consul", "eureka", "nacos", "xds")),
+    "compat/consul/system/test_watchers.py",
     "system/api",
     "system/docs/test_protocol.py",
     "system/etcd",
@@ -30,7 +33,6 @@ ON_SERVER_LOOP = (
     "system/processes/test_fanout.py",
     "system/security/test_hostile_tenant.py",
     "unit/security",
-    "unit/server/agent",
     "unit/server/api",
     "unit/server/features/checks",
     "unit/server/registry/sites",

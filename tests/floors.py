@@ -75,7 +75,7 @@ STAGES = (
             *("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3"),
         ),
         tests=(
-            "tests/system/api/test_xds_startup.py",
+            "tests/compat/xds/system/test_startup.py",
             "tests/system/cli/test_main.py",
             "tests/system/cli/test_messages.py",
             "tests/system/cli/test_resolve.py",
@@ -83,12 +83,12 @@ STAGES = (
             "tests/system/proxy",
             "tests/unit/integrations",
             "tests/unit/protocol",
-            "tests/unit/server/api/consul/test_filters.py",
-            "tests/unit/server/api/nacos/test_grpc.py",
+            "tests/compat/consul/unit/test_filters.py",
+            "tests/compat/nacos/unit/test_grpc.py",
             "tests/unit/server/api/rest/test_connection.py",
             "tests/unit/server/api/rest/test_routes.py",
-            "tests/unit/server/api/xds/test_resources.py",
-            "tests/unit/server/api/xds/test_server.py",
+            "tests/compat/xds/unit/test_resources.py",
+            "tests/compat/xds/unit/test_server.py",
             "tests/unit/server/features/access/test_workload_logins.py",
             "tests/unit/server/features/diagnostics/test_history.py",
             "tests/unit/server/pki",
@@ -103,7 +103,7 @@ STAGES = (
     ),
     Stage(
         extras=("kubernetes",),
-        tests=("tests/unit/server/sync/test_kubernetes_ports.py",),
+        tests=("tests/compat/sync/unit/test_kubernetes_ports.py",),
         keywords="",
         sync_backend="kubernetes",
     ),
@@ -181,7 +181,7 @@ def check_floors(python: Path, wheel: Path) -> None:
         if "server" in stage.extras:
             requirements += PROJECT["dependencies"]
         install(python, *floors(requirements), *TEST_TOOLS)
-        run(python, "-c", f"import waypost._server.sync.backends.{stage.sync_backend}")
+        run(python, "-c", f"import waypost._compat.sync.backends.{stage.sync_backend}")
         # Old releases use APIs that Python has deprecated since.
         options = ("-W", "ignore::DeprecationWarning", "--numprocesses", str(stage.workers))
         ignored = (f"--ignore={path}" for path in NEEDS_FRAMEWORKS)

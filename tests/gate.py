@@ -146,13 +146,18 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @functools.cache
 def _may_have_quick_tests(path: Path) -> bool:
     file = _name_of(path)
-    if file.startswith("unit/") and path.suffix == ".py":
+    if _kind_of(file) == "unit" and path.suffix == ".py":
         return not _SLOW_MODULE.search(path.read_text("utf-8"))
     return file in QUICK_TESTS
 
 
 def _name_of(path: Path) -> str:
     return path.as_posix().removeprefix(f"{_ROOT}/")
+
+
+def _kind_of(file: str) -> str:
+    """Return "unit", "system" or "interop". Each folder in ``compat/`` has these kinds too."""
+    return re.sub(r"^compat/\w+/", "", file).partition("/")[0]
 
 
 @pytest.hookimpl(tryfirst=True)  # The option -m must see the markers.
@@ -165,13 +170,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         file = _name_of(item.path)
         entries = {(file, name) for name in ("", item.name, item.name.partition("[")[0])}
         missing -= entries
-        if file.startswith("unit/"):
+        if _kind_of(file) == "unit":
             is_quick = _may_have_quick_tests(item.path) and not item.get_closest_marker("slow")
             item.add_marker("quick" if is_quick else "gate")
         elif entries & quick:
             item.add_marker("quick")
         elif entries & gate or (
-            file.startswith("system/") and item.get_closest_marker("virtual_time")
+            _kind_of(file) == "system" and item.get_closest_marker("virtual_time")
         ):
             item.add_marker("gate")
     if missing and config.option.check_gate:

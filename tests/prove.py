@@ -49,7 +49,7 @@ PROOFS = (
     Proof(
         "blocking query soak test",
         0.08,
-        ["-m", "tests.interop.consul.soak"],
+        ["-m", "tests.compat.consul.interop.soak"],
         "--seconds",
     ),
 )
@@ -57,7 +57,14 @@ _PYTEST = ("-m", "pytest", "--numprocesses", "2")
 _NEW_EXAMPLES = (*_PYTEST, "--hypothesis-profile", "explore")
 LONG_STAGES = {
     "long variants": (*_PYTEST, "--dist", "loadgroup", "-m", "prove"),
-    "property tests": (*_NEW_EXAMPLES, "tests/unit", "tests/system", "-m", "hypothesis"),
+    "property tests": (
+        *_NEW_EXAMPLES,
+        "tests/unit",
+        "tests/system",
+        "tests/compat",
+        "-m",
+        "hypothesis",
+    ),
     "API fuzzers": (
         *_NEW_EXAMPLES,
         "tests/system/api/test_dns_fuzz.py",

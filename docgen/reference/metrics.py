@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from docgen.reference.markdown import code, codes, prose, table
+from waypost._extensions import extensions, load
 from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.traffic.views import EXPORTED_MAX
 from waypost._server.registry.metrics import GROUPS
@@ -27,7 +28,12 @@ def page() -> Iterator[str]:
         "traffic of its own clients, so add up the counters of all nodes and "
         "[sources](../explanation/traffic.md)."
     )
-    for title, group in GROUPS.items():
+    others = {
+        f"{each.title} API": load(name, each.metrics)
+        for name, each in extensions().items()
+        if each.metrics
+    }
+    for title, group in (GROUPS | others).items():
         yield f"## {title}"
         yield table(
             ("Metric", "Type", "Labels", "Meaning"),

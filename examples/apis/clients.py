@@ -150,7 +150,7 @@ def nacos(address: str, service: str) -> Sees:
 
 def xds(address: str, service: str) -> Sees:
     """Call ``xds:///SERVICE`` repeatedly and yield the instances that responded recently."""
-    from waypost._cli.xds_bootstrap import bootstrap_of
+    from waypost._compat.xds.bootstrap import bootstrap_of
 
     os.environ["GRPC_XDS_BOOTSTRAP_CONFIG"] = json.dumps(bootstrap_of(address))
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")

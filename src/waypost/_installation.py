@@ -18,6 +18,9 @@ _STARTING_S = 1.0
 _COARSE_S = 2.0
 """How far a file system may round a modification time up."""
 
+refused_modules: set[str] = set()
+"""The modules that this process has needed, but could not import without mixing two builds."""
+
 
 class RestartNeededError(ImportError):
     """The installed files are not those of the running build."""
@@ -50,6 +53,7 @@ class Installation:
             self._logged_pid = os.getpid()
             _log(message)
         if not _is_application_loading():
+            refused_modules.add(module)
             raise RestartNeededError(message, name=module)
 
     def _has_changed(self, module: str) -> bool:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.eureka.test_clients import CLIENTS, expect_instances
+from tests.compat.eureka.interop.test_clients import CLIENTS, expect_instances
 from tests.support.clients.consul.programs import Traefik
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.processes import Cli

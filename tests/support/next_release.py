@@ -34,7 +34,7 @@ _EDITS = (
         "    FireEvent:",
         "    NextEvent: events.fire_event,\n    FireEvent:",
     ),
-    ("_server/api/consul/events.py", "import FireEvent", "import NextEvent as FireEvent"),
+    ("_compat/consul/events.py", "import FireEvent", "import NextEvent as FireEvent"),
 )
 
 

@@ -17,7 +17,7 @@ def server_options() -> dict[str, Any]:
 @pytest.fixture
 async def server(server_options: dict[str, Any]) -> AsyncIterator[LocalServer]:
     """Start an in-memory server with the native API and the APIs of the HTTP port."""
-    async with running_server(nacos=True, **server_options) as server:
+    async with running_server(**server_options) as server:
         yield server
 
 

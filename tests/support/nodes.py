@@ -2,8 +2,8 @@
 
 Async tests use ``running_server``, and blocking tests use ``server_in_thread``. Both take the
 fields of ``ServerConfig`` as keyword arguments. The native and HTTP APIs listen on free ports by
-default, and ``dns_port=0`` or ``xds_port=0`` adds another API. Tests of the public API use
-``waypost.testing`` instead.
+default, and ``dns_port=0`` adds DNS. The marker ``needs`` adds the APIs of extensions (see
+``extensions.py``). Tests of the public API use ``waypost.testing`` instead.
 """
 
 import time
@@ -16,6 +16,7 @@ from unittest.mock import AsyncMock, patch
 
 import httpx2
 
+from tests.support.extensions import enabled_apis
 from tests.support.waiting import TIMEOUT_S
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_port import split_host_port
@@ -30,7 +31,8 @@ UNVERIFIED = httpx2.create_ssl_context(verify=False)
 
 def server_config(node: NodeConfig | None = None, **options: Any) -> ServerConfig:
     """Return a configuration with free ports. By default the node keeps its data in memory."""
-    return ServerConfig(node=node or NodeConfig(), **{"native_port": 0, "http_port": 0, **options})
+    defaults = {"native_port": 0, "http_port": 0, "apis": enabled_apis()}
+    return ServerConfig(node=node or NodeConfig(), **defaults | options)
 
 
 def secured_config(data_dir: Path) -> NodeConfig:

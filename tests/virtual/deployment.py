@@ -40,6 +40,7 @@ from tests.virtual.programs import (
 )
 from tests.virtual.world import current_world
 from waypost._client.admin import request_access, request_cluster, request_configuration
+from waypost._compat.agent.app import REFRESH_S
 from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
@@ -47,7 +48,6 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.provider_wire import Drained
-from waypost._server.agent.app import REFRESH_S
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.seen_clients import RECENT_S

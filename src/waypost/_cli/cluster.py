@@ -214,7 +214,7 @@ def rotate(
             click.confirm("Rotate the cluster secret?", abort=True, err=True)
         if finish:
             warn(
-                "Finishing cuts off the HTTPS and xDS clients that trust only the old CA, and the "
+                "Finishing cuts off the TLS clients that trust only the old CA, and the "
                 "nodes cannot detect them. Give them the certificate from 'waypost ca'."
             )
             if not anyway and sys.stdin.isatty():

@@ -1,16 +1,17 @@
 """The ``waypost`` entry point, which dispatches subcommands and maps errors to exit codes.
 
 Subcommand modules are imported on demand, and they defer heavy imports (asyncio, rich, the server)
-until they run. This keeps ``waypost --version`` and shell completion fast.
+until they run. This keeps ``--version``, ``--help`` and shell completion fast.
 """
 
 import contextlib
 import errno
 import gc
-import importlib
 import io
 import os
+import pkgutil
 import sys
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -20,74 +21,75 @@ from waypost._cli import exits
 from waypost._cli.terminal import sentence, warn
 from waypost._cli.unknown_variables import warn_of_misspelled_variables
 from waypost._client.settings.extras import require_server, server_problem
+from waypost._extensions import Command, absolute, extensions
 from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
 from waypost.errors import WaypostError, did_you_mean, redacted
 
 GROUPS: Final = {
     "Get started": {
-        "up": "waypost._cli.up.command:up",
-        "serve": "waypost._cli.serve.command:serve",
-        "run": "waypost._cli.run.command:run",
-        "proxy": "waypost._cli.proxy:proxy",
-        "demo": "waypost._cli.demo:demo",
-        "ui": "waypost._cli.ui:ui",
-        "doctor": "waypost._cli.doctor:doctor",
+        "up": Command(
+            "up.command:up", "Start a whole application from one file.", needs_server=True
+        ),
+        "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
+        "run": Command("run.command:run", "Run a program that serves or calls services."),
+        "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),
+        "demo": Command("demo:demo", "Run a failover demo with live traffic.", needs_server=True),
+        "ui": Command("ui:ui", "Open the web console in your browser."),
+        "doctor": Command("doctor:doctor", "Check this machine and a cluster for problems."),
     },
     "Look at services": {
-        "list": "waypost._cli.lists:list_group",
-        "describe": "waypost._cli.describe:describe",
-        "resolve": "waypost._cli.resolve:resolve",
-        "watch": "waypost._cli.watch:watch",
-        "history": "waypost._cli.history:history",
+        "list": Command("lists:list_group", "List services, rollouts, identities and more."),
+        "describe": Command("describe:describe", "Show everything about one service."),
+        "resolve": Command("resolve:resolve", "Look up the instances of a service."),
+        "watch": Command("watch:watch", "Watch a service, or all services, for changes."),
+        "history": Command("history:history", "Show recent changes and their causes."),
     },
     "Register and steer services": {
-        "register": "waypost._cli.run.register:register",
-        "deregister": "waypost._cli.instance_state:deregister",
-        "drain": "waypost._cli.instance_state:drain",
-        "override": "waypost._cli.overrides:change_override",
-        "split": "waypost._cli.split:split",
-        "rollout": "waypost._cli.rollout:rollout",
-        "ready": "waypost._cli.ready:ready",
-        "report": "waypost._cli.report.command:report",
+        "register": Command("run.register:register", "Register an address as an instance."),
+        "deregister": Command(
+            "instance_state:deregister", "Remove an instance, a retired service or a machine."
+        ),
+        "drain": Command(
+            "instance_state:drain", "Take an instance or a host out of service, or return it."
+        ),
+        "override": Command(
+            "overrides:change_override", "Change an instance's weight or metadata, or reset them."
+        ),
+        "split": Command("split:split", "Split a service's traffic between its versions."),
+        "rollout": Command("rollout:rollout", "Roll out a version, and roll back if it is worse."),
+        "ready": Command("ready:ready", "Wait until a version is healthy and accepted."),
+        "report": Command("report.command:report", "Report the traffic in a gateway's access log."),
     },
     "Keep the configuration in files": {
-        "diff": "waypost._cli.apply.command:diff",
-        "apply": "waypost._cli.apply.command:apply",
-        "export": "waypost._cli.apply.command:export",
+        "diff": Command("apply.command:diff", "Show what 'apply' would change."),
+        "apply": Command("apply.command:apply", "Apply a configuration from TOML files."),
+        "export": Command("apply.command:export", "Print the configuration as TOML."),
     },
     "Control access": {
-        "whoami": "waypost._cli.whoami:whoami",
-        "allow": "waypost._cli.allow:allow",
-        "rotate": "waypost._cli.allow:rotate",
-        "revoke": "waypost._cli.allow:revoke",
-        "trust": "waypost._cli.trust:trust",
-        "secure": "waypost._cli.secure:secure",
-        "ca": "waypost._cli.ca:ca",
-        "audit": "waypost._cli.audit:audit",
+        "whoami": Command("whoami:whoami", "Show your identity, permissions and namespace."),
+        "allow": Command("allow:allow", "Create an identity and print its token."),
+        "rotate": Command("allow:rotate", "Issue a new token for an identity."),
+        "revoke": Command("allow:revoke", "Revoke an identity and deregister its instances."),
+        "trust": Command("trust:trust", "Let workloads log in with their platform's identity."),
+        "secure": Command(
+            "secure:secure", "Enable authentication, or enforce mutual TLS for a service."
+        ),
+        "ca": Command("ca:ca", "Print the CA certificate for HTTPS clients."),
+        "audit": Command("audit:audit", "Show the audit log."),
     },
     "Run the registry": {
-        "status": "waypost._cli.status:status",
-        "cluster": "waypost._cli.cluster:cluster",
-        "snapshot": "waypost._cli.snapshot:snapshot",
-    },
-    "Connect other systems": {
-        "agent": "waypost._cli.agent:agent",
-        "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
-        "sync": "waypost._cli.sync:sync",
+        "status": Command("status:status", "Show the problems of the registry and its services."),
+        "cluster": Command("cluster:cluster", "Inspect and change the cluster membership."),
+        "snapshot": Command(
+            "snapshot:snapshot", "Save, inspect and restore backups.", needs_server=True
+        ),
     },
 }
-"""The import path of each subcommand, in the groups and the order of ``--help``."""
-COMMANDS: Final = {name: path for group in GROUPS.values() for name, path in group.items()}
-SERVER_COMMANDS: Final = {
-    "up": "Start a whole application from one file.",
-    "serve": "Run a registry node.",
-    "agent": "Serve the Consul API, DNS and xDS on this machine.",
-    "snapshot": "Save, inspect and restore backups.",
-    "sync": "Continuously copy instances between two registries.",
-    "demo": "Run a failover demo with live traffic.",
-}
-"""The summaries of the commands that cannot be imported without the ``waypost[server]`` extra."""
+"""The subcommands of the core, in the groups and the order of ``--help``.
+
+Their modules are relative to this package. The summaries are here so that the help imports none.
+"""
 _GC_YOUNG: Final = 2_000
 """The garbage collector's threshold for the youngest generation.
 
@@ -104,48 +106,66 @@ _REMEDIES: Final = {
 }
 
 
+@cache
+def command_groups() -> dict[str, dict[str, Command]]:
+    """Return all subcommands with their whole modules, including those of the extensions."""
+    groups = {
+        title: {n: e._replace(target=f"{__package__}.{e.target}") for n, e in group.items()}
+        for title, group in GROUPS.items()
+    }
+    others = {
+        command_name: each._replace(target=absolute(name, each.target))
+        for name, extension in extensions().items()
+        for command_name, each in extension.commands.items()
+    }
+    return groups | ({"Connect other systems": others} if others else {})
+
+
+def _declared() -> dict[str, Command]:
+    return {name: each for group in command_groups().values() for name, each in group.items()}
+
+
 class LazyCommands(click.Group):
     """A command group that imports its subcommands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
-        """Return the subcommand names in the order of ``GROUPS``."""
-        return list(COMMANDS)
+        """Return the subcommand names in the order of the help."""
+        return list(_declared())
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """Write one section of the help for each group."""
-        width = max(map(len, COMMANDS))
-        for title, names in GROUPS.items():
+        width = max(map(len, _declared()))
+        for title, group in command_groups().items():
             with formatter.section(title):
-                formatter.write_dl(
-                    [
-                        (name.ljust(width), command.get_short_help_str(formatter.width))
-                        for name in names
-                        if (command := self.get_command(ctx, name))
-                    ]
-                )
+                formatter.write_dl([(name.ljust(width), _summary(e)) for name, e in group.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up the subcommand, and suggest a similar name if it does not exist."""
-        name = args[0]
-        if self.get_command(ctx, name) is None and not name.startswith("-"):
-            raise click.UsageError(f"Unknown command {name!r}.{did_you_mean(name, COMMANDS)}", ctx)
+        name, names = args[0], _declared()
+        if name not in names and not name.startswith("-"):
+            raise click.UsageError(f"Unknown command {name!r}.{did_you_mean(name, names)}", ctx)
         return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
         """Import and return a subcommand, or return None if the name is unknown."""
-        if cmd_name not in COMMANDS:
+        if (declared := _declared().get(cmd_name)) is None:
             return None
-        if cmd_name in SERVER_COMMANDS and server_problem():
-            return _unavailable_command(cmd_name)
-        from waypost._cli.option_rules import enforce_rules
+        if declared.needs_server and server_problem():
+            command = _unavailable_command(cmd_name)
+        else:
+            from waypost._cli.option_rules import enforce_rules
 
-        module, _, name = COMMANDS[cmd_name].partition(":")
-        command = getattr(importlib.import_module(module), name)
-        assert isinstance(command, click.Command)
-        enforce_rules(command, cmd_name)
+            command = pkgutil.resolve_name(declared.target)
+            enforce_rules(command, cmd_name)
+        command.short_help = _summary(declared)
         return command
+
+
+def _summary(command: Command) -> str:
+    is_unavailable = command.needs_server and server_problem()
+    return f"{command.summary} Requires waypost[server]." if is_unavailable else command.summary
 
 
 def _unavailable_command(name: str) -> click.Command:
@@ -156,7 +176,6 @@ def _unavailable_command(name: str) -> click.Command:
     return click.Command(
         name,
         callback=require_server,
-        short_help=f"{SERVER_COMMANDS[name]} Requires waypost[server].",
         add_help_option=False,
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )

@@ -6,7 +6,7 @@ argument's name in capitals, or either with ``=VALUE``. A term holds if the user
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 import click
@@ -39,7 +39,6 @@ _ETCD: Final = (
     Needs("--etcd-key", "--etcd-cert"),
 )
 RULES: Final[dict[str, tuple[Rule, ...]]] = {
-    "agent": (Needs("--default-token-from", "--default-token-file"),),
     "allow": (
         Excludes(
             " ".join(f"NAME={name}" for name in WITHOUT_TOKEN),
@@ -85,17 +84,28 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--backup-every", "--backup-dir"),
         Needs("--tls-cert", "--tls-key"),
         Needs("--tls-key", "--tls-cert"),
-        # A node opens the default HTTPS port only if other machines can reach it.
-        Needs("--tls-cert", "--https-port --xds-tls-port --host --cluster"),
         Excludes("--without=dns", "--dns-ttl --dns-forward --domain"),
         Excludes("--without=dns", "--dns-port", unless="--dns-port=0"),
-        Excludes("--without=consul", "--allow-query-token"),
     ),
-    "sync": (Excludes("OPERATION --dry-run", "--hold --ready-file"),),
 }
-"""The rules of each command, by its path."""
+"""The rules of the core's commands, by their paths. ``with_rules`` adds those of extensions."""
 _CONNECTING: Final = Excludes("--data-dir", "--server")
 """The rule of the commands that have all options of ``server_option``."""
+
+
+def with_rules(*rules: Rule) -> Callable[[click.Command], click.Command]:
+    """Return a decorator that gives a command rules in addition to those in ``RULES``."""
+
+    def add(command: click.Command) -> click.Command:
+        vars(command)["rules"] = rules
+        return command
+
+    return add
+
+
+def rules_of(command: click.Command, path: str) -> tuple[Rule, ...]:
+    """Return the rules of a command, without those that many commands share."""
+    return *RULES.get(path, ()), *vars(command).get("rules", ())
 
 
 def enforce_rules(command: click.Command, path: str) -> None:
@@ -105,7 +115,7 @@ def enforce_rules(command: click.Command, path: str) -> None:
     if isinstance(command, click.Group):
         for name, each in command.commands.items():
             enforce_rules(each, f"{path} {name}")
-    parse, rules = command.parse_args, RULES.get(path, ())
+    parse, rules = command.parse_args, rules_of(command, path)
     if {"server", "data_dir", "secret_file"} <= {each.name for each in command.params}:
         rules = (*rules, _CONNECTING)
 

@@ -1,7 +1,7 @@
 """Options and parameter types shared by several commands."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -22,6 +22,31 @@ if TYPE_CHECKING:
     _Choice = click.Choice[str]
 else:
     _Choice = click.Choice
+
+
+PORT: Final = click.IntRange(0, 65_535)
+TLS_PORT: Final = click.IntRange(0, 65_535)
+"""The type of a port on which a node presents its certificate."""
+
+
+class GroupedCommand(click.Command):
+    """A command whose help lists its options under headings.
+
+    Attributes:
+        groups: The names of the options under each heading. The remaining options come first.
+    """
+
+    groups: Mapping[str, str] = {}
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        records = {each.opts[-1]: each.get_help_record(ctx) for each in self.get_params(ctx)}
+        groups = {
+            title: [records.pop(name) for name in names.split()]
+            for title, names in self.groups.items()
+        }
+        for title, rows in ({"Options": list(records.values())} | groups).items():
+            with formatter.section(title):
+                formatter.write_dl([each for each in rows if each])
 
 
 class Word(_Choice):

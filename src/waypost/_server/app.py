@@ -27,14 +27,13 @@ from waypost._server.cluster.startup import open_node
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
-from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
-from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.probe import Probes
@@ -64,7 +63,7 @@ from waypost._server.features.traffic.rollouts.notifications import Notification
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.listeners import (
-    AgentListeners,
+    ExtensionListener,
     HttpListener,
     Listener,
     ListenerContext,
@@ -72,7 +71,7 @@ from waypost._server.listeners import (
     OperatorListener,
     client_listeners,
     http_listeners,
-    import_apis,
+    load_apis,
 )
 from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
@@ -176,7 +175,6 @@ def build_features(
         protection=protection,
         logins=Logins(registry),
         workload_logins=WorkloadLogins(registry, issuers),
-        former_owners=FormerOwners(node),
         routing=routing,
         rollouts=RolloutOperations(node, routing, controller, webhooks),
         traffic=traffic,
@@ -248,8 +246,9 @@ class Server:
         self.addresses: dict[str, str] = {}
         """The ``host:port`` of each open port, by name.
 
-        The possible names are native, http, https, nacos, dns, xds and xds_tls.
+        The names are native, http, https and dns, and ``NAME`` and ``NAME_tls`` for an extension.
         """
+        self._extensions: dict[str, ExtensionListener] = {}
         self._clock = clock
         self._on_fatal = on_fatal or _log_fatal
         self._listeners: list[Listener] = []
@@ -269,6 +268,26 @@ class Server:
         """The address of the HTTP port, or "" if it is not open."""
         return self.addresses.get("http", "")
 
+    @property
+    def ports(self) -> dict[str, int | None]:
+        """The configured ports by their options, once ``start`` has been called."""
+        config = self.config
+        ports = {
+            "--port": config.native_port,
+            "--http-port": config.http_port,
+            "--dns-port": config.dns_port,
+        }
+        for each in self._extensions.values():
+            ports |= each.ports
+        return ports | self._tls_ports
+
+    @property
+    def _tls_ports(self) -> dict[str, int | None]:
+        ports = {"--https-port": self.config.effective_https_port}
+        for each in self._extensions.values():
+            ports |= each.tls_ports
+        return ports
+
     def listener(self, kind: type[_L]) -> _L | None:
         """Return the running listener of the given class, or None if there is none."""
         return next((each for each in self._listeners if isinstance(each, kind)), None)
@@ -283,7 +302,7 @@ class Server:
             OSError: A port is unavailable.
             Invalid: The configuration is inconsistent.
         """
-        import_apis(self.config)
+        self._extensions = load_apis(self.config)
         try:
             await self._open_links()
             port = await self._open_node()
@@ -343,7 +362,9 @@ class Server:
         keys = await open_keys(config.node)
         if config.tls_files is not None:
             self._certificate = ServerCertificate(UsersFiles(*config.tls_files))
-        wants_tls = {config.https_port, config.xds_tls_port} != {None}
+        wants_tls = config.https_port is not None or any(
+            each.needs_certificate for each in self._extensions.values()
+        )
         if wants_tls and self._certificate is None and not keys.trusted:
             raise Invalid(
                 "A TLS port is configured, but this node has no certificate. Pass --secret-file "
@@ -362,6 +383,7 @@ class Server:
                 keys_bytes_max=config.keys_bytes_max,
                 silent_hold_ms=config.silent_hold_ms,
                 shut_out=config.shut_out,
+                apis=config.apis,
                 runs_scripts=config.check_scripts,
                 has_users_certificate=config.tls_files is not None,
             )
@@ -390,18 +412,21 @@ class Server:
             backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
         schedule = None if backups is None else backups.schedule
         self.features = features = build_features(registry, dialer, schedule, config)
-        agent_apis = AgentListeners(self._listeners, self.addresses)
-        self.native = NativeServer(self.node, features, agent_apis, config.host, config.native_port)
-        self._context = ListenerContext(
+        self._context = context = ListenerContext(
             config,
             self.node,
             registry,
             features,
             port,
-            self.native,
             self.addresses,
+            self._extensions,
+            self._listeners,
         )
-        await self._start_listeners([NativeListener(self._context)])
+        for each in self._extensions.values():
+            each.attach(context)
+        native = NativeListener(context)
+        self.native = native.server
+        await self._start_listeners([native])
         self._checks = features.check_runner
         self._checks.start()
         await self._wait_for_peers()
@@ -440,7 +465,7 @@ class Server:
             except OSError as error:
                 message = (
                     f"Cannot open a TLS port ({error}). Restart this node with a free port in "
-                    "--https-port or --xds-tls-port, which must differ from its other ports."
+                    f"{' or '.join(self._tls_ports)}, which must differ from its other ports."
                 )
                 self.node.problems.add_permanent(
                     NodeProblem("ComponentDown", "error", message, "TLS")
@@ -470,7 +495,7 @@ class Server:
         self.node.keys.on_change.append(certificate.renew)
         for listener in list(self._listeners):
             await listener.start_tls(certificate)
-        if self.addresses.keys() & {"https", "xds_tls"}:
+        if any(name == "https" or name.endswith("_tls") for name in self.addresses):
             self.registry.metrics.add(
                 lambda: [metric("waypost_certificate_left_seconds", round(certificate.left_s()))]
             )

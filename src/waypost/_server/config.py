@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -16,13 +16,9 @@ from waypost._server.registry.settings import KEYS_BYTES_MAX
 NATIVE_PORT: Final = 8300
 HTTP_PORT: Final = 8500
 HTTPS_PORT: Final = 8501
-XDS_TLS_PORT: Final = 8503
-"""The default xDS TLS port.
-
-This port and the three default ports above match Consul's, so existing firewall rules keep working.
-"""
-OPTIONAL_APIS: Final[tuple[str, ...]] = ("consul", "dns", "eureka", "prometheus")
-"""The APIs that ``ServerConfig.without`` can disable."""
+"""The three default ports match Consul's, so existing firewall rules keep working."""
+OPTIONAL_APIS: Final[tuple[str, ...]] = ("dns", "prometheus")
+"""The APIs of the core that ``ServerConfig.without`` can disable."""
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,16 +32,15 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     native_port: int = NATIVE_PORT
     http_port: int | None = HTTP_PORT
     dns_port: int | None = None
-    xds_port: int | None = None
-    nacos: bool = False
-    """Whether to serve the Nacos API, whose gRPC ports are the HTTP and HTTPS ports plus 1000."""
+    apis: tuple[str, ...] = ()
+    """The extensions whose APIs to serve, from ``waypost._extensions.apis``."""
+    api_options: Mapping[str, Any] = {}
+    """The values of the extensions' own options, by the names of their parameters."""
     without: Collection[str] = ()
     """The APIs to disable, from ``OPTIONAL_APIS``."""
 
     https_port: int | None = None
     """The HTTPS port. If None, ``effective_https_port`` chooses the default."""
-    xds_tls_port: int | None = None
-    """The xDS TLS port. If None, ``effective_xds_tls_port`` chooses the default."""
     tls_files: tuple[str, str] | None = None
     """The paths of a TLS certificate and its private key.
 
@@ -55,8 +50,6 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Additional host names to accept in HTTP requests and to list in the certificate."""
     proxy_from: Collection[str] | None = None
     """The networks of trusted reverse proxies."""
-    allow_query_token: bool = False
-    """Whether the Consul API accepts a token in the ``token`` query parameter, over TLS."""
 
     datacenter: str = "dc1"
     """The name of the site (data center) that this server belongs to."""
@@ -81,14 +74,9 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def effective_https_port(self) -> int | None:
         """The HTTPS port to open once the server has a certificate."""
-        return self._tls_port(self.https_port, HTTPS_PORT, self.http_port)
+        return self.tls_port(self.https_port, HTTPS_PORT, self.http_port)
 
-    @property
-    def effective_xds_tls_port(self) -> int | None:
-        """The xDS TLS port to open once the server has a certificate."""
-        return self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self.xds_port)
-
-    def _tls_port(self, port: int | None, default: int, plaintext_port: int | None) -> int | None:
+    def tls_port(self, port: int | None, default: int, plaintext_port: int | None) -> int | None:
         """Return the TLS port to open, or None if no TLS port should be opened.
 
         If no TLS port is configured, the default port is opened only when the plaintext port is

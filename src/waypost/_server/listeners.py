@@ -1,26 +1,26 @@
 """The listeners of a server: one class per API, all with the interface of ``Listener``.
 
-A listener builds its API's server from the configuration and records the addresses it binds.
-The APIs are imported lazily, so a server does not load or need the ones that are disabled.
+A listener builds its API's server from the configuration and records the addresses it binds. A
+server imports the enabled APIs when it starts, and never loads or needs the others.
 """
 
 import asyncio
 import importlib
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
+from waypost import _extensions
 from waypost._net.host_port import join_host_port, split_host_port
 from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
-from waypost._server.api.xds.packages import require_xds
 from waypost._server.config import NATIVE_PORT, ServerConfig
-from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.container import Features
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.namespaces import DnsScope
@@ -32,19 +32,16 @@ from waypost.errors import Rejected, Unavailable
 if TYPE_CHECKING:
     from waypost._server.api.http_server.dispatcher import AnyApi
     from waypost._server.api.http_server.server import HttpServer
-    from waypost._server.api.nacos.server import NacosServer
-    from waypost._server.api.xds.server import XdsServer
 
 _L = TypeVar("_L", bound="Listener")
 log = logging.getLogger("waypost.server")
 
-_FIRST_SEGMENTS: Final = {"consul": "v1", "eureka": "eureka", "prometheus": "prometheus"}
-"""The paths that respond with 501 if ``--without`` has disabled their API."""
 _HTTP_MODULES: Final = ("http_server.server", "rest.app", "prometheus.app")
+_NOT_RUNNING: Final = "This node is starting or stopping. Try another node."
 
 
 class ListenerContext(msgspec.Struct, frozen=True):
-    """The server state that is shared by all listeners."""
+    """The server state that is shared by all listeners. It also implements ``AgentApis``."""
 
     config: ServerConfig
     node: Node
@@ -53,9 +50,12 @@ class ListenerContext(msgspec.Struct, frozen=True):
     port: NativePort
     """The native-protocol port, which also holds the TLS handshake queue that all listeners share.
     """
-    native: NativeServer
     addresses: dict[str, str]
     """The ``host:port`` of each open port, by name."""
+    extensions: Mapping[str, "ExtensionListener"]
+    """The listeners of the APIs that ``--with`` has enabled, by name."""
+    listeners: Sequence["Listener"]
+    """The listeners that the server has started and not yet stopped."""
 
     @property
     def advertised(self) -> str:
@@ -77,6 +77,27 @@ class ListenerContext(msgspec.Struct, frozen=True):
         self.node.on_new_access.append(notify)
         notify()
 
+    def running(self, kind: type[_L], port: str) -> _L:
+        """Return a listener that has opened its port, or raise ``Unavailable``."""
+        for listener in self.listeners:
+            if isinstance(listener, kind) and port in self.addresses:
+                return listener
+        raise Unavailable(_NOT_RUNNING)
+
+    def accept_tunnel(self, api: str, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
+        if api not in self.extensions:
+            raise Unavailable(_disabled_message(api, self.config))
+        if self.extensions[api] not in self.listeners:
+            raise Unavailable(_NOT_RUNNING)
+        return self.extensions[api].accept_tunnel(agent, is_tls)
+
+    async def answer_dns(
+        self, request: AgentQuery, sender: str, scope: DnsScope | None
+    ) -> AgentReply:
+        if not _serves_dns(self.config):
+            raise Unavailable("DNS is disabled. Start the nodes without '--without dns'.")
+        return await self.running(DnsListener, "dns").server.answer_agent(request, sender, scope)
+
 
 class Listener(ABC):
     """The base class for listeners. A listener opens and closes the ports of one API."""
@@ -96,6 +117,53 @@ class Listener(ABC):
         """Close all ports and connections. The server calls this even if ``start`` has failed."""
 
 
+class ExtensionListener(Listener):
+    """The base class for the API of a folder in ``_compat/``.
+
+    The server creates the listener before the node starts, so the constructor can refuse the
+    configuration before any data is written. If the extension has a path, its listener starts after
+    the HTTP listener.
+
+    Attributes:
+        ports: The listener's own plaintext ports by their options, for error messages.
+        tls_ports: The same for TLS. Publish such a port as ``NAME_tls``.
+        needs_certificate: Whether the user has configured a TLS port.
+    """
+
+    context: ListenerContext
+    ports: Mapping[str, int | None] = {}
+    tls_ports: Mapping[str, int | None] = {}
+    needs_certificate = False
+
+    def __init__(self, config: ServerConfig) -> None:
+        self.config = config
+
+    def attach(self, context: ListenerContext) -> None:
+        """Receive the node and its features, before the node has caught up with its peers."""
+        self.context = context
+
+    def http_api(self) -> "AnyApi":
+        """Return the API for the extension's path on the HTTP port."""
+        raise NotImplementedError
+
+    def reserve(self, http_port: int) -> bool:  # noqa: ARG002
+        """Hold any port that follows from a free HTTP port. Return False to reject that port."""
+        return True
+
+    def release(self) -> None:
+        """Close the reserved ports that are still unused."""
+
+    def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:  # noqa: ARG002
+        """Return the protocol for a connection that an agent has opened on the native port."""
+        raise Unavailable("Agents cannot use this API. Send the request to a node.")
+
+    async def start(self) -> None:
+        pass
+
+    async def stop(self) -> None:
+        pass
+
+
 class NativeListener(Listener):
     """The listener for the native protocol.
 
@@ -105,7 +173,9 @@ class NativeListener(Listener):
 
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
-        self.server = context.native
+        self.server = NativeServer(
+            context.node, context.features, context, context.config.host, context.config.native_port
+        )
 
     async def start(self) -> None:
         await self.server.start(self._context.port)
@@ -120,7 +190,7 @@ class NativeListener(Listener):
 class HttpListener(Listener):
     """The listener for the REST API and the other APIs that share the HTTP port."""
 
-    def __init__(self, context: ListenerContext, port: int, nacos: "NacosServer | None") -> None:
+    def __init__(self, context: ListenerContext, port: int) -> None:
         from waypost._server.api.http_server.dispatcher import ApiDispatcher
         from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
         from waypost._server.api.http_server.proxies import Proxies
@@ -133,15 +203,15 @@ class HttpListener(Listener):
         dispatcher = ApiDispatcher(
             registry,
             RestApi(context.features, registry.unfiltered),
-            _mounted_apis(context, nacos),
+            _mounted_apis(context),
             Hosts(names, config.dns.domains),
             Proxies(config.proxy_from or ()),
-            allow_query_token=config.allow_query_token,
         )
         context.follow_auth_mode(dispatcher.set_auth_mode)
-        self._nacos = nacos
-        suits = None if nacos is None else nacos.reserve
-        self.server = HttpServer(dispatcher, registry.files, config.host, port, suits)
+        self.server = HttpServer(dispatcher, registry.files, config.host, port, self._reserve)
+
+    def _reserve(self, port: int) -> bool:
+        return all(each.reserve(port) for each in self._context.extensions.values())
 
     async def start(self) -> None:
         self._context.publish("http", await self.server.start())
@@ -153,34 +223,8 @@ class HttpListener(Listener):
             self._context.publish("https", address)
 
     async def stop(self) -> None:
-        if self._nacos is not None:
-            self._nacos.release()
-        await self.server.stop()
-
-
-class NacosListener(Listener):
-    """The listener for the Nacos gRPC API.
-
-    Nacos clients derive the gRPC ports from the HTTP ports, so this listener starts after the HTTP
-    listener.
-    """
-
-    def __init__(self, context: ListenerContext) -> None:
-        from waypost._server.api.nacos.server import NacosServer
-
-        self._context = context
-        self.server = NacosServer(context.node, context.features, context.config.host)
-
-    async def start(self) -> None:
-        self._context.node.clients.on_move.append(self.server.clients.move_all)
-        if address := await self.server.start(self._context.registry.port_of("http")):
-            self._context.publish("nacos", address)
-
-    async def start_tls(self, certificate: ServerCertificate) -> None:
-        if https_port := self._context.registry.port_of("https"):
-            self.server.start_tls(https_port, certificate, self._context.port.handshakes)
-
-    async def stop(self) -> None:
+        for each in self._context.extensions.values():
+            each.release()
         await self.server.stop()
 
 
@@ -199,28 +243,6 @@ class DnsListener(Listener):
 
     async def start(self) -> None:
         self._context.publish("dns", await self.server.start())
-
-    async def stop(self) -> None:
-        await self.server.stop()
-
-
-class XdsListener(Listener):
-    """The listener for xDS over gRPC. The plaintext port is optional."""
-
-    def __init__(self, context: ListenerContext) -> None:
-        self._context = context
-        self.server = _import_xds()(context.node, context.features, context.config.host)
-        context.follow_auth_mode(self.server.set_auth_mode)
-
-    async def start(self) -> None:
-        if (port := self._context.config.xds_port) is not None:
-            self._context.publish("xds", await self.server.start(port))
-
-    async def start_tls(self, certificate: ServerCertificate) -> None:
-        context = self._context
-        if (port := context.config.effective_xds_tls_port) is not None:
-            address = await self.server.start_tls(port, certificate, context.port.handshakes)
-            context.publish("xds_tls", address)
 
     async def stop(self) -> None:
         await self.server.stop()
@@ -253,136 +275,78 @@ class OperatorListener(Listener):
         self.server.stop()
 
 
-class AgentListeners:
-    """Passes the requests of agents to the other listeners. Implements ``AgentApis``."""
-
-    def __init__(self, listeners: Sequence[Listener], open_ports: Container[str]) -> None:
-        """Create the object. Both collections are the server's own, and change as it starts."""
-        self._listeners, self._open_ports = listeners, open_ports
-
-    def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
-        return self._running(HttpListener, "http").server.accept_tunnel(agent, is_tls)
-
-    def accept_xds_tunnel(self, agent: ForwardingAgent) -> asyncio.Protocol:
-        for listener in self._listeners:
-            if isinstance(listener, XdsListener):
-                return listener.server.accept_tunnel(agent)
-        raise Unavailable("This node does not serve xDS. Start the nodes with --xds-port.")
-
-    async def answer_dns(
-        self, request: AgentQuery, sender: str, scope: DnsScope | None
-    ) -> AgentReply:
-        return await self._running(DnsListener, "dns").server.answer_agent(request, sender, scope)
-
-    def _running(self, kind: type[_L], port: str) -> _L:
-        for listener in self._listeners:
-            if isinstance(listener, kind) and port in self._open_ports:
-                return listener
-        raise Unavailable(
-            "This node is starting or stopping, or the API that the agent needs is disabled. Start "
-            "the nodes without '--without dns' and '--without consul'."
-        )
-
-
 def client_listeners(context: ListenerContext) -> list[Listener]:
-    """Build the configured HTTP, Nacos, DNS and xDS listeners, in the order to start them."""
+    """Return the configured listeners for the clients of other protocols, in starting order."""
     config = context.config
     listeners = [] if config.http_port is None else http_listeners(context, config.http_port)
-    if config.dns_port is not None and _is_enabled(config, "dns"):
-        listeners.append(DnsListener(context, config.dns_port))
-    if _has_xds(config):
-        listeners.append(XdsListener(context))
-    return listeners
+    if _serves_dns(config):
+        listeners.append(DnsListener(context, config.dns_port or 0))
+    others = (e for name, e in context.extensions.items() if not _extensions.apis()[name].path)
+    return [*listeners, *others]
 
 
 def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
-    """Build the HTTP listener, plus the Nacos gRPC listener if the Nacos API is enabled."""
-    if not context.config.nacos:
-        return [HttpListener(context, port, None)]
-    nacos = NacosListener(context)
-    return [HttpListener(context, port, nacos.server), nacos]
+    """Return the HTTP listener, and the listeners of the extensions that share its port."""
+    sharing = (each for name, each in context.extensions.items() if _extensions.apis()[name].path)
+    return [HttpListener(context, port), *sharing]
 
 
-def import_apis(config: ServerConfig) -> None:
-    """Import the modules of the enabled APIs before the node starts.
+def load_apis(config: ServerConfig) -> dict[str, ExtensionListener]:
+    """Import the enabled APIs, and return the listeners of the extensions by name.
 
-    That reveals missing packages at startup. The Consul and Eureka APIs are large and often unused,
-    so their first request imports them instead.
+    This reveals a missing package at the start. It also keeps every API working if another build
+    is installed while the node runs.
+
+    Raises:
+        Rejected: An API needs a package that is not installed.
     """
-    if _has_xds(config):
-        _import_xds()
-    if config.nacos:
-        _import_nacos()
-    modules = [] if config.dns_port is None else ["dns.server"]
+    modules = ["dns.server"] if _serves_dns(config) else []
     if config.http_port is not None:
-        modules += _HTTP_MODULES
+        modules += (each for each in _HTTP_MODULES if each.split(".")[0] not in config.without)
     for module in modules:
-        if _is_enabled(config, module.partition(".")[0]):
-            importlib.import_module(f"waypost._server.api.{module}")
+        importlib.import_module(f"waypost._server.api.{module}")
+    return {name: _load_listener(name, config) for name in config.apis}
 
 
-def _is_enabled(config: ServerConfig, api: str) -> bool:
-    return api not in config.without
-
-
-def _has_xds(config: ServerConfig) -> bool:
-    return config.xds_port is not None or config.xds_tls_port is not None
-
-
-def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dict[str, AnyApi]":
-    """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
-    from waypost._server.api.http_server.disabled import DisabledApi, UnloadedApi
-
-    config, registry = context.config, context.registry
-    apis: dict[str, AnyApi] = {}
-    for name, segment in _FIRST_SEGMENTS.items():
-        message = f"The {name} API is disabled. Start the node without '--without {name}'."
-        apis[segment] = DisabledApi(registry.unfiltered, message)
-
-    def consul() -> "AnyApi":
-        from waypost._server.api.consul.app import ConsulApi
-
-        return ConsulApi(
-            context.features, registry.unfiltered, context.advertised, config.datacenter
-        )
-
-    def eureka() -> "AnyApi":
-        from waypost._server.api.eureka.app import EurekaApi
-
-        return EurekaApi(context.features, registry.unfiltered)
-
-    for name, build in ("consul", consul), ("eureka", eureka):
-        if _is_enabled(config, name):
-            module = f"waypost._server.api.{name}.app"
-            apis[_FIRST_SEGMENTS[name]] = UnloadedApi(registry.unfiltered, module, build)
-    if nacos is not None:
-        from waypost._server.api.nacos.app import NacosApi
-
-        apis["nacos"] = NacosApi(context.node, context.features, nacos.clients.view)
-    else:
-        message = "The Nacos API is disabled. Start the node with --nacos."
-        apis["nacos"] = DisabledApi(registry.unfiltered, message)
-    if _is_enabled(config, "prometheus"):
-        from waypost._server.api.prometheus.app import PrometheusApi
-
-        apis["prometheus"] = PrometheusApi(registry.unfiltered)
-    return apis
-
-
-def _import_nacos() -> None:
-    """Import the Nacos API, or raise ``Rejected`` if a package is missing."""
+def _load_listener(name: str, config: ServerConfig) -> ExtensionListener:
+    extension = _extensions.apis()[name]
     try:
-        for module in ("app", "server"):
-            importlib.import_module(f"waypost._server.api.nacos.{module}")
+        kind: type[ExtensionListener] = _extensions.load(name, extension.listener)
     except ModuleNotFoundError as error:
         raise Rejected(
-            f"The Nacos API requires {error.name}, which is not installed. Run pip install "
-            "'./waypost[server]', where ./waypost is your clone of the repository."
+            f"The {extension.title} API requires {error.name}, which is not installed. Run pip "
+            "install './waypost[server]', where ./waypost is your clone of the repository."
         ) from None
+    return kind(config)
 
 
-def _import_xds() -> "type[XdsServer]":
-    require_xds()
-    from waypost._server.api.xds.server import XdsServer
+def _serves_dns(config: ServerConfig) -> bool:
+    return config.dns_port is not None and "dns" not in config.without
 
-    return XdsServer
+
+def _disabled_message(name: str, config: ServerConfig) -> str:
+    if (extension := _extensions.apis().get(name)) is None:
+        return "This node's build of Waypost lacks the requested API. Install the complete package."
+    switch = ",".join((*config.apis, name))
+    return f"The {extension.title} API is disabled. Start the nodes with '--with {switch}'."
+
+
+def _mounted_apis(context: ListenerContext) -> "dict[str, AnyApi]":
+    """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
+    from waypost._server.api.http_server.disabled import DisabledApi
+
+    config, reads = context.config, context.registry.unfiltered
+    apis: dict[str, AnyApi] = {}
+    for name, extension in _extensions.apis().items():
+        if extension.path and name in context.extensions:
+            apis[extension.path] = context.extensions[name].http_api()
+        elif extension.path:
+            apis[extension.path] = DisabledApi(reads, _disabled_message(name, config))
+    if "prometheus" in config.without:
+        message = "The Prometheus API is disabled. Start the node without '--without prometheus'."
+        apis["prometheus"] = DisabledApi(reads, message)
+    else:
+        from waypost._server.api.prometheus.app import PrometheusApi
+
+        apis["prometheus"] = PrometheusApi(reads)
+    return apis

@@ -248,14 +248,6 @@ DRAIN_MS_MAX: Final = 600_000
 The limit prevents a node from waiting indefinitely for unresponsive watchers.
 """
 
-# xDS requests
-
-XDS_REQUEST_BYTES_MAX: Final = 2 << 20
-"""The maximum size of an xDS request, which is parsed in one step.
-
-The limit leaves room for a client that reconnects with the versions of 20,000 long resource names.
-"""
-
 # HTTP requests
 
 URL_BYTES_MAX: Final = 8192
@@ -272,11 +264,6 @@ BODY_BYTES_MAX: Final = 1 << 20
 """The default size limit for request bodies.
 
 The default ``client_max_body_size`` in nginx has the same value.
-"""
-EUREKA_BODY_BYTES_MAX: Final = 128 << 10
-"""The size limit for a Eureka registration, whose XML is slow to parse.
-
-Real registrations have about 2 KiB, and the largest allowed metadata adds less than 50 KiB.
 """
 JSON_VALUES_MAX: Final = 50_000
 """The maximum number of values in a JSON body, including those in nested lists and objects.

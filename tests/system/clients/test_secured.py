@@ -17,7 +17,7 @@ from tests.support.clients.secured_registry import Secured
 from tests.support.clients.xds.programs import PYTHON_CLIENT
 from tests.support.clients.xds.providers import Provider
 from tests.support.waiting import poll_until
-from waypost._server.api.xds.server import SERVICE
+from waypost._compat.xds.server import SERVICE
 
 pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.agents import running
+from tests.compat.agent.running import running
 from tests.system.contract.clusters import Cluster
 from waypost._protocol.health_checks import ALIVE
 from waypost._protocol.native.commands import ReportCheck

@@ -13,6 +13,7 @@ import msgspec
 
 from tests.support.clients.xds import reports
 from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
+from waypost._compat.xds.resources import IN_ORDER
 from waypost._protocol.access import mutual_tls
 from waypost._protocol.access.certificates import generate_key, signing_request
 from waypost._protocol.access.identities import Grants
@@ -38,7 +39,6 @@ from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.api.dns import names as dns
-from waypost._server.api.xds.resources import IN_ORDER
 from waypost.model import Instance, LoadReport, Query
 from waypost.model._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 

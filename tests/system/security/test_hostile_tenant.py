@@ -20,7 +20,7 @@ import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 from msgspec.structs import replace
 
-from tests.support.agents import running
+from tests.compat.agent.running import running
 from tests.support.dns_client import DnsClient
 from tests.support.frame_kinds import REQUEST_KINDS
 from tests.support.nacos_peer import Peer as NacosPeer
@@ -39,6 +39,10 @@ from tests.system.security.two_tenants import (
     login_of,
     pooling_proxy,
 )
+from waypost._compat.nacos import payloads
+from waypost._compat.xds import server as xds
+from waypost._compat.xds.report_streams import REPORT_METHODS
+from waypost._compat.xds.resources import CDS, EDS
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
 from waypost._protocol.access.identities import Grants
@@ -46,10 +50,6 @@ from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import ClientCommand
 from waypost._server.api.dns.names import Meaning
-from waypost._server.api.nacos import payloads
-from waypost._server.api.xds import server as xds
-from waypost._server.api.xds.report_streams import REPORT_METHODS
-from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.listeners import HttpListener

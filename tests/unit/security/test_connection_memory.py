@@ -14,12 +14,12 @@ from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
+from waypost._compat.xds import server as xds
 from waypost._net.host_port import split_host_port
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import PutKey
 from waypost._protocol.native.frames import encode_frame
 from waypost._server.api.http_server import connection
-from waypost._server.api.xds import server as xds
 from waypost._server.registry.auth import limits, unread
 from waypost._server.registry.auth.limits import Limits
 from waypost.model._limits import HEADER_FIELDS_MAX

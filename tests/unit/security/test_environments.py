@@ -17,7 +17,7 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.paths import ROOT
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._server.api.eureka.catalog_view import CatalogView, Form
+from waypost._compat.eureka.catalog_view import CatalogView, Form
 from waypost._server.registry.auth.principals import origin_of, principal_of
 from waypost._server.transport.allowed_addresses import ANYWHERE
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.support.agents import running
+from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
 from waypost._protocol.access.identities import Grants

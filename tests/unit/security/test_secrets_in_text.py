@@ -22,13 +22,13 @@ from waypost._cli.terminal import warn
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.login import _read_jwt
 from waypost._client.settings.options import connect_options
+from waypost._compat.sync.location import parse_location
 from waypost._os.concealed import conceal, reveal
 from waypost._protocol.access.connection_string import parse_connection_string, without_token
 from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._protocol.access.identities import token_of
 from waypost._protocol.native.wire import LoginToken
 from waypost._server.pki.cluster_secret import read_cluster_secret
-from waypost._server.sync.location import parse_location
 from waypost.errors import Invalid, WaypostError, redacted
 
 TOKEN = token_of(bytes(range(100, 132)))

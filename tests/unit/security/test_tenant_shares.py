@@ -12,7 +12,7 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, subject
 from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
-from waypost._server.api.consul import blocking_queries
+from waypost._compat.consul import blocking_queries
 from waypost._server.api.dns.forwarder import AT_ONCE_MAX, Forwarder
 from waypost._server.features.access import refused_logins
 from waypost._server.registry.auth import limits, seen_clients

@@ -9,10 +9,10 @@ from tests.support.nacos_peer import Peer
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
+from waypost._compat.nacos.logins import login_token
 from waypost._net.host_port import split_host_port
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import wire
-from waypost._server.api.nacos.logins import login_token
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.runtime.scheduler import Callback, Priority, Scheduler
 

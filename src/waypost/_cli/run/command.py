@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import click
 from click.core import ParameterSource
 
-from waypost._cli.options import is_given
+from waypost._cli.options import GroupedCommand, is_given
 from waypost._cli.proxy import access_log_variables, announcement, serving
 from waypost._cli.run.register import settings_of
 from waypost._cli.run.supervisor import die_of, fork_supervisor
@@ -82,8 +82,10 @@ class _Inbound(NamedTuple):
     expects_enforcement: bool
 
 
-class _RunCommand(click.Command):
+class _RunCommand(GroupedCommand):
     """Splits the arguments at ``--``. Click alone would take the program for the optional NAME."""
+
+    groups = HELP_GROUPS
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
@@ -109,16 +111,6 @@ class _RunCommand(click.Command):
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return [*super().collect_usage_pieces(ctx), "-- CMD..."]
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        records = {each.opts[-1]: each.get_help_record(ctx) for each in self.get_params(ctx)}
-        groups = {
-            title: [records.pop(name) for name in names.split()]
-            for title, names in HELP_GROUPS.items()
-        }
-        for title, rows in ({"Options": list(records.values())} | groups).items():
-            with formatter.section(title):
-                formatter.write_dl([each for each in rows if each])
 
 
 @click.command(

@@ -24,18 +24,19 @@ from typing import Any, Final
 
 import click
 
+from waypost import _extensions
 from waypost._cli import exits
 from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
-from waypost._cli.options import Word, duration, is_given, with_options
+from waypost._cli.options import PORT, GroupedCommand, Word, duration, is_given, with_options
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
 from waypost._cli.serve.config import configurable
 from waypost._cli.serve.log import log_to_stderr, write_now
 from waypost._cli.serve.options import (
     API_OPTIONS,
-    PORT,
     api_arguments,
     read_address,
+    with_extensions,
 )
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
@@ -80,7 +81,8 @@ def _address_text(text: str) -> str:
 
 
 @configurable
-@click.command()
+@with_extensions
+@click.command(cls=GroupedCommand)
 @click.option(
     "--name",
     default="local",
@@ -305,15 +307,7 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
         try:
             return runner.run(_run(server, config.node.data_dir, is_insecure=is_insecure))
         except OSError as error:
-            ports = {
-                "--port": config.native_port,
-                "--http-port": config.http_port,
-                "--dns-port": config.dns_port,
-                "--xds-port": config.xds_port,
-                "--https-port": config.effective_https_port,
-                "--xds-tls-port": config.effective_xds_tls_port,
-            }
-            warn(listen_problem(error, config.host, ports))
+            warn(listen_problem(error, config.host, server.ports))
             return exits.CANNOT_LISTEN
 
 
@@ -426,9 +420,7 @@ async def _print_ready(server: Server, data_dir: str) -> None:
     is_secured = server.node.catalog.identities.is_enforced
     dns = f", {addresses['dns']} (DNS)" if "dns" in addresses else ""
     https = f", https://{addresses['https']}" if "https" in addresses else ""
-    xds_addresses = " and ".join(filter(None, map(addresses.get, ("xds", "xds_tls"))))
-    xds = xds_addresses and f", {xds_addresses} (xDS)"
-    nacos = f", {addresses['nacos']} (Nacos gRPC)" if "nacos" in addresses else ""
+    others = "".join(f", {_describe_api(name, addresses)}" for name in server.config.apis)
     keeps = (
         f"Data is stored on disk in {data_dir}. Acknowledged writes survive a crash."
         if status.durable
@@ -437,12 +429,23 @@ async def _print_ready(server: Server, data_dir: str) -> None:
     hints = await access_hints(server, data_dir) if is_secured else _examples(native)
     print(
         f"Waypost is ready: {native} (native), http://{server.http_address}{https} (HTTP)"
-        f"{dns}{xds}{nacos}\n"
+        f"{dns}{others}\n"
         f"{keeps}\n"
         f"\n{hints}"
         "\nPress Ctrl-C to stop.",
         flush=True,
     )
+
+
+def _describe_api(name: str, addresses: dict[str, str]) -> str:
+    """Return the addresses of an extension's own ports and its path, followed by its title."""
+    extension = _extensions.apis()[name]
+    places = (
+        addresses.get(name),
+        addresses.get(f"{name}_tls"),
+        extension.path and f"/{extension.path}",
+    )
+    return f"{' and '.join(filter(None, places))} ({extension.title})"
 
 
 def _examples(native: str) -> str:

@@ -5,10 +5,14 @@ The options are named after the corresponding ``ServerConfig`` fields.
 
 import ipaddress
 import re
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 import click
 
+from waypost import _extensions
+from waypost._cli.option_rules import Needs, with_rules
+from waypost._cli.options import PORT, TLS_PORT, GroupedCommand
 from waypost._net.host_port import parse_host_port
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.calls.service_hosts import DOMAINS
@@ -20,7 +24,6 @@ from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model import validate_service
 
 DNS_PORT: Final = 8600
-PORT: Final = click.IntRange(0, 65_535)
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?")
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
 _FILE: Final = click.Path(exists=True, dir_okay=False)
@@ -40,14 +43,29 @@ def _names(text: str) -> tuple[str, ...]:
     return tuple(filter(None, text.split(",")))
 
 
-def _apis(text: str) -> set[str]:
-    closed = set(filter(None, text.split(",")))
-    if unknown := sorted(closed.difference(OPTIONAL_APIS)):
+def _with(text: str) -> set[str]:
+    names = set(_names(text))
+    if always := sorted(names.intersection(OPTIONAL_APIS)):
+        raise click.BadParameter(f"The {always[0]} API is enabled by default. Remove it here.")
+    return _known_apis(names, _extensions.apis())
+
+
+def _without(text: str) -> set[str]:
+    names = set(_names(text))
+    if never := sorted(names.intersection(_extensions.apis())):
         raise click.BadParameter(
-            f"Unknown API {unknown[0]!r}. Choose from {', '.join(OPTIONAL_APIS)}."
-            + did_you_mean(unknown[0], OPTIONAL_APIS)
+            f"The {never[0]} API is disabled unless --with names it. Remove it here."
         )
-    return closed
+    return _known_apis(names, OPTIONAL_APIS)
+
+
+def _known_apis(names: set[str], known: Collection[str]) -> set[str]:
+    if unknown := sorted(names.difference(known)):
+        raise click.BadParameter(
+            f"Unknown API {unknown[0]!r}. Choose from {', '.join(known)}."
+            + did_you_mean(unknown[0], known)
+        )
+    return names
 
 
 def _host_names(text: str) -> list[str]:
@@ -193,11 +211,20 @@ API_OPTIONS: Final = (
         default=256,
         show_default=True,
         metavar="MIB",
-        help="The memory limit of the Consul KV store, in MiB.",
+        help="The memory limit of the key-value store, in MiB.",
+    ),
+    click.option(
+        "--with",
+        "apis",
+        type=_with,
+        default="",
+        metavar="API[,API]",
+        help="Also serve these APIs, for the clients of other registries. Choose from "
+        f"{', '.join(_extensions.apis())}.",
     ),
     click.option(
         "--without",
-        type=_apis,
+        type=_without,
         default="",
         metavar="API[,API]",
         help=f"Disable these APIs. Choose from {', '.join(OPTIONAL_APIS)}.",
@@ -214,24 +241,17 @@ API_OPTIONS: Final = (
     ),
     click.option(
         "--https-port",
-        type=PORT,
+        type=TLS_PORT,
         metavar="PORT",
         help="The port for HTTPS, which serves all HTTP APIs. Use 0 to pick a free port. "
         "[default: 8501 if the node is reachable from other machines and has a secret or "
         "certificate, otherwise disabled]",
     ),
     click.option(
-        "--xds-tls-port",
-        type=PORT,
-        metavar="PORT",
-        help="The port for xDS over TLS. Use 0 to pick a free port. [default: 8503 if "
-        "--xds-port is set and HTTPS is enabled by default]",
-    ),
-    click.option(
         "--tls-cert",
         type=_FILE,
         metavar="FILE",
-        help="The certificate chain for HTTPS and xDS, used instead of a certificate issued "
+        help="The certificate chain for the TLS ports, used instead of a certificate issued "
         "by the registry. The file is reloaded when it changes.",
     ),
     click.option("--tls-key", type=_FILE, metavar="FILE", help="The private key for --tls-cert."),
@@ -243,12 +263,6 @@ API_OPTIONS: Final = (
         "networks.",
     ),
     click.option(
-        "--allow-query-token",
-        is_flag=True,
-        help="Accept ?token= in Consul API requests over HTTPS, for clients that cannot send a "
-        "header. A proxy in front of the node may log such URLs.",
-    ),
-    click.option(
         "--limit",
         "limits",
         multiple=True,
@@ -256,19 +270,6 @@ API_OPTIONS: Final = (
         metavar="NAME=N[,NAME=N]",
         help="Override the limits of each tenant. The write limit is per second. [default: "
         + repr(Limits()).removeprefix("Limits(").replace(")", "]"),
-    ),
-    click.option(
-        "--xds-port",
-        type=PORT,
-        metavar="PORT",
-        help="The xDS port for gRPC and Envoy, usually 8502. Use 0 to pick a free port. "
-        "Disabled by default. Requires the grpcio and protobuf packages.",
-    ),
-    click.option(
-        "--nacos",
-        is_flag=True,
-        help="Serve the Nacos API, with gRPC on the HTTP and HTTPS ports plus 1000. Requires the "
-        "nacos extra.",
     ),
     click.option(
         "--check-allow",
@@ -282,7 +283,8 @@ API_OPTIONS: Final = (
     click.option(
         "--check-scripts",
         is_flag=True,
-        help="Run script health checks (Consul's Args) registered from this machine. In an "
+        help="Run script health checks (Consul's Args, which need '--with consul') registered "
+        "from this machine. In an "
         "open registry, this lets any local user run commands as the registry's user "
         "through the HTTP port. A secured registry accepts script checks only through "
         "its Unix socket.",
@@ -296,6 +298,39 @@ API_OPTIONS: Final = (
         "failed log entry names them.",
     ),
 )
+_HELP_GROUPS: Final = {
+    "Addresses": "--host --port --http-port --advertise --public-name --proxy-from",
+    "Data": "--data-dir --backup-dir --backup-every --accept-data-loss --shut-out",
+    "Cluster": "--name --cluster --join --learner --engine",
+    "Security": "--secret-file --insecure --https-port --tls-cert --tls-key",
+    "Health and limits": "--silent-hold --check-allow --check-scripts --limit --keys-max",
+    "DNS": "--dns-port --dns-ttl --dns-forward --domain",
+    "Other sites": "--datacenter --site",
+    "Your own etcd": "--etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user "
+    "--etcd-password-file",
+    "Other APIs": "--with --without",
+}
+_EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
+    name: _extensions.load(name, each.options)
+    for name, each in _extensions.apis().items()
+    if each.options
+}
+
+
+def with_extensions(command: click.Command) -> click.Command:
+    """Add the options of the extensions to ``serve``, and group all options under headings."""
+    assert isinstance(command, GroupedCommand)
+    groups, rules = dict(_HELP_GROUPS), list[Needs]()
+    for name, options in _EXTENSION_OPTIONS.items():
+        command.params += options
+        groups[f"The {_extensions.apis()[name].title} API"] = names = " ".join(
+            each.opts[-1] for each in options
+        )
+        rules.append(Needs(names, f"--with={name}"))
+    # A node opens the default TLS ports only if other machines can reach it.
+    tls_ports = " ".join(each.opts[-1] for each in command.params if each.type is TLS_PORT)
+    command.groups = groups
+    return with_rules(*rules, Needs("--tls-cert", f"{tls_ports} --host --cluster"))(command)
 
 
 def api_arguments(
@@ -307,6 +342,7 @@ def api_arguments(
     sites: tuple[str, ...],
     domain: str,
     keys_max: int,
+    apis: set[str],
     without: set[str],
     tls_cert: str | None,
     tls_key: str | None,
@@ -314,12 +350,16 @@ def api_arguments(
 ) -> dict[str, Any]:
     """Convert the API options to keyword arguments of ``ServerConfig``."""
     domains = (domain, *DOMAINS) if domain else DOMAINS
+    names = (str(each.name) for options in _EXTENSION_OPTIONS.values() for each in options)
+    api_options = {name: others.pop(name) for name in names}
     return {
         "dns_port": None if "dns" in without else dns_port,
         "dns": DnsSettings(dns_ttl.pop("", 0), dns_ttl, dns_forward, domains, datacenter),
         "datacenter": datacenter,
         "sites": _sites(sites, datacenter),
         "keys_bytes_max": keys_max << 20,
+        "apis": tuple(sorted(apis)),
+        "api_options": api_options,
         "without": without,
         "tls_files": (tls_cert, tls_key) if tls_cert else None,
         **others,

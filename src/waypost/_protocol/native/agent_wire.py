@@ -3,8 +3,6 @@
 ``wire`` defines the frame kinds and the encoding.
 """
 
-from typing import Literal
-
 import msgspec
 
 from waypost._protocol.health_checks import CheckState, NodeName
@@ -83,6 +81,8 @@ class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The summary of the node's changes (see ``change_counters``)."""
     namespace: str = ""
     """The default namespace of the agent's identity."""
+    apis: tuple[str, ...] = ()
+    """The APIs that ``--with`` has enabled on the node."""
 
 
 class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -120,7 +120,8 @@ class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: NodeName
     address: str
     token: str
-    api: Literal["http", "xds"] = "http"
+    api: str
+    """The name of the extension that takes over the connection."""
     namespace: str = ""
     """The agent's namespace, or "" for that of its identity."""
     default_hash: bytes = b""

@@ -4,11 +4,10 @@ import msgspec
 
 from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
-from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.workload_logins import WorkloadLogins
-from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
@@ -41,7 +40,6 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     protection: ServiceProtection
     logins: Logins
     workload_logins: WorkloadLogins
-    former_owners: FormerOwners
 
     routing: RoutingOperations
     rollouts: RolloutOperations

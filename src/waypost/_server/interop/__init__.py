@@ -1,1 +1,1 @@
-"""Data formats and clients for other systems, shared by the APIs, sync and the engines."""
+"""The etcd client and the protobuf encoding, which several layers share."""

@@ -194,7 +194,7 @@ class ServerCertificate:
         left_s = self.left_s()
         if self._shown.begins_s - self._now() >= CLOCK_POOR_S:
             message = (
-                "The certificate for HTTPS and xDS is not valid yet. Check this node's clock and "
+                "The certificate of the TLS ports is not valid yet. Check this node's clock and "
                 "the --tls-cert file."
             )
             return [NodeProblem("CredentialEnding", "error", message, "certificate")]
@@ -202,7 +202,7 @@ class ServerCertificate:
         if left_s <= WARN_S:
             when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"
             fix = self._last_error or "Replace the --tls-cert and --tls-key files."
-            message = f"The certificate for HTTPS and xDS {when}. {fix}"
+            message = f"The certificate of the TLS ports {when}. {fix}"
         severity: Severity = "warning" if left_s > 0 else "error"
         return (
             [NodeProblem("CredentialEnding", severity, message, "certificate")] if message else []
@@ -230,7 +230,7 @@ class ServerCertificate:
         # certificate.
         except Invalid as error:
             if error.message != self._last_error:
-                log.warning("Keeping the current certificate for HTTPS and xDS. %s", error.message)
+                log.warning("Keeping the current certificate of the TLS ports. %s", error.message)
             self._last_error = error.message
 
 

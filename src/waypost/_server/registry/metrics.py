@@ -1,6 +1,6 @@
-"""The definitions of all Prometheus metrics, and the type in which components report their samples.
+"""The definitions of the core's Prometheus metrics, and the type of their samples.
 
-``docs/reference/metrics.md`` is generated from ``GROUPS``.
+``docs/reference/metrics.md`` is generated from ``GROUPS`` and the metrics of the extensions.
 """
 
 from collections.abc import Callable
@@ -19,6 +19,13 @@ class Definition(NamedTuple):
     kind: Kind
     help: str
     labels: tuple[str, ...] = ()
+
+    def with_samples(self, samples: Samples | float) -> "Metric":
+        """Return the metric with its samples, or with its value if it has no labels."""
+        if not isinstance(samples, list):
+            samples = [({}, samples)]
+        assert not samples or samples[0][0].keys() - {"le"} == set(self.labels), self.name
+        return Metric(self.name, self.kind, self.help, samples)
 
 
 class Metric(msgspec.Struct, frozen=True, gc=False):
@@ -59,7 +66,7 @@ GROUPS: Final = {
         Definition(
             "waypost_certificate_left_seconds",
             "gauge",
-            "Seconds until the certificate for HTTPS and xDS expires. Present if TLS is enabled.",
+            "Seconds until the certificate of the TLS ports expires. Present if TLS is enabled.",
         ),
         Definition(
             "waypost_tokens_ending", "gauge", "Identities whose last token expires within 7 days."
@@ -318,12 +325,6 @@ GROUPS: Final = {
             "counter",
             "Messages ignored because they were not queries.",
         ),
-        Definition("waypost_nacos_connections", "gauge", "Open Nacos gRPC connections."),
-        Definition("waypost_xds_streams", "gauge", "Open xDS streams."),
-        Definition("waypost_xds_responses_total", "counter", "Responses sent to xDS clients."),
-        Definition(
-            "waypost_xds_refused_total", "counter", "Responses that an xDS client rejected (NACK)."
-        ),
     ),
     "Other sites": (
         Definition(
@@ -362,12 +363,8 @@ DEFINITIONS: Final = {each.name: each for group in GROUPS.values() for each in g
 
 
 def metric(name: str, samples: Samples | float) -> Metric:
-    """Combine a metric's definition with its samples, or with its value if it has no labels."""
-    _, kind, help_, labels = DEFINITIONS[name]
-    if not isinstance(samples, list):
-        samples = [({}, samples)]
-    assert not samples or samples[0][0].keys() - {"le"} == set(labels), name
-    return Metric(name, kind, help_, samples)
+    """Return one of the metrics in ``GROUPS``. See ``Definition.with_samples``."""
+    return DEFINITIONS[name].with_samples(samples)
 
 
 class MetricSources:

@@ -31,6 +31,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The longest time for which a silent instance is kept. The leader's value applies."""
     shut_out: tuple[str, ...] = ()
     """The identities, addresses and commands whose writes the node refuses."""
+    apis: tuple[str, ...] = ()
+    """The APIs that ``--with`` has enabled."""
     runs_scripts: bool = False
     """Whether local programs may register checks that run scripts on this machine."""
     has_users_certificate: bool = False

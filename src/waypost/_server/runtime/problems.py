@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVarTuple
 
 import msgspec
 
+from waypost._installation import refused_modules
 from waypost._os.log_limit import LogLimit
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost.errors import WaypostError
@@ -63,6 +64,17 @@ class ProblemEvent(msgspec.Struct, frozen=True):
     problem: NodeProblem
 
 
+def installation_problems() -> list[NodeProblem]:
+    """Return a problem if this process has needed a module from before an upgrade in place."""
+    if not refused_modules:
+        return []
+    message = (
+        f"Another build of Waypost was installed after this process had started, so it cannot "
+        f"load {min(refused_modules)}. Restart the process."
+    )
+    return [NodeProblem("ComponentDown", "error", message, "installation")]
+
+
 class Problems:
     """Collects the problems of a node, and logs when each one begins and ends."""
 
@@ -70,7 +82,7 @@ class Problems:
         self._readiness: list[Source] = []
         self.crashes: dict[str, NodeProblem] = {}
         self._crash_log = LogLimit(1, CRASH_LOG_EVERY_S)
-        self._public: list[Source] = [self.crashes.values]
+        self._public: list[Source] = [self.crashes.values, installation_problems]
         self._private: list[Source] = []
         self._filtered: list[FilteredSource] = []
         self._log_at_ns = now_ns + STARTING_NS

@@ -5,6 +5,7 @@ import pytest
 from tests.support.native_harness import native_harness
 from tests.support.nodes import LocalServer
 from tests.unit.server.catalog.feed import Feed, instance
+from waypost._compat.eureka.bodies import override_of, status_of
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import (
     Deregister,
@@ -16,7 +17,6 @@ from waypost._protocol.native.commands import (
     SetHealth,
 )
 from waypost._protocol.native.frames import encode_frame
-from waypost._server.interop.eureka.bodies import override_of, status_of
 from waypost.model import Instance
 
 WEB = Instance("web", "w", "web.invalid", 80)

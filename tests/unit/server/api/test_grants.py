@@ -15,12 +15,12 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
 from tests.unit.server.api.tokens import act_as, enforce, token_for
+from waypost._compat.consul.routes import ROUTES
+from waypost._compat.eureka.app import EurekaApi
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.commands import OpenLockSession, PutKey
-from waypost._server.api.consul.routes import ROUTES
-from waypost._server.api.eureka.app import EurekaApi
 from waypost._server.api.prometheus.app import PrometheusApi
 from waypost._server.api.rest.openapi import Access
 from waypost._server.api.rest.routes import OPERATIONS
@@ -306,7 +306,7 @@ def operations(api: str, server: LocalServer) -> Iterator[str]:
             yield f"{each.method} {each.path.replace(one, '{one}')}"
     elif api == "consul":
         for route in ROUTES:
-            if route.handler.__module__ != "waypost._server.api.consul.unsupported":
+            if route.handler.__module__ != "waypost._compat.consul.unsupported":
                 yield f"{route.method} {route.path}"
     else:
         reads = server.registry.unfiltered

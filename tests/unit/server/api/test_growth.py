@@ -14,9 +14,9 @@ import pytest
 
 from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, ApiClients, Operations, contents
 from tests.support.nodes import LocalServer, running_server
-from waypost._server.api.consul import unsupported
-from waypost._server.api.consul.app import ConsulApi
-from waypost._server.api.eureka.app import EurekaApi
+from waypost._compat.consul import unsupported
+from waypost._compat.consul.app import ConsulApi
+from waypost._compat.eureka.app import EurekaApi
 from waypost._server.api.rest.app import RestApi
 from waypost._server.runtime import scheduler
 

@@ -15,13 +15,13 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import bearer, connected
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
+from waypost._compat.sync.backends.waypost import WaypostBackend
+from waypost._compat.sync.location import parse_location
+from waypost._compat.xds.resources import EDS, ResourceCache
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import Apply, Deregister, Register, SetHealth
 from waypost._protocol.native.declarations import DeclaredService
-from waypost._server.api.xds.resources import EDS, ResourceCache
-from waypost._server.sync.backends.waypost import WaypostBackend
-from waypost._server.sync.location import parse_location
 from waypost.errors import Denied
 from waypost.model import NACOS_ALIAS_KEY, Instance
 

@@ -13,11 +13,11 @@ from tests.support.nacos_peer import framed, payload
 from tests.support.nodes import LocalServer
 from tests.support.secured import connected
 from tests.support.waiting import wait_until
+from waypost._compat.nacos.connected_client import ConnectedClient
 from waypost._protocol import field_limits
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import PutCheck, PutKey, Register, RegisterChecked
-from waypost._server.api.nacos.connected_client import ConnectedClient
 from waypost._server.features import keys
 from waypost.errors import Invalid
 from waypost.model import Instance

@@ -10,9 +10,9 @@ from benchmarks.soak import rounds
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
+from waypost._compat.nacos import catalog_view as nacos_view
 from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.api.dns import replies
-from waypost._server.api.nacos import catalog_view as nacos_view
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
 from waypost._server.registry import observers

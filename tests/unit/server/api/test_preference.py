@@ -7,18 +7,18 @@ import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
 import waypost
+from tests.compat.xds.unit.grpc_client import ports as xds_ports
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
-from tests.unit.server.api.xds.grpc_client import ports as xds_ports
-from waypost._protocol.native.commands import Attach, Deregister, Register, Suspect
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.api.xds.endpoints import (
+from waypost._compat.xds.endpoints import (
     localities_of,
 )
-from waypost._server.api.xds.resources import EDS
-from waypost._server.api.xds.server import SERVICE
+from waypost._compat.xds.resources import EDS
+from waypost._compat.xds.server import SERVICE
+from waypost._protocol.native.commands import Attach, Deregister, Register, Suspect
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import unpack
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import at_once

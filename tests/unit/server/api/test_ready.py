@@ -4,16 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents import running
+from tests.compat.agent.running import running
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer
 from tests.support.tcp import relay_to
+from waypost._compat.agent import forwarding
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
 from waypost._protocol.routing.rollouts import RolloutRequest
-from waypost._server.agent import forwarding
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
 from waypost.errors import Unavailable
 from waypost.model import Instance

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
+from waypost._compat.xds.endpoints import localities_of
 from waypost._protocol.native.commands import Sweep
-from waypost._server.api.xds.endpoints import localities_of
 from waypost._server.runtime.chunking import at_once
 from waypost.errors import UnknownService
 from waypost.model import Instance

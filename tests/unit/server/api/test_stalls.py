@@ -7,10 +7,10 @@ from itertools import product
 import pytest
 
 from benchmarks.stalls import SHAPES, stalls
+from tests.compat.consul.unit.blocking import index_of, waits_of
 from tests.support.nodes import LocalServer
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
-from tests.unit.server.api.consul.blocking import index_of, waits_of
 from waypost._protocol.native.commands import Command, PutKey, Register, SetHealth
 from waypost._protocol.routing.queries import select
 from waypost._server.runtime.scheduler import scheduler

@@ -30,7 +30,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.features.checks.machines import Machines
+from waypost._server.features.agents.machines import Machines
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry

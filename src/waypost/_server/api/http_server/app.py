@@ -16,6 +16,7 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import check_head, check_origin
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.api.http_server.router import AnyRoute, PathRoutes, Router
+from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost.errors import WaypostError
@@ -159,6 +160,10 @@ class HttpApi(ABC, Generic[_Route]):
         self, resource: PathRoutes[_Route] | None, method: str, status: int, started_s: float
     ) -> None:
         """Record a request that started at a ``perf_counter`` time. Its path may be unknown."""
+
+    def token_of(self, request: Request, *, is_enforced: bool) -> str:  # noqa: ARG002
+        """Return the request's token, or "". ``is_enforced`` is True if every request needs one."""
+        return sent_token(request.headers)
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
         """Return the token hashes that a request provides through the protocol's login mechanism.

@@ -35,7 +35,7 @@ from waypost._server.api.http_server.request import (
 from waypost._server.api.http_server.request_parser import RequestParser
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
 from waypost._server.api.http_server.tokens import sent_token, unparsed_token
-from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import host_of
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal

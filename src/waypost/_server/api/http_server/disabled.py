@@ -1,7 +1,6 @@
-"""Stand-ins for the APIs that are not enabled on this node, or not loaded yet."""
+"""The response of an API that is not enabled on this node."""
 
-from collections.abc import Callable
-from typing import Any, Self
+from typing import Self
 
 from waypost._server.api.http_server.app import HttpApi
 from waypost._server.api.http_server.errors import NotSupported
@@ -28,13 +27,3 @@ class DisabledApi(HttpApi[AnyRoute]):
 
     def unknown_route(self, path: str) -> NotSupported:  # noqa: ARG002
         return NotSupported(self._message)
-
-
-class UnloadedApi(DisabledApi):
-    """An API whose first request imports and builds it."""
-
-    has_login = True  # This keeps the dispatcher from authenticating a request in advance.
-
-    def __init__(self, reads: ReadView, module: str, build: Callable[[], HttpApi[Any]]) -> None:
-        super().__init__(reads, "")
-        self.module, self.build = module, build

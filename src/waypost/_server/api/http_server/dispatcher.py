@@ -11,13 +11,12 @@ from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.access.identities import Grants
 from waypost._server.api.http_server.app import AtOnce, HttpApi
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER, refusal_page
-from waypost._server.api.http_server.disabled import UnloadedApi
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
-from waypost._server.api.http_server.tokens import consul_token, query_token, sent_token
+from waypost._server.api.http_server.tokens import TOKEN_HEADER, query_token, sent_token
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     PROTOCOL,
@@ -26,7 +25,6 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.runtime.imports import import_in_thread
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
 
@@ -65,19 +63,15 @@ class ApiDispatcher:
         mounted: Mapping[str, AnyApi],
         hosts: Hosts,
         proxies: Proxies | None = None,
-        *,
-        allow_query_token: bool = False,
     ) -> None:
         """Create a dispatcher.
 
         ``mounted`` maps the first path segment to an API, and ``main`` serves all other paths.
         Requests without a token are rejected unless ``hosts`` allows their Host header.
-        ``allow_query_token`` lets Consul clients send their token in the URL, over TLS.
         """
-        self._allow_query_token = allow_query_token
         self._registry = registry
         self._main = main
-        self._mounted = dict(mounted)
+        self.mounted = mounted
         self._hosts = hosts
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
@@ -119,13 +113,6 @@ class ApiDispatcher:
     async def serve(self, request: Request) -> None:
         """Authenticate a request, pass it to its API, and send the response."""
         api = self._api_for(request)
-        if type(api) is UnloadedApi:
-            try:
-                await import_in_thread(api.module)
-            except WaypostError as error:
-                request.respond(api.error_response(error))
-                return
-            api = self.mounted(_first_segment(request))
         if self._proxies.networks:
             self._unwrap(request)
         info = request.client.info
@@ -195,7 +182,7 @@ class ApiDispatcher:
             self._access_version,
             api,
             headers.get("authorization"),
-            headers.get("x-consul-token"),
+            headers.get(TOKEN_HEADER),
             CONSOLE_HEADER in headers,
             client.agent and client.agent.default,
         )
@@ -232,7 +219,8 @@ class ApiDispatcher:
         if principal is None and self.mode != "open" and request.path not in _HEALTH_PATHS:
             is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
             info.is_relayed = client.agent is not None or not is_direct
-            principal = info.authenticate(self._token_of(request, api), token_hashes)
+            token = api.token_of(request, is_enforced=self.mode == "enforced")
+            principal = info.authenticate(token, token_hashes)
         # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
         # token, because an attacker's web page cannot obtain a token.
         if principal is None or not principal.has_token:
@@ -248,13 +236,6 @@ class ApiDispatcher:
         if principal is None and identities.by_token_hash:
             token = query_token(request.query_string) or sent_token(request.headers)
         return default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
-
-    def _token_of(self, request: Request, api: AnyApi) -> str:
-        if api.name != "consul":
-            return sent_token(request.headers)
-        return consul_token(
-            request, allows_query=self._allow_query_token, is_enforced=self.mode == "enforced"
-        )
 
     def _health_response(self, path: str) -> BufferedResponse:
         """Return a one-word response for a liveness or readiness probe.
@@ -314,7 +295,7 @@ class ApiDispatcher:
 
     def close(self) -> None:
         """Complete the long-polling requests and close the event streams of every API."""
-        for api in (self._main, *self._mounted.values()):
+        for api in (self._main, *self.mounted.values()):
             api.close()
 
     def abandon(self) -> None:
@@ -323,14 +304,4 @@ class ApiDispatcher:
             request.cancel()
 
     def _api_for(self, request: Request) -> AnyApi:
-        return self._mounted.get(_first_segment(request), self._main)
-
-    def mounted(self, segment: str) -> AnyApi:
-        """Return the API for a first path segment, and build it if necessary."""
-        if type(api := self._mounted[segment]) is UnloadedApi:
-            api = self._mounted[segment] = api.build()
-        return api
-
-
-def _first_segment(request: Request) -> str:
-    return request.path.lstrip("/").partition("/")[0]
+        return self.mounted.get(request.path.lstrip("/").partition("/")[0], self._main)

@@ -10,7 +10,7 @@ import msgspec
 
 from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.responses import BufferedResponse, Header, framed_head
-from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import Principal
 

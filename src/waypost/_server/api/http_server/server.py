@@ -9,7 +9,7 @@ from typing import Final
 
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.open_connections import FULL, Dispatcher, HttpConnections
-from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files

@@ -1,4 +1,4 @@
-"""Extract a token from the Authorization or X-Consul-Token header, or from a Consul API URL."""
+"""Extract a token from the headers or the URL of a request."""
 
 import re
 from base64 import b64decode
@@ -7,21 +7,22 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qsl
 
-from waypost._server.api.http_server.request import Request
-from waypost.errors import Unauthenticated
-
+TOKEN_HEADER: Final = "x-consul-token"
+"""The header that every API accepts instead of ``Authorization``."""
 _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
 """The pattern for the value of an Authorization header.
 
 The scheme is optional, because Prometheus 2.42 omits "Bearer" for ``http_sd_configs`` even though
 its documentation lists "Bearer" as the default.
 """
-_TOKEN_HEADER: Final = re.compile(rb"\n(authorization|x-consul-token): *([^\r]*)", re.IGNORECASE)
+_TOKEN_LINE: Final = re.compile(
+    rb"\n(authorization|%s): *([^\r]*)" % TOKEN_HEADER.encode(), re.IGNORECASE
+)
 
 
 def unparsed_token(data: bytes) -> str:
     """Return the token in the start of a request, only to decide when to parse the request."""
-    found = _TOKEN_HEADER.search(data)
+    found = _TOKEN_LINE.search(data)
     return _token_in_header(*found.groups()) if found else ""
 
 
@@ -39,30 +40,11 @@ def query_token(query: bytes) -> str:
     )
 
 
-def consul_token(request: Request, *, allows_query: bool, is_enforced: bool) -> str:
-    """Return the token of a Consul API request, or "" if the request has no token.
-
-    Proxies and logs record URLs, so a token in the URL counts only with ``allows_query`` and TLS.
-    Otherwise it raises ``Unauthenticated``, or is ignored until authentication is enforced.
-    """
-    token = query_token(request.query_string)
-    if token and allows_query and request.client.scheme == "https":
-        return token
-    if token and is_enforced:
-        raise Unauthenticated(
-            "The token was sent in the URL, where proxies and logs can record it. Replace the "
-            "token with 'waypost rotate NAME --old 0s --anyway' (or 'waypost revoke NAME' for a "
-            "login), and send the new one in the 'X-Consul-Token' header. If the client cannot do "
-            "that, use HTTPS and start the nodes with --allow-query-token."
-        )
-    return sent_token(request.headers)
-
-
 def sent_token(headers: Mapping[str, str]) -> str:
     """Return the token from HTTP headers or gRPC metadata, or "" if there is none."""
     found = _CREDENTIALS.fullmatch(headers.get("authorization", ""))
     if found is None:
-        return headers.get("x-consul-token", "")
+        return headers.get(TOKEN_HEADER, "")
     if found[1].lower().strip() != "basic":
         return found[2]
     try:

@@ -18,7 +18,7 @@ from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, Frame, FrameRea
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.framed_connection import SILENT_MS, FramedConnection
 from waypost._server.api.native.handler import RequestHandler
-from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import UNFINISHED
@@ -209,10 +209,7 @@ class NativeConnection(FramedConnection):
             default = AgentDefault(namespace or identity_namespace(principal), tunnel.default_hash)
             agent = ForwardingAgent(tunnel.name, tunnel.address, principal, default)
             agent.require_grant()
-            if tunnel.api == "xds":
-                protocol = self._agent_apis.accept_xds_tunnel(agent)
-            else:
-                protocol = self._agent_apis.accept_tunnel(agent, self.is_tls)
+            protocol = self._agent_apis.accept_tunnel(tunnel.api, agent, self.is_tls)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             self.abort()
         except WaypostError as error:

@@ -53,7 +53,7 @@ from waypost._server.api.native.inspection import checked_of, inspect
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.features.access.service_certificates import sign
-from waypost._server.features.checks.agent_sessions import RUN_AGENT
+from waypost._server.features.agents.sessions import RUN_AGENT
 from waypost._server.features.container import Features
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo

@@ -1,4 +1,4 @@
-"""The Prometheus text format. Its library is slow to import, so the first scrape does that."""
+"""The Prometheus text format."""
 
 from collections.abc import Iterable
 from typing import Final

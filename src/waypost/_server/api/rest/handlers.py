@@ -46,6 +46,7 @@ from waypost._server.api.rest.bodies import (
 )
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady, problem_of
+from waypost._server.api.rest.exposition import exposition
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.streams import EventStream
 from waypost._server.catalog.rows import Row, unpack
@@ -56,7 +57,6 @@ from waypost._server.registry.operations.incarnations import validate_incarnatio
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.runtime.chunking import cooperatively, in_slices, is_large, json_array, pause
-from waypost._server.runtime.imports import import_in_thread
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import UnknownCheck, UnknownService, WaypostError, with_cause
 from waypost.model import (
@@ -357,9 +357,6 @@ async def metrics(call: Call) -> Response:
     """Return the node's metrics in the Prometheus text format."""
     own = (*call.state.metrics.metrics(), metric("waypost_http_streams", call.state.streams.open))
     of_services = await call.features.diagnostics.service_metrics()
-    await import_in_thread("waypost._server.api.rest.exposition")
-    from waypost._server.api.rest.exposition import exposition
-
     text = await exposition([*call.registry.metrics.collect(), *of_services, *own])
     return BufferedResponse.of(text, 200, CONTENT_TYPE.encode())
 

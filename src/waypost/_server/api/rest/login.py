@@ -19,6 +19,7 @@ from waypost._server.api.http_server.browsers import CONSOLE_HEADER
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import check_origin, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, Header
+from waypost._server.api.http_server.tokens import TOKEN_HEADER
 from waypost._server.api.rest.bodies import Done, decode
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import error_response
@@ -72,7 +73,7 @@ async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -
     else:
         return []
     # A proxy with its own authentication may have added a header, which would take precedence.
-    request.headers = request.headers | {"authorization": "", "x-consul-token": ""}
+    request.headers = request.headers | {"authorization": "", TOKEN_HEADER: ""}
     return [token_hash]
 
 

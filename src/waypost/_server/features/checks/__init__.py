@@ -1,4 +1,4 @@
-"""Health checks, the sessions of agents, and tests of advertised addresses.
+"""Health checks, and tests of advertised addresses.
 
 ``operations`` adds checks and stores the results that clients report. ``runner`` schedules the
 probes and judges their results, and ``assignment`` decides which node runs a check. ``probe`` runs

@@ -22,7 +22,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 
 _PUBLIC: Final = {
-    "settings": ("host", "without", "datacenter"),
+    "settings": ("host", "apis", "without", "datacenter"),
     "settings.node": ("name", "address", "engine"),
     "status": ("node", "version", "cluster", "engine", "role", "leader", "members", "mode"),
     "status.problems": ("kind", "severity", "subject"),

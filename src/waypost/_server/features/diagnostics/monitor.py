@@ -12,7 +12,7 @@ from typing import Final
 from waypost._balance._averages import median
 from waypost._os.open_files import files_max
 from waypost._protocol.problems import NodeProblem
-from waypost._server.features.diagnostics.agents import AgentSurvey
+from waypost._server.features.agents.survey import AgentSurvey
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_problems import ServiceProblems

@@ -25,8 +25,8 @@ from waypost._protocol.native.diagnostics import (
 )
 from waypost._protocol.routing.rules import split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
+from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past
-from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
 from waypost._server.features.diagnostics.failures import FAILING, explain_dependencies, failures_of
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services

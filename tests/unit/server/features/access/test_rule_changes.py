@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
-from tests.support.agents import running
+from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until

@@ -20,7 +20,7 @@ from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 from msgspec.structs import replace
 
 import waypost
-from tests.support.agents import running
+from tests.compat.agent.running import running
 from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.secured import (
@@ -35,6 +35,7 @@ from tests.unit.server.catalog.feed import Feed
 from waypost._client.admin import read_status, request_access
 from waypost._client.link.channel import Channel
 from waypost._client.registry import core_of
+from waypost._compat.agent import consul
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.credentials import SECRET_BYTES
 from waypost._protocol.access.identities import (
@@ -59,7 +60,6 @@ from waypost._protocol.native.commands import (
     PutNode,
     PutTrustRule,
 )
-from waypost._server.agent import consul
 from waypost._server.app import Server
 from waypost._server.catalog import identities
 from waypost._server.catalog.apply import apply_entry

@@ -9,15 +9,15 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from tests.support.check_targets import hangs, ok, target
+from waypost._compat.agent.checks import LocalChecks
 from waypost._protocol.health_checks import ALIVE, Check, by_agent
 from waypost._protocol.native.agent_wire import AgentReport, AgentResults
 from waypost._protocol.native.commands import OpenLockSession, PutCheck, ReportCheck
 from waypost._protocol.routing.offers import serving
-from waypost._server.agent.checks import LocalChecks
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.lock_sessions import bound_check
 from waypost._server.cluster.startup import NodeConfig, open_node
-from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.probe import Probes

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import waypost
-from tests.support.agents import running
+from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_ports
 from tests.support.secured import allow, bearer, connection_string_for

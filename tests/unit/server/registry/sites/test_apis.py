@@ -11,16 +11,16 @@ import pytest
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
+from tests.compat.consul.unit.blocking import index_of
 from tests.support.nacos_peer import Peer, ports
 from tests.support.nodes import LocalServer
 from tests.support.sites import SiteNetwork, dig
 from tests.support.waiting import wait_until
-from tests.unit.server.api.consul.blocking import index_of
 from tests.unit.server.api.containers import sizes
-from waypost._server.api.consul import spill_over
-from waypost._server.api.consul.blocking_queries import Waits
-from waypost._server.api.xds.resources import EDS
-from waypost._server.api.xds.server import SERVICE
+from waypost._compat.consul import spill_over
+from waypost._compat.consul.blocking_queries import Waits
+from waypost._compat.xds.resources import EDS
+from waypost._compat.xds.server import SERVICE
 
 pytestmark = pytest.mark.slow
 

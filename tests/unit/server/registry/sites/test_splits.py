@@ -9,20 +9,20 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
 import waypost
+from tests.compat.consul.unit.blocking import index_of
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
-from tests.unit.server.api.consul.blocking import index_of
 from tests.unit.server.api.test_call_settings import declare, loaded_view
 from tests.unit.server.registry.sites.test_apis import hosts
+from waypost._compat.xds.resources import EDS
+from waypost._compat.xds.server import SERVICE
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.native import watch
-from waypost._server.api.xds.resources import EDS
-from waypost._server.api.xds.server import SERVICE
 from waypost._server.cluster import site_link
 from waypost._server.registry import observers
 from waypost._server.registry.writes.errors import unwrap

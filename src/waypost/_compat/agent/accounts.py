@@ -1,0 +1,99 @@
+"""Find the account that a request to an agent counts toward (see ``tenants``).
+
+An agent does not authenticate, so it requests the identity of each new token from the node. A token
+that no node has confirmed counts as its sender's address, so inventing tokens gains nothing. The
+entries of the cache and the journal record their accounts, which therefore survive a restart.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from waypost._compat.agent.tunnels import NO_TOKEN, Request
+from waypost._protocol.access.identities import sha256_of
+from waypost._server.runtime.slots import Slots
+from waypost._server.runtime.tasks import cancel_all
+from waypost._server.tenants import SharedLimit, is_address
+from waypost.errors import WaypostError
+
+TOKENS_MAX: Final = 8_192
+"""The number of remembered tokens, which is far more than the programs of one machine have."""
+LOOKUPS_MAX: Final = 64
+"""The number of lookups in flight, which lets a short queue pass in one round trip."""
+UNKNOWN_S: Final = 1.0
+"""How long a token is not looked up again. A node that lags learns a new token in less time."""
+_UNKNOWN_MAX: Final = 256
+"""The number of such tokens. Forgetting one costs only another lookup."""
+
+
+class Accounts:
+    """The accounts of the tokens that an agent has seen."""
+
+    def __init__(
+        self, look_up: Callable[[bytes], Awaitable[str]], default_token: Callable[[], str]
+    ) -> None:
+        """``look_up`` returns the identity that has a token hash, or "" if none has."""
+        self._look_up = look_up
+        self._default_token = default_token
+        self._known: dict[bytes, str] = {}
+        self._unknown: dict[bytes, float] = {}
+        """The time until which each unconfirmed token is not looked up again, oldest first."""
+        self._lookups: dict[bytes, asyncio.Task[None]] = {}
+        self.slots = Slots(SharedLimit(per_tenant=LOOKUPS_MAX))
+        """The lookups in flight, by sender."""
+
+    def of(self, request: Request) -> str:
+        """Return the identity of a request's token if it is known, or else the sender's account."""
+        return self._known.get(self.hash_of(request), request.sender)
+
+    def hash_of(self, request: Request) -> bytes:
+        """Return the hash of the token with which a request is sent, or b"" if it has none."""
+        token = request.token or self._default_token()
+        return b"" if token in ("", NO_TOKEN) else sha256_of(token)
+
+    def remember(self, token_hash: bytes, account: str) -> None:
+        """Record a token's identity. If there are too many, forget the oldest."""
+        if not token_hash or not account or is_address(account) or token_hash in self._known:
+            return
+        self._known[token_hash] = account
+        if len(self._known) > TOKENS_MAX:
+            del self._known[next(iter(self._known))]
+
+    async def confirm(self, request: Request, timeout_s: float) -> None:
+        """Look up a request's token if it is new. A lookup continues after the timeout."""
+        token_hash, sender = self.hash_of(request), request.sender
+        if not self._is_new(token_hash):
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.slots.take(sender)
+                if self._is_new(token_hash) and token_hash not in self._lookups:
+                    self._lookups[token_hash] = asyncio.create_task(self._learn(token_hash, sender))
+                else:
+                    self.slots.release(sender)
+                if token_hash in self._lookups:
+                    await asyncio.wait([self._lookups[token_hash]])
+
+    def _is_new(self, token_hash: bytes) -> bool:
+        is_settled = (
+            token_hash in self._known or self._unknown.get(token_hash, 0) > time.monotonic()
+        )
+        return bool(token_hash) and not is_settled
+
+    async def _learn(self, token_hash: bytes, sender: str) -> None:
+        try:
+            with contextlib.suppress(WaypostError):
+                self.remember(token_hash, await self._look_up(token_hash))
+        finally:
+            del self._lookups[token_hash]
+            self.slots.release(sender)
+        if token_hash not in self._known:
+            self._unknown.pop(token_hash, None)
+            self._unknown[token_hash] = time.monotonic() + UNKNOWN_S
+            if len(self._unknown) > _UNKNOWN_MAX:
+                del self._unknown[next(iter(self._unknown))]
+
+    async def stop(self) -> None:
+        await cancel_all(self._lookups.values())

@@ -1,0 +1,244 @@
+"""Build an agent from its configuration, and start and stop it."""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from waypost._compat.agent.cache import DNS_OWNER, XDS_SUBJECT, Cache, Entry
+from waypost._compat.agent.clients import ClientPolicy
+from waypost._compat.agent.consul import ConsulProxy
+from waypost._compat.agent.consul_reads import ConsulReads
+from waypost._compat.agent.dns import DnsProxy
+from waypost._compat.agent.forwarding import HOLD_S
+from waypost._compat.agent.journal import Journal
+from waypost._compat.agent.lookups import Lookups
+from waypost._compat.agent.namespace import AgentNamespace
+from waypost._compat.agent.session import REPORT_S, AgentSession
+from waypost._compat.xds.packages import require_xds
+from waypost._net.host_port import join_host_port
+from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.access.credentials import validate_token
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.calls.service_hosts import DOMAINS
+from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
+from waypost._server.api.http_server.server import HttpServer
+from waypost._server.pki.private_files import create_private
+from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.registry.auth.limits import Limits
+from waypost._server.registry.freshness import CUT_OFF_MS
+from waypost._server.runtime.tasks import cancel_all
+from waypost._server.transport.allowed_addresses import AllowedAddresses, Network
+from waypost._server.transport.dialer import Dialer
+from waypost._server.transport.fd_limits import Files
+from waypost.errors import Denied, Invalid, Unauthenticated
+from waypost.model import validate_namespace
+
+if TYPE_CHECKING:
+    from waypost._compat.agent.xds import XdsProxy
+
+log = logging.getLogger("waypost.agent")
+
+KEY_FILE: Final = "agent-id"
+REFRESH_S: Final = 1.0
+"""How often the agent reads the default token again, and closes stalled connections."""
+LAG_S: Final = CUT_OFF_MS / 1000 + 2 * REPORT_S
+"""How long a starting agent retries a refused token.
+
+A node that confirms a refusal may lag by ``CUT_OFF_MS``. The rest allows for the next attempt.
+"""
+
+
+class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of an agent. ``waypost agent --help`` describes them."""
+
+    registry: ConnectionString
+    name: str
+    namespace: str = ""
+    advertise: str = ""
+    host: str = "127.0.0.1"
+    http_port: int = 8500
+    dns_port: int = 8600
+    xds_port: int | None = None
+    data_dir: Path | None = None
+    default_token_file: Path | None = None
+    default_token_from: tuple[Network, ...] = ()
+    tokens_from: tuple[Network, ...] = ()
+    check_allow: tuple[Network, ...] = ()
+    public_names: tuple[str, ...] = ()
+
+
+class Agent:
+    """One agent and its listeners, on the current event loop."""
+
+    def __init__(self, config: AgentConfig) -> None:
+        """Load the agent's files. Raise ``Invalid`` or ``OSError`` if they are unusable."""
+        validate_node(NodeEntry(config.name, config.advertise))
+        self.addresses: dict[str, str] = {}
+        """The ``host:port`` of the "http", "dns" and "xds" listeners."""
+        self._config = config
+        self._default_token, of_default = _read_token(config.default_token_file)
+        self._journal, cache = Journal(config.name, config.data_dir), Cache(config.data_dir)
+        namespace = config.namespace or config.registry.namespace or of_default
+        namespace = namespace and validate_namespace(namespace)
+        own_names = names_of_this_machine()
+        allowed = AllowedAddresses(list(map(str, config.check_allow)) or None, own_host=config.name)
+        self.session = AgentSession(
+            config.registry,
+            config.name,
+            _load_key(config.data_dir),
+            config.advertise,
+            self._journal,
+            lambda: self._default_token,
+            Dialer(allowed, own_names),
+            AgentNamespace(namespace, sha256_of(config.registry.token), cache, self._journal),
+            ("consul",) if config.xds_port is None else ("consul", "xds"),
+        )
+        self._lookups = lookups = Lookups(cache, self.session)
+        accounts = self.session.accounts
+        for cached in lookups.cache:
+            if cached.owner != DNS_OWNER:
+                accounts.remember(cached.owner, cached.account)
+        for saved in self._journal:
+            if saved.request.token:  # The default token may have been replaced.
+                accounts.remember(accounts.hash_of(saved.request), saved.account)
+        files = Files()
+        self._tracker = ConnectionTracker(Limits(), files, time.monotonic_ns)
+        clients = ClientPolicy(
+            Hosts([config.name, *config.public_names, *own_names], DOMAINS),
+            has_default_token=config.default_token_file is not None,
+            default_token_from=config.default_token_from,
+            tokens_from=config.tokens_from,
+        )
+        self._reads = ConsulReads(self.session, lookups)
+        self._consul = ConsulProxy(self.session, self._journal, self._reads, self._tracker, clients)
+        self._http = HttpServer(self._consul, files, config.host, config.http_port)
+        self._dns = DnsProxy(self.session, lookups, self._tracker)
+        self._xds: XdsProxy | None = None
+        if config.xds_port is not None:
+            require_xds()
+            from waypost._compat.agent import xds
+
+            self._xds = xds.XdsProxy(self.session, lookups, self._tracker, clients, config.host)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Start listening, and wait briefly for the session. Call ``stop`` even after an error.
+
+        An agent that has cached responses starts in spite of a failing disk or a refusal, because
+        its clients need those responses.
+
+        Raises:
+            OSError: A port or the data directory is unavailable.
+            WaypostError: A current node rejects the agent's token, which has not merely expired.
+        """
+        config, session, cache = self._config, self.session, self._lookups.cache
+        try:
+            await self._journal.save()
+        except OSError as error:
+            if not cache:
+                raise
+            log.error("The agent cannot save its registrations (%s). Repair its --data-dir.", error)
+        self.addresses["http"] = join_host_port(*await self._http.start())
+        self.addresses["dns"] = join_host_port(*await self._dns.start(config.host, config.dns_port))
+        if self._xds is not None:
+            self.addresses["xds"] = join_host_port(*await self._xds.start(config.xds_port or 0))
+        caching = self._lookups.keep_current(self._refresh_entry), self._lookups.keep_saved()
+        self._tasks = list(map(asyncio.create_task, (session.run(), self._refresh(), *caching)))
+        while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
+            await session.wait_for_change(HOLD_S - session.outage_s)
+        self._lookups.honor_revocation()
+        if not cache:
+            await self._raise_final_refusal()
+
+    async def _raise_final_refusal(self) -> None:
+        """Raise the registry's refusal, unless it may come from a node that lags.
+
+        A node catches up before it handles the first report, but not before it checks a token.
+        """
+        session, until_s = self.session, time.monotonic() + LAG_S
+        if isinstance(session.refusal, Unauthenticated):
+            while not session.is_in_sync and time.monotonic() < until_s:
+                await session.wait_for_change(until_s - time.monotonic())
+        refusal = session.refusal
+        if isinstance(refusal, Denied | Invalid) or (
+            isinstance(refusal, Unauthenticated) and refusal.cluster
+        ):
+            raise refusal
+
+    async def run_until(self, stopping: asyncio.Event) -> None:
+        """Wait for an event or until the machine has left, or raise a background task's error."""
+        waiting = [asyncio.create_task(each.wait()) for each in (stopping, self.session.has_left)]
+        done, _ = await asyncio.wait([*waiting, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
+        for waiter in waiting:
+            waiter.cancel()
+        for task in done:
+            task.result()
+        await self.session.report_stop()  # Not in ``stop``, which also runs after an error.
+
+    async def stop(self) -> None:
+        """Stop the agent. Its session stays open until it expires, so a restart is invisible."""
+        self._dns.stop()
+        await self._http.stop()
+        if self._xds is not None:
+            await self._xds.stop()
+        await cancel_all(self._tasks)
+        await self._lookups.stop()
+        if self.session.is_leaving:
+            self._journal.clear()
+            try:
+                await self._journal.save()
+            except OSError as error:
+                log.error(
+                    "The agent cannot forget its services (%s). Delete its --data-dir.", error
+                )
+
+    async def _refresh_entry(self, entry: Entry) -> None:
+        if entry.owner == DNS_OWNER:
+            await self._dns.refresh(entry)
+        elif not entry.subject.startswith(XDS_SUBJECT):
+            await self._reads.refresh(entry)
+        elif self._xds is not None:
+            await self._xds.refresh(entry)
+        else:
+            self._lookups.cache.drop(entry.key)
+
+    async def _refresh(self) -> None:
+        while True:
+            await asyncio.sleep(REFRESH_S)
+            self._tracker.tick(time.monotonic_ns())
+            # Keep the old token while its file is being replaced.
+            with contextlib.suppress(OSError, Invalid, Unauthenticated):
+                self._default_token, _ = _read_token(self._config.default_token_file)
+
+
+def _load_key(data_dir: Path | None) -> bytes:
+    """Return the secret from which the agent's id is derived. Store it at the first start."""
+    content = secrets.token_hex(16).encode()
+    if data_dir is not None:
+        file = data_dir / KEY_FILE
+        try:
+            if not file.exists():
+                create_private(file, content)
+            content = file.read_bytes().strip() or content
+        except OSError as error:
+            log.error("The agent cannot store its id (%s). Repair its --data-dir.", error)
+    return sha256(content).digest()
+
+
+def _read_token(file: Path | None) -> tuple[str, str]:
+    """Read a file that holds a token or a connection string. Return the token and the namespace."""
+    if file is None:
+        return "", ""
+    text = file.read_text(errors="replace").strip()
+    parsed = parse_connection_string(text) if "@" in text else None
+    token, namespace = (parsed.token, parsed.namespace) if parsed else (text, "")
+    validate_token(token)
+    return token, namespace

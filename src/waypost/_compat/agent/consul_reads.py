@@ -1,0 +1,269 @@
+"""Forward the reads of the Consul API, cache the responses, and use them during an outage.
+
+While no node can serve a read in time, it gets the latest response for the same token, marked as
+stale. Reads of keys, sessions and events must allow stale data, because a lock holder relies on
+errors to learn of an outage. A token that is refused, but not known to be revoked, still gets its
+cached responses.
+"""
+
+import asyncio
+import math
+import time
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from waypost._compat.agent import cache, forwarding
+from waypost._compat.agent.forwarding import (
+    is_ready_for,
+    may_hold,
+    path_of,
+    unreachable,
+    without_parameters,
+)
+from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups
+from waypost._compat.agent.session import AgentSession
+from waypost._compat.agent.tunnels import (
+    BACKGROUND,
+    NotSent,
+    Request,
+    has_expired_token,
+)
+from waypost._compat.consul.blocking_queries import JITTER
+from waypost._compat.consul.errors import DENY_HEADER, UNKNOWN_ACL
+from waypost._compat.consul.query import ConsulQuery
+from waypost._protocol.native.change_counters import counter_of, stamp_of
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import Priority
+from waypost.errors import Unavailable
+
+POLL_S: Final = 1.0
+"""The same delay for a blocking query that the cache can serve, which may wait for minutes."""
+_MODE_PARAMETERS: Final = ("cached", "consistent", "hash", "index", "max_stale", "stale", "wait")
+"""The parameters that choose when and where a read is served, but not its subject."""
+_SERVICE_LOOKUPS: Final = ("/v1/catalog/service/", "/v1/health/service/")
+_LOOKUPS: Final = ("/v1/catalog/", "/v1/health/", forwarding.TRAEFIK_PATH)
+_ALWAYS_CACHED: Final = (
+    *_LOOKUPS,
+    "/v1/agent/self",
+    "/v1/agent/service",
+    "/v1/agent/checks",
+)
+_CACHED_IF_STALE: Final = ("/v1/kv/", "/v1/session/", "/v1/event/")
+_REFUSALS: Final = (401, 403)
+"""The statuses of a refused token. The REST API uses 401 for a token that it does not know."""
+
+
+class _Check(msgspec.Struct, rename="pascal"):
+    status: str
+
+
+class _Instance(msgspec.Struct, rename="pascal"):
+    checks: list[_Check] = []
+
+
+class ConsulReads:
+    """The reads of one agent, and their entries in its cache."""
+
+    def __init__(self, session: AgentSession, lookups: Lookups) -> None:
+        self._session = session
+        self._lookups = lookups
+
+    async def read(self, path: str, request: Request, query: ConsulQuery) -> BufferedResponse:
+        """Return a node's response, or a cached one if no node responds in time."""
+        session, failed_s = self._session, time.monotonic()
+        is_blocking = is_blocking_query(query)
+        ends_s = failed_s + (query.wait_s if is_blocking else 0)
+        is_stale = _allows_stale(query)
+        while True:
+            await pause(Priority.INPUT)  # A failover wakes all reads together.
+            sent_s, key = time.monotonic(), self._key_of(request)
+            fetch = partial(self._fetch, path, request, is_stale=is_stale)
+            response, failure = None, session.problem
+            try:
+                if (cached := self._find(path, key, query)) is None:
+                    response, is_usable = await fetch()
+                elif sent_s >= ends_s or _index_of(cached) > query.index > 0:
+                    response, is_usable = await self._lookups.promptly(key, fetch)
+                else:
+                    wait_s = (ends_s - sent_s) * (1 + 1 / JITTER)  # The node extends the wait.
+                    async with asyncio.timeout(wait_s + STALE_AFTER_S):
+                        response, is_usable = await fetch()
+                if is_usable:
+                    return response
+            except TimeoutError:
+                pass
+            except Unavailable as error:
+                failure = error.message
+                if (
+                    not isinstance(error, NotSent)
+                    and time.monotonic() - sent_s > forwarding.RETRY_S
+                ):
+                    failed_s = time.monotonic()  # The node was serving this query until now.
+
+            left_s, delay_s = ends_s - time.monotonic(), forwarding.RETRY_S
+            if (cached := self._find(path, self._key_of(request), query)) is None:
+                if response is not None:
+                    return response
+                if not may_hold(session, failed_s):
+                    raise unreachable(failure)
+            elif left_s <= 0 or _index_of(cached) > query.index > 0:
+                return cached
+            else:
+                delay_s = min(left_s, POLL_S)
+            await session.wait_for_change(delay_s)
+            if is_blocking:
+                request = _with_wait(request, ends_s - time.monotonic())
+
+    async def refresh(self, entry: cache.Entry) -> None:
+        """Replace a cached response with the current one."""
+        stored = self._lookups.cache
+        token = "" if entry.uses_default_token else stored.tokens.get(entry.owner)
+        if token is None:
+            return
+        request = Request("GET", entry.request, token, sender=entry.account)
+        key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
+        path = path_of(entry.subject)
+        response, is_usable = await self._fetch(path, request, BACKGROUND, is_stale=True)
+        if _is_refusal(response):
+            entry.stamp = stamp  # Another attempt would fail too.
+        elif is_usable and key != entry.key:
+            stored.drop(entry.key)  # The default token was added or removed.
+
+    def logged_out(self, request: Request) -> None:
+        """Drop the entries of a request's token."""
+        stored = self._lookups.cache
+        stored.revoke(stored.owned_by(self._key_of(request)[0]))
+
+    def _key_of(self, request: Request) -> cache.Key:
+        path, _, query = request.target.partition(b"?")
+        query = ConsulQuery(query, {}).normalized(without=_MODE_PARAMETERS)
+        return self._lookups.owner_of(request.token), path + b"?" + query if query else path
+
+    async def _fetch(
+        self, path: str, request: Request, account: str | None = None, *, is_stale: bool
+    ) -> tuple[BufferedResponse, bool]:
+        """Send a read, and cache the response. Return it, with False if the cache is preferable."""
+        session, lookups = self._session, self._lookups
+        key, changes, cluster = self._key_of(request), session.changes, session.cluster
+        is_current = session.has_current_node
+        response = await self._forward(path, request, account)
+        status = response.status_code
+        if _is_refusal(response):
+            if has_expired_token(response):
+                lookups.cache.tokens.pop(key[0], None)
+            elif is_current:  # A node that lags may lack a new token or grant.
+                self._honor_refusal(key, response, cluster)
+            return response, False
+        if status not in (200, 404) or not path.startswith((*_ALWAYS_CACHED, *_CACHED_IF_STALE)):
+            return response, status < 500 and status != 429
+        # Keys can hold secrets, so they reach the disk only if their reader can use the cache.
+        is_saved = is_stale or path.startswith(_ALWAYS_CACHED)
+        counters = tuple(map(counter_of, _services_in(path, key[1])))
+        entry = cache.Entry(
+            owner=key[0],
+            account=session.accounts.of(request),
+            subject=key[1],
+            body=response.body,
+            status=status,
+            headers=response.headers,
+            cluster=cluster,
+            revision=_index_of(response),
+            request=key[1] if is_saved else b"",
+            uses_default_token=not request.token,
+            is_minor=not path.startswith(_LOOKUPS),
+            is_disposable=status == 404 or response.body.strip() == b"[]",
+            is_saved=is_saved,
+            counters=counters,
+            stamp=stamp_of(changes, counters),
+        )
+        is_stored = lookups.store(entry, None if entry.is_minor else _has_no_instance)
+        if request.token and lookups.cache.get(key) is not None:
+            lookups.cache.tokens[entry.owner] = request.token
+        return response, is_stored
+
+    def _honor_refusal(self, key: cache.Key, response: BufferedResponse, cluster: str) -> None:
+        """Drop the entries that a token may no longer read."""
+        stored = self._lookups.cache
+        entries = stored.owned_by(key[0])
+        if response.status_code != 401 and not response.body.startswith(UNKNOWN_ACL.encode()):
+            entries = [each for each in entries if each.key == key]
+        if not any(each.cluster == cluster for each in entries):
+            # A restored backup can predate the token or its grant, so keep the lookups.
+            entries = [each for each in entries if each.is_minor]
+        stored.revoke(entries)
+
+    async def _forward(self, path: str, request: Request, account: str | None) -> BufferedResponse:
+        """Send a read to the node, or raise ``NotSent`` if the node cannot serve it now."""
+        session = self._session
+        # A node lists this machine's services completely only after it has received the journal.
+        needs_journal = path.startswith("/v1/agent/") and not is_ready_for(session, request)
+        if needs_journal and (session.refusal or session.outage_s < forwarding.HOLD_S):
+            raise NotSent(session.problem)
+        return await session.send(request, account)
+
+    def _find(self, path: str, key: cache.Key, query: ConsulQuery) -> BufferedResponse | None:
+        """Return the cached response with the headers of a stale read, if the query allows it."""
+        entry = self._lookups.find(key)
+        if entry is None or query.consistency == "consistent":
+            return None
+        headers = dict(entry.headers)
+        age_s = time.monotonic() - entry.fetched_s
+        age_s += int(headers.get(b"x-consul-lastcontact", 0)) / 1000
+        if 0 <= query.max_stale_ms < age_s * 1000 or not (
+            _allows_stale(query) or path.startswith(_ALWAYS_CACHED)
+        ):
+            return None
+        headers |= {
+            b"x-consul-knownleader": b"false",
+            b"x-consul-lastcontact": b"%d" % math.ceil(age_s * 1000),
+            b"x-consul-effective-consistency": b"stale",
+            b"x-cache": b"HIT",
+            b"age": b"%d" % age_s,
+        }
+        return BufferedResponse(entry.status, list(headers.items()), entry.body)
+
+
+def is_blocking_query(query: ConsulQuery) -> bool:
+    """Return True if a read waits for a change."""
+    return bool(query.index or query.one("hash"))
+
+
+def _is_refusal(response: BufferedResponse) -> bool:
+    return response.status_code in _REFUSALS or DENY_HEADER in response.headers
+
+
+def _allows_stale(query: ConsulQuery) -> bool:
+    return "stale" in query or "max_stale" in query or query.is_cached
+
+
+def _services_in(path: str, target: bytes) -> list[str]:
+    """Return the services whose changes outdate the response to a read."""
+    if path == forwarding.TRAEFIK_PATH:
+        return ConsulQuery(target.partition(b"?")[2], {}).all("service")
+    prefixes = (*_SERVICE_LOOKUPS, "/v1/health/checks/")
+    return [path.removeprefix(each) for each in prefixes if path.startswith(each)]
+
+
+def _has_no_instance(entry: cache.Entry) -> bool:
+    """Return True if an entry is the lookup of a service, and all its instances are critical."""
+    if path_of(entry.subject) == forwarding.TRAEFIK_PATH:
+        return b'"servers":[]' in entry.body
+    if entry.status != 200 or not path_of(entry.subject).startswith(_SERVICE_LOOKUPS):
+        return False
+    instances = msgspec.json.decode(entry.body, type=list[_Instance])
+    return all(any(check.status == "critical" for check in each.checks) for each in instances)
+
+
+def _with_wait(request: Request, wait_s: float) -> Request:
+    """Return a copy of a blocking query with another ``wait`` parameter."""
+    wait = b"&wait=%dms" % max(1, round(wait_s * 1000))
+    return msgspec.structs.replace(
+        request, target=without_parameters(request.target, (b"wait",)) + wait
+    )
+
+
+def _index_of(response: BufferedResponse) -> int:
+    return int(dict(response.headers).get(b"x-consul-index", 0))

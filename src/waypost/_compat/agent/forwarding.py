@@ -1,0 +1,49 @@
+"""The rules that the agent applies to both the reads and the writes of the Consul API."""
+
+import time
+from collections.abc import Collection
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from waypost._compat.agent.session import AgentSession
+from waypost._compat.agent.tunnels import Request
+from waypost._compat.consul.errors import ConsulError
+
+HOLD_S: Final = 5.0
+"""How long requests wait at the start of an outage. The value exceeds the time of an election."""
+RETRY_S: Final = 0.2
+"""The delay before a request is sent again, which avoids flooding a node that rejects it."""
+TRAEFIK_PATH: Final = "/api/v1/traefik"
+GATEWAY_PATHS: Final = (TRAEFIK_PATH, "/api/v1/reports")
+"""The routes of the REST API that an agent forwards, for clients that can have only one URL."""
+
+
+def is_ready_for(session: AgentSession, request: Request) -> bool:
+    """Return True unless a request should wait for the registrations with its token."""
+    return session.is_in_sync or session.is_current_for(request)
+
+
+def may_hold(session: AgentSession, failed_s: float) -> bool:
+    """Return True if a request that has been failing since ``failed_s`` should keep waiting."""
+    waited_s = time.monotonic() - failed_s if session.is_in_sync else session.outage_s
+    return waited_s < HOLD_S and session.refusal is None and not session.is_leaving
+
+
+def unreachable(why: str) -> ConsulError:
+    """Return the error for a request that no node has served."""
+    # Consul's clients recognize these words as a temporary error.
+    return ConsulError(500, f"No cluster leader: {why}")
+
+
+def path_of(target: bytes) -> str:
+    """Return the percent-decoded path of a request target."""
+    return unquote_to_bytes(target.partition(b"?")[0]).decode(errors="replace")
+
+
+def without_parameters(target: bytes, names: Collection[bytes]) -> bytes:
+    """Remove parameters from the query of a request target."""
+    path, _, query = target.partition(b"?")
+    pairs = [
+        p for p in query.split(b"&") if p and unquote_to_bytes(p.partition(b"=")[0]) not in names
+    ]
+    return path + b"?" + b"&".join(pairs) if pairs else path

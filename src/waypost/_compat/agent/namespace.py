@@ -1,0 +1,46 @@
+"""Track an agent's default namespace, and discard the state that belongs to an earlier one.
+
+The nodes translate the names, so the cache and the journal contain the short names of the clients.
+These names would refer to other services after a change of the namespace.
+"""
+
+import logging
+
+from waypost._compat.agent.cache import Cache, Origin
+from waypost._compat.agent.journal import Journal
+
+log = logging.getLogger("waypost.agent")
+
+
+class AgentNamespace:
+    """The namespace of the clients whose own token has none."""
+
+    def __init__(self, configured: str, token_hash: bytes, cache: Cache, journal: Journal) -> None:
+        """``token_hash`` is that of the agent's token, whose identity has the fallback."""
+        self.name = self._configured = configured
+        """The namespace, or "" if the agent has none or no node has reported it yet."""
+        self._token_hash, self._cache, self._journal = token_hash, cache, journal
+        self._has_warned = False
+        if configured:
+            self.learn("")
+        elif cache.origin and cache.origin.namespace and cache.origin.token_hash != token_hash:
+            # Another token may have another namespace, and an outage would hide that.
+            cache.revoke(cache)
+
+    def learn(self, of_identity: str) -> None:
+        """Apply the namespace that a node has reported for the agent's identity."""
+        self.name = self._configured or of_identity
+        self._cache.set_origin(Origin(self.name, None if self._configured else self._token_hash))
+        self._journal.use_namespace(self.name)
+
+    def warn_if_foreign(self, of_identity: str) -> None:
+        """Explain once why DNS will refuse names, because a DNS reply cannot."""
+        if self.name != of_identity and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "The agent uses the namespace %r, but its identity does not, so DNS refuses the "
+                "services there unless a grant names them. Create the agent's identity with "
+                "'waypost allow NAME --agent MACHINE --namespace %s'.",
+                self.name,
+                self.name,
+            )

@@ -1,0 +1,442 @@
+"""The context of one Consul API request, with helpers to read, write and respond.
+
+In responses, numbers are JSON numbers, lists are never null, and the index is never 0. Clients
+either reject an index of 0 or interpret it as "nothing changed".
+"""
+
+import contextlib
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from waypost._compat.consul.blocking_queries import DigestTable, Topic
+from waypost._compat.consul.bodies import decode
+from waypost._compat.consul.catalog_view import CatalogView
+from waypost._compat.consul.errors import ConsulError
+from waypost._compat.consul.filters import Test, match_all, parse
+from waypost._compat.consul.query import ConsulQuery
+from waypost._compat.consul.state import ConsulState
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.key_names import full_key
+from waypost._protocol.health_checks import NodeName
+from waypost._protocol.native.commands import CheckCommand, Command, Sweep
+from waypost._protocol.native.wire import Resolve
+from waypost._server.api.http_server.app import Response, compacted, response_of
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.requests import read_body, sender_of
+from waypost._server.api.http_server.responses import BufferedResponse, Header, Headers
+from waypost._server.features.agents.sessions import ForwardingAgent
+from waypost._server.features.checks.operations import validate_check_command
+from waypost._server.features.container import Features
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
+from waypost._server.registry.consumers import Consumer
+from waypost._server.registry.namespaces import is_listed
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.registry.reads.shared import Version
+from waypost._server.registry.restores import RECENT
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import json_array, sorted_cooperatively
+from waypost.errors import (
+    TooStale,
+    Unavailable,
+    UnknownCheck,
+    UnknownInstance,
+    UnknownNode,
+    UnknownService,
+)
+from waypost.model import PLAIN_QUERY, Revision, ServiceName
+
+JSON: Final = b"application/json"
+LEADER_AGE_MS_MAX: Final = 500
+"""The time for which a leader still reports itself as leader after its last quorum contact.
+
+After this time, another node may have been elected, and a Consul leader would have stepped down.
+"""
+AGE_S_MAX: Final = 365 * 24 * 3600
+"""The maximum data age reported in response headers.
+
+Clients convert the age to nanoseconds in a 64-bit integer, which a larger value could overflow.
+"""
+_GONE: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
+
+Build = Callable[[], Awaitable[list[bytes]]]
+_T = TypeVar("_T")
+encode_json: Final = msgspec.json.Encoder().encode
+
+
+class Call(msgspec.Struct):
+    """A Consul API request, with the helper methods that its handler needs."""
+
+    features: Features
+    registry: NodeRegistry
+    state: ConsulState
+    reads: ReadView
+    rest: str
+    """The percent-decoded part of the path that matched the route's ``{rest}`` parameter."""
+    query: ConsulQuery
+    request: Request
+    namespace: str
+    """The client's default namespace."""
+    client_address: str
+    """The client's IP address."""
+    agent: ForwardingAgent | None
+    """The agent that forwarded the request, or None if the client connected directly."""
+    is_local: bool
+    """True if the client is on this machine, whichever of its addresses the client used."""
+    _age_ms: int = 0
+    """The age, in milliseconds, of the response data that was replicated from other sites."""
+
+    @staticmethod
+    def of(
+        features: Features, state: ConsulState, rest: str, query: ConsulQuery, request: Request
+    ) -> "Call":
+        client = request.client
+        address = client.address
+        is_local = address == client.own_host or not address or is_loopback(address)
+        return Call(
+            features, features.registry, state, state.reads, rest, query, request,
+            request.namespace, address, client.agent, is_local,
+        )  # fmt: skip
+
+    def require_rest(self, what: str) -> None:
+        """Raise Consul's error unless the path ends with ``what``, such as a service name."""
+        if not self.rest:
+            raise ConsulError(400, f"Missing {what}")
+
+    def full_key(self, name: str) -> str:
+        """Return the full name of the client's key, prefix, lock session or event."""
+        return full_key(name, self.namespace)
+
+    def lists(self, service: ServiceName) -> bool:
+        """Return True if the client's lists of all services include a service."""
+        return is_listed(service, self.namespace) and self.reads.catalog.shows(service)
+
+    @property
+    def scripts_on(self) -> NodeName:
+        """This node's name if the client may add script checks, otherwise an empty string.
+
+        Only clients on the same machine as this node may add script checks.
+        """
+        sender = self.sender
+        return self.features.checks.scripts_on if sender and is_loopback(sender) else ""
+
+    @property
+    def is_remote(self) -> bool:
+        """True if the client is on another machine, and connected without an agent."""
+        return self.agent is None and not self.is_local
+
+    @property
+    def sender(self) -> str:
+        """The client's address, or "" if a proxy or an agent forwarded the request."""
+        return "" if self.agent else sender_of(self.client_address, self.query.headers)
+
+    async def content(self) -> bytes:
+        return await read_body(self.request)
+
+    async def body(self, form: type[_T]) -> _T:
+        return decode(self.request.body or await self.content(), form)
+
+    async def read(self, topic: Topic) -> Revision:
+        """Wait until the request's consistency mode and blocking index are satisfied.
+
+        Return the index for the response. The caller must read the data afterwards.
+        """
+        query = self.query
+        self.check_datacenter()
+        since, wait_s = query.index, query.wait_s
+        await self._make_fresh()
+        if self.reads.revision == 0:
+            # Nothing has been written yet, but clients reject an index of 0. Reporting 1 instead
+            # would make them miss the first write, which gets revision 1. Commit a harmless log
+            # entry to advance the revision.
+            with contextlib.suppress(Unavailable):
+                await self.registry.write([Sweep()])
+        index = await self.hold(topic, since, wait_s)
+        # The data may have become stale while the query was blocked, so check again.
+        if since and query.consistency != "default":
+            await self._make_fresh()
+        return max(index, topic.index())
+
+    async def read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+        """Wait until a query for a service can be answered, as ``read`` does for a topic.
+
+        The service's instances may come from other sites. Return the index for the response, the
+        resolved service name, and the ``ConsulState`` of each site to read from.
+        """
+        query = self.query
+        reads = self.reads if query.datacenter else self.reads.across_sites()
+        if name != OWN_SERVICE and reads.awaits_providers(name):
+            # Consul's clients recognize the first words as a temporary error, and keep their lists.
+            raise ConsulError(500, f"No cluster leader: {RECENT}")
+        if query.datacenter or not reads.catalog.shows(name) or reads.catalog.service(name):
+            return await self._read_service(name)
+        consumers, account = (
+            self.features.registry.node.observers.consumers,
+            identity_name(PRINCIPAL.get()),
+        )
+        consumers.note_lookup(name, account)
+        # A blocking query is a watch, which may last for minutes.
+        consumers.add(
+            name, consumer := Consumer(account, lambda: account or "consul", lambda: None)
+        )
+        try:
+            return await self._read_service(name)
+        finally:
+            consumers.remove(name, consumer)
+
+    async def _read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+        state, query = self.state, self.query
+        if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
+            return await self.read(state.topic_at_site(name, query.index)), name, [state]
+        across = self.reads.across_sites()
+        topic = state.topic_across_sites(name, query.index)
+        if query.consistency == "consistent":
+            await across.catch_up(name)
+        index = await self.read(topic)
+        self._age_ms = across.age_ms_of(
+            name, query.max_stale_ms if query.consistency == "stale" else -1
+        )
+        found = across.locate(name)
+        if query.is_set("passing") or not found.instances:
+            across.require_sites(name)
+        states = [state] if found.includes_here else []
+        states += [state.sites[site.name] for site in found.sites]
+        return index, found.service, states if found.instances else []
+
+    async def read_digests(self, table: DigestTable) -> Revision:
+        """Run a blocking query on ``table`` and return the index for the response.
+
+        The table is refreshed before and after the wait.
+        """
+        if self.query.index:
+            await table.refresh()
+        index = await self.read(table)
+        await table.refresh()
+        return max(index, table.index())
+
+    async def hold(self, topic: Topic, since: Revision, wait_s: float) -> Revision:
+        """Wait until the topic changes after revision ``since`` or ``wait_s`` seconds elapse.
+
+        Return the index for the response.
+        """
+        return await self.state.waits.hold(topic, since, wait_s, self.request)
+
+    async def _make_fresh(self) -> None:
+        reads, consistency = self.reads, self.query.consistency
+        if consistency == "consistent":
+            await self.make_certain()
+        elif consistency == "stale":
+            try:
+                await reads.make_fresh(Resolve("", PLAIN_QUERY, "default", self.query.max_stale_ms))
+            except TooStale:  # Consul falls back to the leader when max_stale is exceeded.
+                await self.make_certain()
+
+    async def make_certain(self) -> None:
+        """Wait until this node has applied every write acknowledged by any node."""
+        await self.reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
+
+    async def write(
+        self,
+        commands: list[Command],
+        *,
+        may_be_gone: bool = False,
+        validated: Command | None = None,
+    ) -> Revision:
+        """Commit the commands as one log entry, and wait until this node has applied it.
+
+        Raise the error of the first command that failed. If ``may_be_gone`` is true, ignore errors
+        about services, instances, checks and nodes that no longer exist. ``validated`` is a
+        command whose fields are known to be valid.
+        """
+        if not commands:
+            return self.reads.revision
+        for command in commands:
+            if command is not validated and isinstance(command, CheckCommand):
+                validate_check_command(command, self.scripts_on)
+        done = await self.registry.submit(commands, validated)
+        for outcome in done.outcomes:
+            if type(outcome) is not int:
+                with contextlib.suppress(*(_GONE if may_be_gone else ())):
+                    unwrap(outcome)
+        if done.revision > self.reads.revision:
+            await self.written(done.revision)
+        return done.revision
+
+    def in_turn(
+        self, node: NodeName, service_id: str, register: Callable[[], Awaitable[None]]
+    ) -> Awaitable[None]:
+        """Register a service after the identity's earlier registrations of that id have ended.
+
+        A registration removes the services that have the same id, so it must see the earlier ones.
+        A waiting registration is canceled if its client disconnects, because it could undo a later
+        deregistration.
+        """
+        key = identity_name(PRINCIPAL.get()), node, service_id
+        return self.state.registering.run(key, register, self.request.held_back)
+
+    async def written(self, revision: Revision) -> None:
+        """Wait until this node has applied ``revision``, so that the client can read its write."""
+        if revision > self.reads.revision:
+            with contextlib.suppress(TooStale):
+                await self.reads.make_fresh(Resolve("", PLAIN_QUERY, min_revision=revision))
+
+    def check_datacenter(self, name: str = "") -> None:
+        """Raise an error if ``name`` or the query string refers to another datacenter."""
+        for each in (name, self.query.datacenter):
+            if each and each.lower() != self.state.datacenter.lower():
+                raise ConsulError(500, "No path to datacenter")
+
+    def view(self) -> CatalogView:
+        """Return a view that renders the current catalog in Consul's JSON format."""
+        return self.state.view(self.namespace)
+
+    def filter(self, fields: Mapping[str, Any]) -> Test:
+        """Compile the request's ``filter`` parameter, or return ``match_all`` if it has none.
+
+        ``fields`` lists the fields that the filter may refer to.
+        """
+        expression = self.query.one("filter")
+        return parse(expression, fields) if expression.strip() else match_all
+
+    def reply(self, value: Any, index: Revision) -> BufferedResponse:
+        """Build the JSON response to a read, including the index headers."""
+        return self.plain(value, headers=self.headers(index))
+
+    async def reply_shared(
+        self,
+        index: Revision,
+        build: Build,
+        topic: Topic | None = None,
+        *,
+        may_be_missing: bool = False,
+    ) -> Response:
+        """Respond with a list that is built once for the identical requests of one principal.
+
+        The body is reused until ``topic`` changes, or until anything changes if there is no
+        topic. If ``may_be_missing`` is true, the response to an empty list is 404.
+        """
+        state = self.state
+        lane = state.audience, self.namespace, self.request.path
+
+        def version() -> Version:
+            revision = self.reads.revision if topic is None else topic.index()
+            return Version(revision, state.servers())
+
+        parts = await self._shared((lane, self.query.selection), version, build, lane)
+        if may_be_missing and parts[0].rstrip() == b"[]":
+            return BufferedResponse.of(b"", 404, b"", self.headers(index))
+        return response_of(parts, JSON, self.headers(index))
+
+    async def reply_entries(
+        self, index: Revision, name: str, sites: list[ConsulState], endpoint: str, build: Build
+    ) -> Response:
+        """Respond with an endpoint's list for one service.
+
+        The body is built once for all principals with the same access to the service.
+        """
+        query = self.query
+        selection = query.selection if query.is_narrowed else query.is_set("passing")
+        seen = [site.service_key(name, self.namespace) for site in sites]
+
+        def version() -> Version:
+            if sites == [self.state]:
+                return self.state.service_version(name)
+            return Version(0, [(site.datacenter, site.service_version(name)) for site in sites])
+
+        # Filtered queries have their own lanes, so that they cannot delay the usual query.
+        lane = name, query.is_narrowed and self.state.audience
+        parts = await self._shared((endpoint, selection, *seen), version, build, lane)
+        return response_of(parts, JSON, self.headers(index))
+
+    async def _shared(
+        self, key: Hashable, version: Callable[[], Version], build: Build, lane: Hashable
+    ) -> list[bytes]:
+        request = self.request
+
+        async def sized() -> tuple[list[bytes], int]:
+            parts = self.formatted(await build())
+            return parts, sum(map(len, parts)) + len(request.path) + len(request.query_string)
+
+        return await self.state.responses.get(key, version, sized, lane)
+
+    def formatted(self, parts: list[bytes]) -> list[bytes]:
+        """Join the parts of a JSON body, and indent it if the client asked for that.
+
+        A large body is returned unchanged, because indenting cannot be done in slices.
+        """
+        parts = compacted(parts)
+        if self.query.is_pretty and len(parts) == 1:
+            return [msgspec.json.format(parts[0], indent=4) + b"\n"]
+        return parts
+
+    def headers(self, index: Revision) -> Headers:
+        """Return the ``X-Consul-*`` headers for a read."""
+        return read_headers(self.reads, index, self.query, self._age_ms)
+
+    def plain(
+        self, value: Any, status: int = 200, headers: Iterable[Header] = ()
+    ) -> BufferedResponse:
+        """Build a JSON response without index headers, as used by agent endpoints and writes."""
+        body = encode_json(value)
+        if self.query.is_pretty:
+            body = msgspec.json.format(body, indent=4) + b"\n"
+        return BufferedResponse.of(body, status, JSON, headers)
+
+
+async def encode_array(
+    values: Iterable[object], start: bytes = b"[", end: bytes = b"]"
+) -> list[bytes]:
+    """Encode values as a JSON array in time slices, skipping those that are None.
+
+    See ``json_array`` for ``start`` and ``end``.
+    """
+    return await json_array(
+        (b"" if each is None else encode_json(each) for each in values), start, end
+    )
+
+
+async def encode_sorted(members: Mapping[str, object]) -> list[bytes]:
+    """Encode a JSON object with sorted keys, as Go encodes a map."""
+    return await encode_object((key, members[key]) for key in await sorted_cooperatively(members))
+
+
+async def encode_object(
+    pairs: Iterable[tuple[str, object]], start: bytes = b"{", end: bytes = b"}"
+) -> list[bytes]:
+    """Encode pairs as a JSON object in time slices, skipping those whose value is None."""
+    encoded = (b"" if value is None else encode_json({key: value})[1:-1] for key, value in pairs)
+    return await json_array(encoded, start, end)
+
+
+def read_headers(
+    reads: ReadView, index: Revision, query: ConsulQuery | None = None, age_ms: int = 0
+) -> Headers:
+    """Return the headers that report a read's index, staleness and consistency mode."""
+    age_ms = age_ms or reads.age_ms
+    is_leader = reads.source == "leader" and age_ms <= LEADER_AGE_MS_MAX
+    effective = b"leader" if is_leader else b"stale"
+    headers: Headers = []
+    if query is not None:
+        consistency = query.consistency
+        if consistency != "default":
+            effective = consistency.encode()
+        if query.is_cached:
+            headers = [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
+    is_known = is_leader or bool(reads.leader)
+    if effective == b"consistent":
+        age_ms = 0
+    return [
+        (b"x-consul-index", b"%d" % index),
+        (b"x-consul-knownleader", b"true" if is_known else b"false"),
+        (b"x-consul-lastcontact", b"%d" % min(age_ms, 1_000 * AGE_S_MAX)),
+        (b"x-consul-effective-consistency", effective),
+        (b"x-consul-default-acl-policy", b"allow"),
+        (b"x-consul-query-backend", b"blocking-query"),
+        *headers,
+    ]
+
+
+Handler = Callable[[Call], Awaitable[Response]]

@@ -1,0 +1,151 @@
+"""Handlers for ``/v1/health``, which lists service health and individual checks."""
+
+from collections.abc import Iterable
+from functools import partial
+from itertools import chain
+from typing import Final
+
+from waypost._compat.consul.call import Call, encode_array, encode_json
+from waypost._compat.consul.catalog_view import (
+    CatalogView,
+    check,
+    has_meta,
+)
+from waypost._compat.consul.filters import (
+    CHECK_FIELDS,
+    ENTRY_FIELDS,
+    Datum,
+    Test,
+    by_check,
+    entry_test,
+    wanted_meta,
+)
+from waypost._compat.consul.lookups import Lookup
+from waypost._compat.consul.names import service_of
+from waypost._compat.consul.state import ConsulState
+from waypost._protocol.health_checks import ALIVE
+from waypost._server.api.http_server.app import Response
+from waypost._server.runtime.chunking import cooperatively, json_array, sorted_cooperatively
+
+_STATES: Final = ("any", "passing", "warning", "critical")
+_Encoded = tuple[str, str, bytes]
+"""The node, the id and the JSON of a check."""
+
+
+async def service(call: Call) -> Response:
+    """List the instances of a service, each with its node and its checks."""
+    name = _name(call)
+    test = entry_test(call.query, call.filter(ENTRY_FIELDS))
+    only_passing = call.query.is_set("passing")
+    index, name, sites = await call.read_service(name)
+    lookup = Lookup(call, name, sites, CatalogView.health_entry)
+    build = partial(lookup.encode, test, only_passing=only_passing)
+    return await call.reply_entries(index, name, sites, "health", build)
+
+
+def cached_entries(
+    state: ConsulState, name: str, namespace: str, *, is_passing: bool
+) -> bytes | None:
+    """Return the unfiltered body that ``service`` has built, if it is current and not large."""
+    key = "health", is_passing, state.service_key(name, namespace)
+    parts: list[bytes] | None = state.responses.find(key, *state.service_version(name))
+    return parts[0] if parts is not None and len(parts) == 1 else None
+
+
+async def node(call: Call) -> Response:
+    """List the checks of a node and of the services on it."""
+    test = _check_test(call)
+    index = await call.read(call.state.checks)
+
+    async def build() -> list[bytes]:
+        view, name = call.view(), call.rest
+        records = await call.state.listed_on(name)
+        if not records and not call.state.has_node(name):
+            return [b"[]"]
+        own: list[_Encoded] = []
+        async for record in cooperatively(records):
+            own += _encoded(view.own_checks(record), test)
+        return await _array(_encoded(view.node_checks(name), test), own)
+
+    return await call.reply_shared(index, build, call.state.checks)
+
+
+async def checks(call: Call) -> Response:
+    """List the checks of a service's instances."""
+    name = _name(call)
+    test = _check_test(call)
+    index, name, sites = await call.read_service(name)
+
+    async def build() -> list[bytes]:
+        by_site = [await site.view(call.namespace).service_checks(name) for site in sites]
+        return await encode_array(each if each and test(each) else None for each in chain(*by_site))
+
+    return await call.reply_entries(index, name, sites, "checks", build)
+
+
+async def state(call: Call) -> Response:
+    """List all checks with the requested status."""
+    call.require_rest("check state")
+    wanted = call.rest
+    test = _check_test(call)
+    index = await call.read(call.state.checks)
+    if wanted not in _STATES:  # An unknown status matches no check.
+        return call.reply([], index)
+
+    def encoded(checks: Iterable[Datum]) -> list[_Encoded]:
+        return _encoded((each for each in checks if wanted in ("any", each["Status"])), test)
+
+    async def build() -> list[bytes]:
+        view, catalog = call.view(), call.reads.catalog
+        of_nodes: list[_Encoded] = []
+        others: list[_Encoded] = []
+        if wanted in ("critical", "warning"):
+            async for name, states in cooperatively(list(catalog.checks.nodes.items())):
+                others += encoded([check(each, name) for each in states if each.status == wanted])
+            async for record in cooperatively(await call.state.by_failing.find(True)):
+                if call.lists(record.instance.service):
+                    others += encoded(view.own_checks(record))
+        else:
+            # Fabio reads the whole list, and drops every instance on a node that has failed.
+            is_whole, called = wanted == "any", set[str]()
+            async for name in cooperatively(filter(call.lists, catalog.service_names())):
+                async for record in cooperatively(await view.records(name)):
+                    others += encoded(view.own_checks(record, without_node=is_whole))
+                    if is_whole and view.is_fallback(record):
+                        called.add(record.instance.node)
+            async for name, _ in cooperatively(await view.nodes.all()):
+                shown = view.node_checks(name, is_called=name in called)
+                of_nodes += encoded(_touched(each, catalog.rules_revision) for each in shown)
+        return await _array(of_nodes, others)
+
+    return await call.reply_shared(index, build, call.state.checks)
+
+
+def _touched(check: Datum, rules_revision: int) -> Datum:
+    """Show ``serfHealth``, which every node has, as modified by the latest split or rollback.
+
+    Consul's watch library ignores a new index with an equal body, so Traefik would not reload.
+    """
+    is_older = check["CheckID"] == ALIVE and check["ModifyIndex"] < rules_revision
+    return {**check, "ModifyIndex": rules_revision} if is_older else check
+
+
+def _check_test(call: Call) -> Test:
+    """Return a test of a check for the ``node-meta`` parameters and the filter."""
+    test, meta = call.filter(CHECK_FIELDS), wanted_meta(call.query)
+    reads = call.reads
+    return lambda check: (not meta or has_meta(reads.catalog, check["Node"], meta)) and test(check)
+
+
+def _encoded(checks: Iterable[Datum], test: Test) -> list[_Encoded]:
+    return [(*by_check(each), encode_json(each)) for each in checks if test(each)]
+
+
+async def _array(first: list[_Encoded], others: list[_Encoded]) -> list[bytes]:
+    """Build an array of the checks in ``first``, followed by ``others`` in sorted order."""
+    return await json_array(json for *_, json in chain(first, await sorted_cooperatively(others)))
+
+
+def _name(call: Call) -> str:
+    call.require_rest("service name")
+    return service_of(call.rest, call.namespace)

@@ -1,0 +1,172 @@
+"""Handlers for ``/v1/kv``. The key is the rest of the path, including any slashes.
+
+Source: Consul's documentation of the KV store, and ``agent/kvs_endpoint`` in Consul 1.16.
+"""
+
+import re
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+from urllib.parse import urlencode
+
+import msgspec
+
+from waypost._compat.consul.blocking_queries import KeyTopic, PrefixTopic
+from waypost._compat.consul.call import Call, encode_array
+from waypost._compat.consul.errors import ConsulError
+from waypost._compat.consul.query import ConsulQuery
+from waypost._protocol.access.key_names import short_key
+from waypost._protocol.native.commands import DropKey, PutKey
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.catalog.tables.keys import Pair
+from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively
+from waypost.errors import UnknownLockSession
+from waypost.model import Revision
+from waypost.model._limits import VALUE_BYTES_MAX
+
+_NUMBER: Final = re.compile(r"[0-9]{1,20}")
+_UINT64_MAX: Final = 2**64 - 1
+"""The largest value that Consul accepts for ``flags`` and ``cas``."""
+
+
+class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True):
+    """A key-value pair in Consul's JSON format."""
+
+    lock_index: int
+    key: str
+    flags: int
+    value: bytes | None
+    create_index: int
+    modify_index: int
+    session: str = ""
+
+
+def pair_view(pair: Pair) -> PairView:
+    return PairView(
+        pair.lock_index,
+        short_key(pair.key),
+        pair.flags,
+        pair.value or None,
+        pair.created,
+        pair.revision,
+        short_key(pair.holder),
+    )
+
+
+async def get(call: Call) -> Response:
+    """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
+    query, prefix = call.query, call.full_key(call.rest)
+    call.features.keys.note_read(prefix)
+    if "keys" in query or "recurse" in query:
+        index = await call.read(PrefixTopic(call.reads, prefix))
+        build = partial(_names if "keys" in query else _pairs, call)
+        may_be_missing = bool(call.rest) or "keys" not in query
+        return await call.reply_shared(index, build, may_be_missing=may_be_missing)
+    key = _key_of(call)
+    index = await call.read(KeyTopic(call.reads, key))
+    pair = call.reads.catalog.keys.find(key)
+    if pair is None:
+        return _missing(call, index)
+    if "raw" in query:
+        safe = [(b"x-content-type-options", b"nosniff"), (b"content-security-policy", b"sandbox")]
+        return BufferedResponse.of(pair.value, 200, b"text/plain", [*call.headers(index), *safe])
+    if len(pair.value) > CHUNK_BYTES:  # Encode a large value once for all queries that it wakes.
+        return await call.reply_shared(index, partial(_pair, call), may_be_missing=True)
+    return call.reply([pair_view(pair)], index)
+
+
+async def put(call: Call) -> BufferedResponse:
+    """Set a key, optionally with compare-and-swap or while acquiring or releasing its lock."""
+    query = call.query
+    key = _key_of(call)
+    call.check_datacenter()
+    _check_conflict(query, "cas", "acquire", "release")
+    flags, cas = _number(query, "flags", 0), _number(query, "cas", -1)
+    for name in ("acquire", "release"):
+        if name in query and not query.one(name):
+            raise ConsulError(400, "missing session")
+    value = await call.content()
+    if len(value) > VALUE_BYTES_MAX:
+        raise ConsulError(
+            413,
+            f"Request body({len(value)} bytes) too large, max size: {VALUE_BYTES_MAX} bytes",
+        )
+    holder, former = query.one("acquire"), query.one("release")
+    acquire, release = holder and call.full_key(holder), former and call.full_key(former)
+    command = PutKey(key, value, flags, cas, acquire, release)
+    try:
+        revision, done = await call.features.keys.put(command)
+    except UnknownLockSession:
+        raise ConsulError(500, f'invalid session "{holder}"') from None
+    await call.written(revision)
+    return call.plain(done)
+
+
+async def delete(call: Call) -> BufferedResponse:
+    """Delete a key, optionally with compare-and-swap, or a whole prefix (``recurse``)."""
+    query = call.query
+    call.check_datacenter()
+    _check_conflict(query, "recurse", "cas")
+    is_prefix = "recurse" in query
+    key = call.full_key(call.rest) if is_prefix else _key_of(call)
+    command = DropKey(key, is_prefix, _number(query, "cas", -1))
+    revision, done = await call.features.keys.drop(command)
+    await call.written(revision)
+    return call.plain(done)
+
+
+def _key_of(call: Call) -> str:
+    call.require_rest("key name")
+    return call.full_key(call.rest)
+
+
+def _missing(call: Call, index: Revision) -> BufferedResponse:
+    return BufferedResponse.of(b"", 404, b"", call.headers(index))
+
+
+async def _pair(call: Call) -> list[bytes]:
+    pair = call.reads.catalog.keys.find(_key_of(call))
+    return await encode_array([pair and pair_view(pair)])
+
+
+async def _pairs(call: Call) -> list[bytes]:
+    return await encode_array(pair and pair_view(pair) for pair in _under(call))
+
+
+async def _names(call: Call) -> list[bytes]:
+    """List the keys under a prefix, truncating each key at the first separator after the prefix."""
+    separator = call.query.one("separator") or call.query.one("seperator")
+    names: dict[str, None] = {}
+    async for pair in cooperatively(_under(call)):
+        if pair is not None:
+            key = short_key(pair.key)
+            end = key.find(separator, len(call.rest)) if separator else -1
+            names[key if end < 0 else key[: end + len(separator)]] = None
+    return await encode_array(names)
+
+
+def _under(call: Call) -> Iterator[Pair | None]:
+    """Yield the visible pairs under the requested prefix.
+
+    None is yielded at intervals, so that the caller can pause in a long run of hidden keys.
+    """
+    for chunk in call.reads.catalog.keys.chunks_under(call.full_key(call.rest)):
+        yield from chunk
+        yield None
+
+
+def _check_conflict(query: ConsulQuery, *names: str) -> None:
+    given = [name for name in names if name in query]
+    if len(given) > 1:
+        shown = urlencode({name: query.one(name) for name in sorted(given)})
+        raise ConsulError(400, f"Conflicting flags: {shown}\n")
+
+
+def _number(query: ConsulQuery, name: str, default: int) -> int:
+    if name not in query:
+        return default
+    text = query.one(name)
+    if not _NUMBER.fullmatch(text) or int(text) > _UINT64_MAX:
+        raise ConsulError(400, f'strconv.ParseUint: parsing "{text[:80]}": invalid syntax')
+    return int(text)

@@ -1,0 +1,209 @@
+"""Handlers for ``/v1/session``. A Consul session corresponds to a Waypost lock session.
+
+Source: Consul's documentation of sessions, and ``agent/consul/session_endpoint`` in Consul 1.16.
+"""
+
+from operator import attrgetter
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._compat.consul.agent import Agent
+from waypost._compat.consul.blocking_queries import LockSessionsTopic
+from waypost._compat.consul.bodies import decode, read_ns
+from waypost._compat.consul.call import Call, encode_array
+from waypost._compat.consul.errors import USE_AGENT, ConsulError
+from waypost._protocol.access.key_names import short_key
+from waypost._protocol.durations import format_duration, parse_go_duration
+from waypost._protocol.health_checks import ALIVE, agent_session
+from waypost._protocol.native.commands import OpenLockSession
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
+from waypost._server.catalog.tables.lock_sessions import LockSession, split_check
+from waypost._server.runtime.chunking import sorted_cooperatively
+from waypost.errors import Invalid, UnknownLockSession
+from waypost.model import namespace_of
+
+_LOCK_DELAY_NS: Final = 15 * 10**9
+"""Consul's default lock delay."""
+_SECONDS_BELOW: Final = 1_000
+"""The threshold below which a numeric lock delay is interpreted as seconds.
+
+Many clients send seconds. Larger values are interpreted as nanoseconds, like a Go duration.
+"""
+_TTL_NS_MIN: Final = 10 * 10**9
+"""Consul's minimum session TTL."""
+_TTL_NS_MAX: Final = 24 * 3600 * 10**9
+"""Consul's maximum session TTL."""
+
+
+class _ServiceCheck(msgspec.Struct):
+    id: str = ""
+
+
+class _Create(msgspec.Struct):
+    name: str = ""
+    node: str = ""
+    lockdelay: str | int | float = _LOCK_DELAY_NS
+    behavior: str = ""
+    ttl: str = ""
+    checks: list[str] | None = None
+    nodechecks: list[str] | None = None
+    servicechecks: list[_ServiceCheck] = []
+
+
+class ServiceCheckView(msgspec.Struct, rename="pascal", frozen=True):
+    """A session's reference to a service check, in Consul's JSON format."""
+
+    id: str = msgspec.field(name="ID")
+    namespace: str = ""
+
+
+class SessionView(msgspec.Struct, rename="pascal", frozen=True):
+    """A lock session in Consul's JSON format."""
+
+    id: str = msgspec.field(name="ID")
+    name: str
+    node: str
+    lock_delay: int
+    behavior: str
+    ttl: str = msgspec.field(name="TTL")
+    node_checks: list[str]
+    service_checks: list[ServiceCheckView] | None
+    create_index: int
+    modify_index: int
+
+
+def session_view(lock_session: LockSession) -> SessionView:
+    checks = [ServiceCheckView(split_check(each)[1]) for each in lock_session.service_checks]
+    return SessionView(
+        short_key(lock_session.id),
+        lock_session.name,
+        lock_session.node,
+        lock_session.lock_delay_ms * 1_000_000,
+        lock_session.behavior,
+        format_duration(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
+        [split_check(each)[1] for each in lock_session.node_checks],
+        checks or None,
+        lock_session.created,
+        lock_session.created,
+    )
+
+
+async def create(call: Call) -> BufferedResponse:
+    """Create a lock session and return its id."""
+    call.check_datacenter()
+    content = await call.content()
+    body = decode(content, _Create) if content.strip() else _Create()
+    if body.behavior not in ("", "release", "delete"):
+        raise ConsulError(400, f"Invalid Behavior setting '{body.behavior[:80]}'")
+    behavior: Literal["release", "delete"]
+    behavior = "delete" if body.behavior == "delete" else "release"
+    node_checks = body.nodechecks if body.checks is None else body.checks
+    node_checks = [ALIVE] if node_checks is None else node_checks
+    service_checks = [check.id for check in body.servicechecks]
+    if body.node and not call.state.has_node(body.node):
+        raise ConsulError(500, "Missing node registration")
+    opened = OpenLockSession(
+        "",
+        body.name,
+        body.node or Agent(call).node,
+        _ttl_ms(body.ttl),
+        behavior,
+        _lock_delay_ms(body.lockdelay),
+        tuple(node_checks),
+        tuple(service_checks),
+    )
+    is_watched = opened.ttl_ms or service_checks or node_checks != [ALIVE]
+    has_agent = agent_session(call.reads.catalog.checks.of_node(opened.node)) is not None
+    if call.is_remote and not (is_watched or has_agent):
+        raise ConsulError(
+            400,
+            "This session has no TTL and its machine has no agent, so its locks would never be "
+            f"released if the machine died. {USE_AGENT}, or set a TTL.",
+        )
+    try:
+        revision, lock_session_id = await call.features.keys.open(opened, call.namespace)
+    except Invalid as error:
+        raise ConsulError(400 if error.field else 500, error.message) from None
+    await call.written(revision)
+    return call.plain({"ID": short_key(lock_session_id)})
+
+
+async def destroy(call: Call) -> BufferedResponse:
+    """Destroy a lock session. This also succeeds if the session does not exist."""
+    call.check_datacenter()
+    await call.written(await call.features.keys.close(_id_of(call)))
+    return call.plain(True)
+
+
+async def renew(call: Call) -> BufferedResponse:
+    """Renew a lock session's lease."""
+    call.check_datacenter()
+    lock_session_id = _id_of(call)
+    try:
+        lock_session = await call.features.keys.renew(lock_session_id)
+    except UnknownLockSession:
+        raise ConsulError(404, f"Session id '{call.rest[:200]}' not found") from None
+    return call.plain([session_view(lock_session)])
+
+
+async def info(call: Call) -> BufferedResponse:
+    """Return a list with the requested lock session, or an empty list if it does not exist."""
+    lock_session_id = _id_of(call)
+    index = await call.read(LockSessionsTopic(call.reads))
+    lock_session = call.reads.catalog.lock_sessions.find(lock_session_id)
+    return call.reply([] if lock_session is None else [session_view(lock_session)], index)
+
+
+async def of_node(call: Call) -> Response:
+    call.require_rest("node name")
+    return await listing(call, call.rest)
+
+
+async def listing(call: Call, node: str | None = None) -> Response:
+    """List the lock sessions by id, optionally only those of one node."""
+    topic = LockSessionsTopic(call.reads)
+    index = await call.read(topic)
+
+    async def build() -> list[bytes]:
+        lock_sessions = call.reads.catalog.lock_sessions.all()
+        chosen = [
+            each
+            for each in lock_sessions
+            if node in (None, each.node) and namespace_of(each.id) == call.namespace
+        ]
+        by_id = await sorted_cooperatively(chosen, attrgetter("id"))
+        return await encode_array(map(session_view, by_id))
+
+    return await call.reply_shared(index, build, topic)
+
+
+def _id_of(call: Call) -> str:
+    call.require_rest("session")
+    return call.full_key(call.rest)
+
+
+def _ttl_ms(text: str) -> int:
+    if not text:
+        return 0
+    try:
+        ttl_ns = parse_go_duration(text)
+    except ValueError as error:
+        raise ConsulError(400, f"Session TTL '{text[:80]}' invalid: {error}") from None
+    if ttl_ns and not _TTL_NS_MIN <= ttl_ns <= _TTL_NS_MAX:
+        limits = f"[{format_duration(_TTL_NS_MIN)}={format_duration(_TTL_NS_MAX)}]"
+        # Patroni recognizes this error only by the status 500 together with the first words.
+        raise ConsulError(500, f"Invalid Session TTL '{text[:80]}', must be between {limits}")
+    return ttl_ns // 1_000_000
+
+
+def _lock_delay_ms(given: str | int | float) -> int:
+    try:
+        delay_ns = read_ns(given)
+    except ValueError as error:
+        raise ConsulError(400, f"Request decode failed: {error}") from None
+    if delay_ns < _SECONDS_BELOW:
+        delay_ns *= 10**9
+    return min(max(delay_ns // 1_000_000, 0), LOCK_DELAY_MS_MAX)

@@ -1,0 +1,196 @@
+"""Caches, indexes and blocking-query topics that the Consul handlers share."""
+
+import copy
+from collections.abc import Hashable
+from functools import partial
+
+from waypost._compat.consul.blocking_queries import (
+    CONSTANT,
+    DigestTable,
+    ServiceTopics,
+    Table,
+    Topic,
+    Waits,
+    nodes_digest,
+    service_index,
+    tags_digest,
+)
+from waypost._compat.consul.catalog_view import CatalogView, may_change, precedence, services_on
+from waypost._compat.consul.former_owners import FormerOwners
+from waypost._compat.consul.spill_over import SpillTopic, TimedIndexes
+from waypost._protocol.health_checks import NodeName
+from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.registry.reads.shared import SharedResponses, Version
+from waypost._server.registry.views.instance_index import InstanceIndex
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively, sorted_cooperatively
+from waypost._server.runtime.key_locks import KeyLocks
+from waypost.model import AT_SITE, Record, Revision, ServiceName, is_lane, is_pickable
+
+
+class ConsulState:
+    """The state of the Consul API for one datacenter."""
+
+    def __init__(
+        self, reads: ReadView, address: str, datacenter: str, former_owners: FormerOwners
+    ) -> None:
+        self.reads = reads
+        self.former_owners = former_owners
+        self.datacenter = datacenter
+        self.address = address
+        """The native address that this node advertises."""
+        self.waits = Waits(reads)
+        self._services = ServiceTopics(reads)
+        self.responses = SharedResponses()
+        self.audience = object()
+        """The part of a cache key that identifies this state's principal and its permissions."""
+        self.tags = DigestTable(reads, tags_digest, lambda: 0)
+        """The topic for the list of services and their tags."""
+        self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
+        """The topic for the list of nodes."""
+        self.checks = Table(
+            reads,
+            lambda: max(
+                reads.catalog.nodes.revision,
+                reads.catalog.checks.revision,
+                reads.catalog.rules_revision,
+            ),
+        )
+        """The topic for any change to services, nodes, checks or splits."""
+        self._hosts = InstanceIndex(reads, _host_without_node)
+        self.by_failing = InstanceIndex(reads, _failing_of)
+        """An index of the instances that may have a failing check.
+
+        Look them up with ``find(True)``.
+        """
+        others = reads.site_names[1:]
+        self._is_elsewhere = datacenter in others
+        self.sites: dict[str, ConsulState] = {
+            name: ConsulState(reads.at_site(name), address, name, former_owners)
+            for name in (() if self._is_elsewhere else others)
+        }
+        """The state of every other datacenter, by name."""
+        self.timed_indexes = TimedIndexes()
+        self.registering = KeyLocks()
+
+    def filtered_for(self, reads: ReadView) -> "ConsulState":
+        """Return a copy that only exposes the data visible through ``reads``.
+
+        The copy shares the topics and the response cache with the original, but has its own
+        ``audience``.
+        """
+        seen = copy.copy(self)
+        seen.reads = reads
+        seen.sites = {
+            name: site.filtered_for(reads.at_site(name)) for name, site in self.sites.items()
+        }
+        seen.audience = object()
+        return seen
+
+    def servers(self) -> list[tuple[str, str]]:
+        """Return the name and native address of each registry server, sorted by name."""
+        if self._is_elsewhere:
+            return []
+        return self.reads.servers() or [(self.reads.name, self.address)]
+
+    def view(self, namespace: str) -> CatalogView:
+        """Return a view that renders the current catalog in Consul's JSON format."""
+        return CatalogView(self.reads.catalog, self.servers(), self.datacenter, namespace)
+
+    async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
+        """Return the instances on a node, optionally only those with the given service id.
+
+        An instance without a node name belongs to the node that is named after its host. The
+        result is in order of precedence.
+        """
+        found = services_on(self.reads.catalog, name, service_id) if service_id else []
+        if found and may_change(self.reads.catalog, found[0]):
+            return found
+        nameless = await self._hosts.find(name)
+        catalog = self.reads.catalog
+        nameless = [
+            each async for each in cooperatively(nameless) if catalog.shows(each.instance.service)
+        ]
+        if service_id:
+            found += [each for each in nameless if each.instance.id == service_id]
+        else:
+            found = [*await self.named_on(name), *nameless]
+        ordered = await sorted_cooperatively(found, partial(precedence, catalog))
+        return await list_cooperatively(ordered)
+
+    async def listed_on(self, name: NodeName) -> list[Record]:
+        """Return the instances on a node that consumers may call, which excludes the lanes."""
+        records = cooperatively(await self.on_node(name))
+        return [record async for record in records if not is_lane(record.instance.service)]
+
+    async def named_on(self, name: NodeName) -> list[Record]:
+        """Return the instances that name a node, sorted by service and id."""
+        catalog = self.reads.catalog
+        keys = await sorted_cooperatively(list(catalog.nodes.each_on(name)))
+        records = (catalog.find(service, each) for service, each in keys)
+        return [record async for record in cooperatively(records) if record is not None]
+
+    def has_node(self, name: NodeName) -> bool:
+        """Return True if the node is explicitly registered or is a registry server."""
+        return name in self.reads.catalog.nodes.entries or name in dict(self.servers())
+
+    def service_key(self, service: ServiceName, namespace: str) -> Hashable:
+        """Return the part of a cache key that identifies a service as the principal sees it.
+
+        Principals with the same access to a service share its responses. The caller must check that
+        the principal may read the service.
+        """
+        catalog = self.reads.catalog
+        checks = catalog.shows_checks(service), catalog.shows_checks("")
+        return service, namespace, *checks, catalog.shows_check_results(), catalog.shows("")
+
+    def service_version(self, service: ServiceName) -> Version:
+        """Return the version of the data in the responses about a service."""
+        catalog = self.reads.catalog
+        if service == OWN_SERVICE:
+            return Version(catalog.revision, self.servers())
+        revision = max(service_index(catalog, service), catalog.nodes.revision)
+        # The revisions of a remote site decrease if that site is restored from a backup.
+        return Version(revision, revision if self._is_elsewhere else None)
+
+    def topic(self, service: str) -> Topic:
+        """Return the blocking-query topic for a service.
+
+        The built-in ``consul`` service has a topic that never changes. Raise ``Denied`` if the
+        principal may not read the service, so that the request fails before it blocks.
+        """
+        if service == OWN_SERVICE:
+            return CONSTANT
+        self.reads.catalog.service(service)
+        return self._services.topic(service)
+
+    def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
+        """Return the blocking-query topic for a service in this datacenter.
+
+        If the datacenter is a remote site, the topic uses time-based indexes. Revisions are
+        unsuitable there, because local nodes may assign different revisions to the replicated data
+        after the remote site has been restored or has lost its data.
+        """
+        topic = self.topic(service)
+        if not self._is_elsewhere or service == OWN_SERVICE:
+            return topic
+        name = service + AT_SITE + self.datacenter
+        return SpillTopic(self.reads, self.timed_indexes, name, topic, since)
+
+    def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
+        """Return the topic of a name that may resolve to instances at other sites."""
+        # Check access now, so that a denied request fails before it blocks.
+        self.reads.locate(name)
+        return SpillTopic(self.reads, self.timed_indexes, name, self._services.topic(name), since)
+
+
+def _host_without_node(record: Record) -> list[str]:
+    """Return the instance's host as an index key, or no keys if the instance names a node.
+
+    For an instance without a node, Consul clients see the host as the node name.
+    """
+    return [] if record.instance.node else [record.instance.host]
+
+
+def _failing_of(record: Record) -> list[bool]:
+    return [] if record.health == "passing" and is_pickable(record) else [True]

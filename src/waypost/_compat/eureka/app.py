@@ -1,0 +1,395 @@
+"""Routes and handlers for Eureka's REST operations.
+
+Clients append ``apps/…`` to a configured base URL, so every route is served under both ``/eureka``
+and ``/eureka/v2``, with or without a trailing slash. Clients depend on Eureka's exact responses: a
+registration returns 204 with no body, a heartbeat returns 404 if the client must register again,
+and the response is XML unless the client accepts JSON.
+
+An operator's status override to OUT_OF_SERVICE or DOWN is maintenance, which the catalog retains
+across restarts. Any other status override is stored as the reason for the instance's health. A
+registration first reads the latest revision of the catalog, so that it cannot undo that override.
+
+Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
+"""
+
+import contextlib
+import re
+import zlib
+from functools import partial
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from waypost._compat.eureka.bodies import (
+    InstanceInfo,
+    dirty_ms_of,
+    health_of,
+    instance_of,
+    overridden,
+    override_of,
+    own_meta,
+    read_info,
+    read_status,
+    ttl_ms_of,
+)
+from waypost._compat.eureka.catalog_view import (
+    GZIP,
+    CatalogView,
+    Form,
+    What,
+    is_worth_packing,
+    pack,
+)
+from waypost._compat.eureka.names import id_of, service_of
+from waypost._compat.eureka.vip_addresses import full_address, with_addresses
+from waypost._compat.eureka.xml import parse
+from waypost._protocol.native.commands import Deregister, OperatorValues, SetHealth
+from waypost._protocol.native.wire import Resolve
+from waypost._protocol.overrides import is_maintenance
+from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
+from waypost._server.api.http_server.errors import BodyTooLarge, NotSupported, UnknownRoute
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.features.container import Features
+from waypost._server.registry.auth.principals import note_listing, require
+from waypost._server.registry.namespaces import full_name
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.key_locks import KeyLocks
+from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
+from waypost.model import Instance, ServiceName
+
+_MILLIS = re.compile(r"[0-9]{1,18}")
+EUREKA_BODY_BYTES_MAX: Final = 128 << 10
+"""The size limit for a Eureka registration, whose XML is slow to parse.
+
+Real registrations have about 2 KiB, and the largest allowed metadata adds less than 50 KiB.
+"""
+_LATEST: Final = Resolve("", consistency="linearizable")
+_MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
+_GZIPPED: Final = (b"content-encoding", b"gzip")
+_MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
+
+
+class _Posted(msgspec.Struct, frozen=True, gc=False):
+    """The JSON body of a registration request."""
+
+    instance: dict[str, Any]
+
+
+class EurekaApi(HttpApi[Route[Handler]]):
+    """The Eureka API, mounted under ``/eureka``."""
+
+    name = "eureka"
+
+    def __init__(
+        self, features: Features, reads: ReadView, view: CatalogView | None = None
+    ) -> None:
+        one = "apps/{app}/{instance}"
+        routes: list[Route[Handler]] = [
+            Route("GET", "apps", partial(self._applications_response, "all")),
+            Route("GET", "apps/delta", partial(self._applications_response, "delta")),
+            Route("GET", "apps/{app}", self._application),
+            Route("POST", "apps/{app}", self._register),
+            Route("GET", one, self._instance),
+            Route("PUT", one, self._renew),
+            Route("DELETE", one, self._cancel),
+            Route("PUT", f"{one}/status", self._override),
+            Route("DELETE", f"{one}/status", self._end_override),
+            Route("PUT", f"{one}/metadata", self._merge_metadata),
+            Route("GET", "instances/{instance}", self._anywhere),
+            Route("GET", "vips/{address}", partial(self._with_address, "vipAddress")),
+            Route("GET", "svips/{address}", partial(self._with_address, "secureVipAddress")),
+        ]
+        super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads)
+        self.features = features
+        self.registry = features.registry
+        self._view = CatalogView(self.reads) if view is None else view
+        self._registering = KeyLocks()
+        """A lock for each instance whose registration is in progress on this node."""
+
+    def filtered_for(self, reads: ReadView) -> "EurekaApi":
+        """Return a copy of the API that only exposes the data visible through ``reads``."""
+        filtered = EurekaApi(self.features, reads, CatalogView(reads, self._view))
+        filtered._registering = self._registering
+        return filtered
+
+    def path_of(self, request: Request) -> str:
+        """Return the path relative to ``/eureka`` or ``/eureka/v2``, without a trailing slash.
+
+        The path stays percent-encoded, in a normalized form, because an instance id may contain a
+        slash.
+        """
+        given = request.head.raw_path.decode("ascii")
+        segments = [quote(unquote(part), safe="") for part in given.split("/")[2:]]
+        if segments[:1] == ["v2"]:
+            del segments[0]
+        if segments and not segments[-1]:
+            del segments[-1]
+        return "/".join(segments)
+
+    async def call(
+        self, route: Route[Handler], request: Request, parameters: dict[str, str]
+    ) -> Response:
+        """Percent-decode the path parameters and call the route's handler."""
+        decoded = {name: unquote(value) for name, value in parameters.items()}
+        return await super().call(route, request, decoded)
+
+    def unknown_route(self, path: str) -> UnknownRoute | NotSupported:
+        """Return an error that lists the supported paths."""
+        first = path.partition("/")[0]
+        if first in ("asg", "status", "lastn", "serverinfo"):
+            return NotSupported(
+                f"Waypost does not support the Eureka resource {first!r}. See "
+                "docs/reference/apis/eureka.md for the supported features."
+            )
+        if first == "peerreplication":
+            return NotSupported(
+                "Waypost does not support replication with Eureka servers. Point the clients at "
+                "any of the Waypost nodes, which replicate among themselves."
+            )
+        return UnknownRoute(
+            f"The path {unquote(path)[:200]!r} does not exist. The Eureka API serves apps, "
+            "apps/delta, apps/APP, apps/APP/ID, instances/ID, vips/ADDRESS and svips/ADDRESS."
+        )
+
+    # Reads
+
+    def _regions(self, request: Request) -> frozenset[str]:
+        """Return the sites in the ``regions`` parameter. Unknown ones are ignored, as in Eureka."""
+        others = self.reads.site_names[1:]
+        regions = _query(request).get("regions", "").lower().split(",") if others else ()
+        return frozenset(others).intersection(regions)
+
+    def _view_for(self, request: Request) -> CatalogView:
+        return self._view.variant(self._regions(request), request.namespace)
+
+    def _local_view(self, request: Request) -> CatalogView:
+        return self._view.variant(frozenset(), request.namespace)
+
+    async def _applications_response(self, what: What, request: Request) -> Response:
+        form, gzip = _form(request), _accepts_gzip(request)
+        # Reject delta requests if this node has no quorum. Its data may be stale, and the client
+        # would apply the stale delta on top of newer data from another node.
+        if what == "delta":
+            await self.registry.node.freshness.require_majority()
+        note_listing()
+        view = self._view.most_shared(self._regions(request), request.namespace)
+        body = await view.encoded(what, form, gzip=gzip)
+        return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
+
+    async def _application(self, request: Request, app: str) -> Response:
+        found = await self._view_for(request).application(_service_of(request, app), _form(request))
+        return await _found(request, found, f"Application {app!r} has no instances.")
+
+    async def _instance(self, request: Request, app: str, instance: str) -> Response:
+        found = self._local_view(request).instance(
+            _service_of(request, app), id_of(instance), _form(request)
+        )
+        return await _found(request, found, f"Application {app!r} has no instance {instance!r}.")
+
+    async def _anywhere(self, request: Request, instance: str) -> Response:
+        found = await self._local_view(request).anywhere(id_of(instance), _form(request))
+        return await _found(request, found, f"Instance {instance!r} does not exist.")
+
+    async def _with_address(self, field: str, request: Request, address: str) -> Response:
+        return await _sent(
+            request, await self._view_for(request).with_address(field, address, _form(request))
+        )
+
+    # Writes
+
+    async def _register(self, request: Request, app: str) -> Response:
+        info = _posted_info(request, await _body(request))
+        if info.app != app.upper():
+            raise Invalid(
+                f"Mismatched appName, expecting {app.upper()!r} but was {info.app!r}", field="app"
+            )
+        instance = msgspec.structs.replace(instance_of(info), service=_service_of(request, app))
+        instance = with_addresses(instance, full_address, request.namespace)
+        await self.reads.make_fresh(_LATEST)
+        # The lock does not order registrations at different nodes. If the older one wins there, the
+        # client's next heartbeat has a newer timestamp, and makes the client register again.
+        sender = sender_of(request.client.address, request.headers)
+        store = partial(self._store_unless_older, instance, info, sender)
+        await self._registering.run((instance.service, instance.id), store, request.held_back)
+        return BufferedResponse.of(status_code=204)
+
+    async def _store_unless_older(
+        self, instance: Instance, info: InstanceInfo, sender: str
+    ) -> None:
+        held = self.reads.catalog.find(instance.service, instance.id)
+        if held is not None and 0 < info.dirty_ms < dirty_ms_of(held):
+            # The request was delayed or retried. As in Eureka, it only renews the newer lease.
+            with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
+                await self.registry.renew(instance.service, instance.id, sender=sender)
+                return
+        # The catalog applies maintenance itself. A copy in the registration would outlive it.
+        override = "UNKNOWN" if held is None or is_maintenance(held.cause) else override_of(held)
+        health, why, cause = overridden(
+            info.status, info.overridden if override == "UNKNOWN" else override
+        )
+        if held is not None and held.cause == "eureka_disabled" and health != "draining":
+            # The instance started this drain by reporting OUT_OF_SERVICE. Unlike a drain started by
+            # an operator, this drain ends when the instance registers with another status.
+            await self.registry.set_health(instance.service, instance.id, health, why, cause=cause)
+        await self.registry.register(
+            instance, ttl_ms=ttl_ms_of(info), health=health, why=why, cause=cause, sender=sender
+        )
+
+    async def _renew(self, request: Request, app: str, instance: str) -> Response:
+        try:
+            await self._refresh(request, app, instance)
+        except (UnknownService, UnknownInstance, UnknownSession) as error:
+            # Send the 404 without a body. Netflix's client tries to parse any body as an instance,
+            # and if parsing fails, the client never registers again.
+            return BufferedResponse.of(
+                b"", 404, headers=[(b"x-waypost-error", error.code.encode())]
+            )
+        return BufferedResponse.of()
+
+    async def _refresh(self, request: Request, app: str, instance: str) -> None:
+        service, own_id = _service_of(request, app), id_of(instance)
+        require(SetHealth(service, own_id, "passing"))
+        if self.registry.is_connected(service, own_id):
+            # A native client has taken over this instance id. Report success anyway, because a 404
+            # would make the Eureka client register again and replace the native client's instance.
+            return
+        sender = sender_of(request.client.address, request.headers)
+        await self.registry.renew(service, own_id, sender=sender)
+        record = self.reads.record(service, own_id)
+        dirty = _query(request).get("lastDirtyTimestamp", "")
+        if record.cause == "eureka_unknown":
+            raise UnknownInstance(
+                "The instance's status override was removed. Register it again to report its "
+                "status."
+            )
+        if _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty):
+            raise UnknownInstance(
+                "The instance has changed since it was registered. Register it again."
+            )
+
+    async def _cancel(self, request: Request, app: str, instance: str) -> Response:
+        service, own_id = _service_of(request, app), id_of(instance)
+        require(Deregister(service, own_id))
+        if not self.registry.is_connected(service, own_id):
+            await self.registry.deregister(service, own_id)
+        return BufferedResponse.of()
+
+    async def _override(self, request: Request, app: str, instance: str) -> Response:
+        key, query = (_service_of(request, app), id_of(instance)), _query(request)
+        status, overrides = read_status(query.get("value", ""), "value"), self.features.overrides
+        require(SetHealth(*key, "passing"))
+        await self.reads.make_fresh(_LATEST)
+        record = self.reads.catalog.find(*key)
+        # Eureka's client libraries add their timestamp when they change their own status.
+        is_own = "lastDirtyTimestamp" in query or (
+            record is not None and record.instance.host == request.client.address
+        )
+        disables = status in ("OUT_OF_SERVICE", "DOWN")
+        if disables and overrides.is_from_operator(key, looks_like_provider=is_own):
+            await overrides.begin_maintenance(
+                key, f"Eureka status {status}", is_down=status == "DOWN"
+            )
+            return BufferedResponse.of()
+        health, why, cause = overridden(status, status)
+        await self.registry.set_health(*key, health, why, cause=cause)
+        if not disables:
+            await overrides.end_maintenance(key)
+        return BufferedResponse.of()
+
+    async def _end_override(self, request: Request, app: str, instance: str) -> Response:
+        key = _service_of(request, app), id_of(instance)
+        value = _query(request).get("value", "UNKNOWN")
+        health, why, cause = health_of(read_status(value, "value"))
+        require(SetHealth(*key, health, why))
+        await self.reads.make_fresh(_LATEST)
+        record = self.reads.record(*key)
+        # Only a Eureka client would register again to replace the status UNKNOWN.
+        keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
+        if override_of(record) != "UNKNOWN" and not keeps_health:
+            await self.registry.set_health(*key, health, why, cause=cause)
+        await self.features.overrides.end_maintenance(key)
+        return BufferedResponse.of()
+
+    async def _merge_metadata(self, request: Request, app: str, instance: str) -> Response:
+        values = OperatorValues(meta=own_meta(_query(request)))
+        await self.features.overrides.change(_service_of(request, app), id_of(instance), values)
+        return BufferedResponse.of()
+
+
+def _service_of(request: Request, app: str) -> ServiceName:
+    return service_of(full_name(app, request.namespace))
+
+
+def _query(request: Request) -> dict[str, str]:
+    """Parse the query string into a dict.
+
+    Unknown parameters are accepted, because Eureka client libraries send various additional
+    parameters.
+    """
+    return dict(query_pairs(request.query_string))
+
+
+def _form(request: Request) -> Form:
+    return "json" if "json" in request.headers.get("accept", "").lower() else "xml"
+
+
+def _accepts_gzip(request: Request) -> bool:
+    return "gzip" in request.headers.get("accept-encoding", "").lower()
+
+
+async def _found(request: Request, body: bytes | list[bytes] | None, missing: str) -> Response:
+    if body is None:
+        raise UnknownInstance(missing)
+    return await _sent(request, [body] if isinstance(body, bytes) else body)
+
+
+async def _sent(request: Request, body: list[bytes]) -> Response:
+    if _accepts_gzip(request) and is_worth_packing(body):
+        return ChunkedResponse(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
+    return ChunkedResponse(body, _MEDIA[_form(request)])
+
+
+async def _body(request: Request) -> bytes:
+    body = await read_body(request, EUREKA_BODY_BYTES_MAX)
+    encoding = request.headers.get("content-encoding", "identity").lower()
+    if encoding == "identity":
+        return body
+    if encoding != "gzip":
+        raise Invalid(
+            f"Content-Encoding {encoding[:40]!r} is not supported. Use gzip or send the body "
+            "uncompressed.",
+            field="content-encoding",
+        )
+    unpacker = zlib.decompressobj(GZIP)
+    try:
+        body = unpacker.decompress(body, EUREKA_BODY_BYTES_MAX)
+    except zlib.error as error:
+        raise Invalid(f"The body is not valid gzip: {error}", field="body") from None
+    if unpacker.unconsumed_tail:
+        raise BodyTooLarge(
+            f"The decompressed body exceeds the limit of {EUREKA_BODY_BYTES_MAX} bytes.",
+            field="body",
+        )
+    if not unpacker.eof:
+        raise Invalid("The gzip body is truncated.", field="body")
+    return body
+
+
+def _posted_info(request: Request, body: bytes) -> InstanceInfo:
+    if not body.strip():
+        raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
+    if "xml" in request.headers.get("content-type", "").lower() or body.lstrip()[:1] == b"<":
+        root, fields = parse(body)
+        if root != "instance":
+            raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
+        return read_info(fields)
+    try:
+        return read_info(msgspec.json.decode(body, type=_Posted).instance)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Invalid(
+            f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
+        ) from None

@@ -1,0 +1,185 @@
+"""Convert between Eureka's XML format and nested dictionaries.
+
+Each dictionary key becomes an element, except that ``@name`` is an attribute and ``$`` is the text.
+A list becomes a repeated element. Metadata keys can be arbitrary strings, so they are escaped in
+the same way as by XStream, the serializer in Eureka's servers and Java clients: ``_`` becomes
+``__``, ``$`` becomes ``_-``, and any other invalid character becomes ``_.`` followed by four
+hexadecimal digits.
+
+Input is parsed with expat. Document type declarations are rejected, which rules out entity
+expansion and external entities. The depth and the number of elements are also limited.
+
+Source: XStream's ``XmlFriendlyNameCoder``, and XML 1.0 (fifth edition), sections 2.2, 2.3 and 2.11.
+"""
+
+import re
+from typing import Final
+from xml.parsers import expat
+
+from waypost._compat.eureka.bodies import CLASS, EMPTY_MAP, Fields
+from waypost.errors import Invalid
+
+DEPTH_MAX: Final = 8
+"""The maximum nesting depth of an XML document. A valid instance needs only four levels."""
+ELEMENTS_MAX: Final = 1_024
+"""The maximum number of elements in an XML document.
+
+The limit bounds parsing time and is high enough for an instance with a lot of metadata.
+"""
+NAME_CHARS_MAX: Final = 1_000
+"""The maximum length of an element name. Longer metadata keys are omitted from XML responses.
+
+Java's XML parser rejects a document with a longer name (``jdk.xml.maxXMLNameLimit``).
+"""
+METADATA: Final = "metadata"
+_WITH_ATTRIBUTES: Final = ("port", "securePort", "dataCenterInfo")
+
+_NOT_IN_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+_SPECIAL = re.compile('[&<>"\r\t\n]')
+_IN_TEXT: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
+_IN_ATTRIBUTE: Final = {**_IN_TEXT, '"': "&quot;", "\t": "&#9;", "\n": "&#10;"}
+_NOT_IN_NAME = re.compile(r"^[^A-Za-z]|[^A-Za-z0-9.-]")
+_SHORT_CODES: Final = {"_": "__", "$": "_-"}
+_SHORT_CHARS: Final = {"__": "_", "_-": "$"}
+_CODED = re.compile(r"__|_-|_\.([0-9A-Fa-f]{4})")
+
+
+# Encoding
+
+
+def element(name: str, value: object) -> str:
+    """Encode a value as an XML element. A list is encoded as one element per item."""
+    if isinstance(value, list):
+        items: list[object] = value  # pyright: ignore[reportUnknownVariableType]
+        return "".join(element(name, item) for item in items)
+    if not isinstance(value, dict):
+        return f"<{name}>{_escaped(str(value), _IN_TEXT)}</{name}>"
+    fields: Fields = value  # pyright: ignore[reportUnknownVariableType]
+    if name == METADATA:
+        return _metadata(fields)
+    attributes, content = "", ""
+    for key, inner in fields.items():
+        if key.startswith("@"):
+            attributes += f' {key[1:]}="{_escaped(str(inner), _IN_ATTRIBUTE)}"'
+        elif key == "$":
+            content += _escaped(str(inner), _IN_TEXT)
+        else:
+            content += element(key, inner)
+    return f"<{name}{attributes}>{content}</{name}>"
+
+
+def _metadata(pairs: Fields) -> str:
+    if pairs == {CLASS: EMPTY_MAP}:
+        return f'<metadata class="{EMPTY_MAP}"/>'
+    named = ((encode_name(key), str(value)) for key, value in pairs.items())
+    shown = "".join(element(name, text) for name, text in named if len(name) <= NAME_CHARS_MAX)
+    return f"<metadata>{shown}</metadata>"
+
+
+def _escaped(text: str, codes: dict[str, str]) -> str:
+    text = _NOT_IN_XML.sub("\ufffd", text)
+    return _SPECIAL.sub(lambda found: codes.get(found[0], found[0]), text)
+
+
+def encode_name(key: str) -> str:
+    """Escape a metadata key so that it is a valid element name."""
+    return _NOT_IN_NAME.sub(_code, key)
+
+
+def _code(char: re.Match[str]) -> str:
+    units = char[0].encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
+    return _SHORT_CODES.get(char[0]) or "".join(f"_.{unit}" for unit in units)
+
+
+def decode_name(name: str) -> str:
+    """Convert an escaped element name back to a metadata key."""
+    if "_" not in name:
+        return name
+    decoded = _CODED.sub(_char, name)
+    # Join the surrogate pairs that encode characters outside the Basic Multilingual Plane.
+    return decoded.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+
+
+def _char(code: re.Match[str]) -> str:
+    return _SHORT_CHARS.get(code[0]) or chr(int(code[1], 16))
+
+
+# Decoding
+
+
+class _Open:
+    """An element whose end tag has not been parsed yet."""
+
+    __slots__ = ("attributes", "fields", "name", "text")
+
+    def __init__(self, name: str, attributes: Fields) -> None:
+        self.name = name
+        self.attributes = attributes
+        self.fields: Fields = {}
+        self.text = ""
+
+
+class _Reader:
+    """Builds nested dictionaries from expat's events."""
+
+    def __init__(self) -> None:
+        self._open: list[_Open] = []
+        self._elements = 0
+        self.root = ""
+        self.found: Fields = {}
+
+    def start(self, name: str, attributes: dict[str, str]) -> None:
+        self._elements += 1
+        if self._elements > ELEMENTS_MAX or len(self._open) >= DEPTH_MAX:
+            raise Invalid(
+                f"The XML document is too complex. It may have at most {ELEMENTS_MAX} elements, "
+                f"nested at most {DEPTH_MAX} levels deep.",
+                field="body",
+            )
+        retained: Fields = {}
+        if self._open and self._open[-1].name == METADATA:
+            name = decode_name(name)
+        elif name in _WITH_ATTRIBUTES:
+            retained = {f"@{key}": value for key, value in attributes.items()}
+        self._open.append(_Open(name, retained))
+
+    def text(self, text: str) -> None:
+        self._open[-1].text += text
+
+    def end(self, name: str) -> None:
+        done = self._open.pop()
+        value: object = {**done.attributes, **done.fields}
+        if not done.fields:
+            value = {**done.attributes, "$": done.text} if done.attributes else done.text
+        if self._open:
+            self._open[-1].fields[done.name] = value
+        else:
+            self.root, self.found = name, done.fields
+
+
+def parse(body: bytes) -> tuple[str, Fields]:
+    """Parse an XML document and return the name and the fields of its root element."""
+    reader = _Reader()
+    parser = expat.ParserCreate()
+    parser.buffer_text = True
+    parser.StartElementHandler = reader.start
+    parser.EndElementHandler = reader.end
+    parser.CharacterDataHandler = reader.text
+    parser.StartDoctypeDeclHandler = _refuse
+    parser.EntityDeclHandler = _refuse
+    parser.ExternalEntityRefHandler = _refuse
+    try:
+        parser.Parse(body, True)
+    except expat.ExpatError as error:
+        raise Invalid(f"The body is not valid XML: {error}", field="body") from None
+    # The parser raises these errors if the document declares an unknown encoding.
+    except (ValueError, LookupError) as error:
+        raise Invalid(f"The XML body cannot be decoded: {error}", field="body") from None
+    return reader.root, reader.found
+
+
+def _refuse(*_: object) -> int:
+    raise Invalid(
+        "Document type declarations are not allowed. Send only the <instance> element.",
+        field="body",
+    )

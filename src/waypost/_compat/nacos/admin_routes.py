@@ -1,0 +1,196 @@
+"""The routes of the Nacos HTTP API that tools use to browse services and namespaces.
+
+Unlike the lists for consumers, these responses include disabled instances. The settings of services
+and clusters cannot be changed, so they always have Nacos's defaults.
+
+Each version of the API uses different field names for the same data. The responses were compared
+with those of Nacos 2.5.1 and 3.0.3.
+"""
+
+from collections import Counter
+from typing import Final
+
+import msgspec
+
+from waypost._compat.nacos.catalog_view import CatalogView, page_fields, page_of
+from waypost._compat.nacos.config_routes import ConfigRoutes
+from waypost._compat.nacos.instances import DEFAULT_CLUSTER, ListedHost, host_of
+from waypost._compat.nacos.names import PUBLIC, NacosName
+from waypost._compat.nacos.namespaces import namespace_for
+from waypost._compat.nacos.parameters import NacosParameters
+from waypost._compat.nacos.payloads import NotServed
+from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import UnknownService
+
+_Fields = dict[str, object]
+_SERVICE_SETTINGS: Final[_Fields] = {
+    "protectThreshold": 0.0,
+    "metadata": {},
+    "selector": {"type": "none", "contextType": "NONE"},
+}
+_CLUSTER_SETTINGS: Final[_Fields] = {
+    "healthChecker": {"type": "TCP"},
+    "healthyCheckPort": 80,
+    "useInstancePortForCheck": True,
+    "metadata": {},
+}
+_GLOBAL_NAMESPACE, _CUSTOM_NAMESPACE = 0, 2
+
+
+class AdminRoutes:
+    """Describes the services and namespaces that the current principal may see."""
+
+    def __init__(self, view: CatalogView, configs: ConfigRoutes) -> None:
+        self._view = view
+        self._configs = configs
+
+    # Instances
+
+    async def hosts(self, given: NacosParameters) -> list[ListedHost]:
+        return [
+            host
+            for host in await self._hosts_of(given.name())
+            if given.cluster_name in ("", host.cluster_name)
+            and (host.healthy or not given.healthy_only)
+            and given.enabled_only in (None, host.enabled)
+        ]
+
+    async def hosts_v1(self, given: NacosParameters) -> object:
+        hosts = await self.hosts(given)
+        return {"count": len(hosts), "list": page_of(hosts, given.page_no, given.page_size)}
+
+    async def hosts_v2(self, given: NacosParameters) -> object:
+        hosts = await self.hosts(given)
+        return {"count": len(hosts), "instances": page_of(hosts, given.page_no, given.page_size)}
+
+    async def _hosts_of(self, name: NacosName) -> list[ListedHost]:
+        records = await self._view.host_list(name, PRINCIPAL.get()).records()
+        return [host_of(name, record) async for record in cooperatively(records)]
+
+    # One service
+
+    async def service(self, given: NacosParameters) -> _Fields:
+        """Describe a service in the format of versions 2 and 3."""
+        name = given.name()
+        return await _details(name, await self._existing(name), with_instances=False)
+
+    async def service_v1(self, given: NacosParameters) -> _Fields:
+        name = given.name()
+        clusters = _by_cluster(await self._existing(name))
+        return _SERVICE_SETTINGS | {
+            "namespaceId": name.namespace,
+            "groupName": name.group,
+            "name": name.name,
+            "clusters": [_CLUSTER_SETTINGS | {"name": cluster} for cluster in clusters],
+        }
+
+    async def catalog_service(self, given: NacosParameters) -> object:
+        service = await self.service_v1(given)
+        clusters = service.pop("clusters")
+        return {"service": service, "clusters": clusters}
+
+    async def _existing(self, name: NacosName) -> list[ListedHost]:
+        if hosts := await self._hosts_of(name):
+            return hosts
+        raise UnknownService(
+            f"The service {name.grouped!r} has no instances. Check the group and the namespace."
+        )
+
+    # Lists of services
+
+    async def services_v1(self, given: NacosParameters) -> object:
+        count, items = await self._service_page(given)
+        return items if given.with_instances else {"count": count, "serviceList": items}
+
+    async def services_v3(self, given: NacosParameters) -> object:
+        count, items = await self._service_page(given)
+        return page_fields(count, given.page_no, given.page_size) | {"pageItems": items}
+
+    async def _service_page(self, given: NacosParameters) -> tuple[int, list[_Fields]]:
+        """Return the number of matching services in all groups, and one page of them."""
+        names = [
+            name
+            async for name in cooperatively(await self._view.all_names(PRINCIPAL.get()))
+            if name.namespace == namespace_for(given.namespace_id, PRINCIPAL.get())
+            and given.group_name_param in name.group
+            and given.service_name_param in name.name
+        ]
+        names.sort(key=lambda name: name.grouped)
+        items: list[_Fields] = []
+        async for name in cooperatively(page_of(names, given.page_no, given.page_size)):
+            hosts = await self._hosts_of(name)
+            if given.with_instances:
+                items.append(await _details(name, hosts, with_instances=True))
+            else:
+                items.append(_summary(name, hosts))
+        return len(names), items
+
+    # Namespaces
+
+    async def namespaces(self, given: NacosParameters, public_id: str = "") -> object:
+        """List the namespaces in which the principal can see a service or a configuration."""
+        if given.show or given.check_namespace_id_exist:
+            raise NotServed(
+                "Waypost does not support queries for a single namespace. Use a namespace without "
+                "creating it."
+            )
+        counts = Counter(config.tenant or PUBLIC for config, _ in await self._configs.stored())
+        names = {name.namespace for name in await self._view.all_names(PRINCIPAL.get())}
+        return [
+            {
+                "namespace": public_id if name == PUBLIC else name,
+                "namespaceShowName": name,
+                "namespaceDesc": "",
+                "configCount": counts[name],
+                "type": _GLOBAL_NAMESPACE if name == PUBLIC else _CUSTOM_NAMESPACE,
+            }
+            for name in (PUBLIC, *sorted({*names, *counts} - {PUBLIC}))
+        ]
+
+    async def namespaces_v1(self, given: NacosParameters) -> object:
+        return {"code": 200, "message": None, "data": await self.namespaces(given)}
+
+    async def namespaces_v3(self, given: NacosParameters) -> object:
+        return await self.namespaces(given, PUBLIC)
+
+
+def _by_cluster(hosts: list[ListedHost]) -> dict[str, list[ListedHost]]:
+    clusters: dict[str, list[ListedHost]] = {}
+    for host in hosts:
+        clusters.setdefault(host.cluster_name or DEFAULT_CLUSTER, []).append(host)
+    return clusters
+
+
+def _summary(name: NacosName, hosts: list[ListedHost]) -> _Fields:
+    healthy = sum(host.healthy for host in hosts)
+    return {
+        "name": name.name,
+        "groupName": name.group,
+        "clusterCount": len(_by_cluster(hosts)),
+        "ipCount": len(hosts),
+        "healthyInstanceCount": healthy,
+        # Whether the share of healthy instances has fallen to the protection threshold of 0.
+        "triggerFlag": "false" if healthy else "true",
+    }
+
+
+async def _details(name: NacosName, hosts: list[ListedHost], *, with_instances: bool) -> _Fields:
+    clusters: _Fields = {}
+    async for cluster, members in cooperatively(_by_cluster(hosts).items()):
+        listed = None
+        if with_instances:
+            # Version 1 has ``valid`` in place of ``healthy``.
+            listed = [
+                msgspec.to_builtins(host) | {"valid": host.healthy}
+                async for host in cooperatively(members)
+            ]
+        clusters[cluster] = _CLUSTER_SETTINGS | {"clusterName": cluster, "hosts": listed}
+    return _SERVICE_SETTINGS | {
+        "namespace": name.namespace,
+        "namespaceId": name.namespace,
+        "groupName": name.group,
+        "serviceName": name.name,
+        "ephemeral": all(host.ephemeral for host in hosts),
+        "clusterMap": clusters,
+    }

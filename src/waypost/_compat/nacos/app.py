@@ -1,0 +1,388 @@
+"""The Nacos HTTP API: its routes, and the handlers for instances and logins.
+
+Version 1 responds with ``ok`` or plain JSON. Versions 2 and 3 wrap the same data in an envelope
+with a result code.
+
+Source: the "Open API" (1.x, 2.x) and "Client API" (3.x) documentation at nacos.io.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final, Self
+
+import msgspec
+
+from waypost._compat.nacos.admin_routes import AdminRoutes
+from waypost._compat.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
+from waypost._compat.nacos.config_routes import ConfigRoutes
+from waypost._compat.nacos.instances import host_of, id_of, meta_of, timeouts_ms
+from waypost._compat.nacos.logins import (
+    LOGIN_S,
+    UNKNOWN_TOKEN_HASH,
+    is_login_token,
+    login_token,
+    token_hash_of,
+)
+from waypost._compat.nacos.parameters import NacosParameters, read_parameters
+from waypost._compat.nacos.payloads import Envelope, NoConfig, NotServed, message_of
+from waypost._compat.nacos.registrations import Registrations
+from waypost._net.host_port import join_host_port
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.facts import without_additions
+from waypost._protocol.native.commands import OperatorValues, OverrideField
+from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
+from waypost._server.api.http_server.errors import (
+    STATUSES,
+    WrongMethod,
+    code_of,
+    headers_of,
+)
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.api.http_server.router import Route, Router
+from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.catalog.tables.services import key_of
+from waypost._server.features.container import Features
+from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, json_array
+from waypost.errors import (
+    Invalid,
+    Unauthenticated,
+    Unavailable,
+    UnknownInstance,
+    UnknownService,
+    WaypostError,
+)
+
+_Route = Route[Callable[[NacosParameters], Awaitable[object]]]
+_LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
+_WITHOUT_ENVELOPE: Final = (*_LOGINS, "/v2/ns/instance/beat")
+"""The paths that have the response format of version 1 in every version."""
+_BEAT_OK, _BEAT_UNKNOWN = 10_200, 20_404
+_CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
+"""The version 3 error code for each HTTP status."""
+_INSTANCE_NOT_FOUND, _SERVER_ERROR = 21_003, 30_000
+_STATUSES: Final[dict[type[WaypostError], int]] = {
+    Unauthenticated: 403,
+    NoConfig: 404,
+    NotServed: 501,
+    WrongMethod: 501,
+}
+"""The statuses that differ from those of the other APIs.
+
+An unsupported path must not return 404, which Nacos clients read as "the data does not exist".
+"""
+
+
+class NacosApi(HttpApi[_Route]):
+    """The Nacos HTTP API, mounted under ``/nacos``."""
+
+    name = "nacos"
+    has_login = True
+
+    def __init__(self, node: Node, features: Features, view: CatalogView) -> None:
+        self._configs = ConfigRoutes(features)
+        self._admin = AdminRoutes(view, self._configs)
+        routes = [*self._naming_routes(), *self._config_routes(), *self._server_routes()]
+        super().__init__(Router(routes), features.registry.unfiltered)
+        self.features = features
+        self._node = node
+        self._view = view
+        self._registrations = Registrations(node, features)
+
+    def _naming_routes(self) -> list[_Route]:
+        admin = self._admin
+        routes: list[_Route] = [
+            Route("GET", "/v1/ns/instance/list", self._service_info),
+            Route("PUT", "/v1/ns/instance/beat", self._beat),
+            Route("GET", "/v1/ns/service", admin.service_v1),
+            Route("GET", "/v1/ns/service/list", self._service_names),
+            Route("GET", "/v1/ns/catalog/instances", admin.hosts_v1),
+            Route("GET", "/v1/ns/catalog/service", admin.catalog_service),
+            Route("GET", "/v1/ns/catalog/services", admin.services_v1),
+            Route("GET", "/v2/ns/instance/list", self._service_info),
+            Route("PUT", "/v2/ns/instance/beat", self._beat),
+            Route("GET", "/v2/ns/service", admin.service),
+            Route("GET", "/v2/ns/service/list", self._service_names_v2),
+            Route("GET", "/v2/ns/catalog/instances", admin.hosts_v2),
+            Route("GET", "/v3/client/ns/instance/list", self._hosts),
+            Route("POST", "/v3/client/ns/instance", self._register),
+            Route("DELETE", "/v3/client/ns/instance", self._deregister),
+            Route("GET", "/v3/admin/ns/instance/list", admin.hosts),
+            Route("PUT", "/v3/admin/ns/instance/partial", self._update),
+            Route("GET", "/v3/admin/ns/service", admin.service),
+            Route("GET", "/v3/admin/ns/service/list", admin.services_v3),
+        ]
+        for path in ("/v1/ns/instance", "/v2/ns/instance", "/v3/admin/ns/instance"):
+            routes += [
+                _Route("GET", path, self._host),
+                _Route("POST", path, self._register),
+                _Route("PUT", path, self._update),
+                _Route("PATCH", path, self._update),
+                _Route("DELETE", path, self._deregister),
+                _Route("PUT", f"{path}/metadata/batch", self._change_metadata),
+                _Route("DELETE", f"{path}/metadata/batch", self._change_metadata),
+            ]
+        return routes
+
+    def _config_routes(self) -> list[_Route]:
+        configs = self._configs
+        routes: list[_Route] = [
+            Route("GET", "/v1/cs/configs", configs.get_v1),
+            Route("POST", "/v1/cs/configs/listener", configs.listen),
+            Route("GET", "/v2/cs/config", configs.content),
+            Route("GET", "/v3/client/cs/config", configs.get_v3),
+            Route("GET", "/v3/admin/cs/config", configs.details),
+            Route("GET", "/v3/admin/cs/config/list", configs.search_v3),
+        ]
+        for path in ("/v1/cs/configs", "/v2/cs/config", "/v3/admin/cs/config"):
+            routes += [
+                _Route("POST", path, configs.publish),
+                _Route("DELETE", path, configs.remove),
+            ]
+        return routes
+
+    def _server_routes(self) -> list[_Route]:
+        routes: list[_Route] = [
+            # The console's address, which the health checks of containers often request.
+            Route("GET", "", self._readiness),
+            Route("GET", "/actuator/health", self._health),
+            Route("GET", "/v1/ns/operator/metrics", self._status),
+            Route("GET", "/v1/console/namespaces", self._admin.namespaces_v1),
+            Route("GET", "/v2/ns/operator/metrics", self._status),
+            Route("GET", "/v2/console/namespace/list", self._admin.namespaces),
+            Route("GET", "/v3/admin/ns/ops/metrics", self._status),
+            Route("GET", "/v3/admin/core/namespace/list", self._admin.namespaces_v3),
+        ]
+        for path in ("/v1/console/health", "/v2/console/health", "/v3/admin/core/state"):
+            routes += [
+                _Route("GET", f"{path}/liveness", self._liveness),
+                _Route("GET", f"{path}/readiness", self._readiness),
+            ]
+        for path in _LOGINS:
+            routes += [_Route("GET", path, self._log_in), _Route("POST", path, self._log_in)]
+        return routes
+
+    def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
+        """Return this API unchanged.
+
+        No filtered copy is needed, because the catalog view checks the principal's permissions on
+        every read.
+        """
+        return self
+
+    def close(self) -> None:
+        self._configs.close()
+
+    def path_of(self, request: Request) -> str:
+        return request.path.lstrip("/").removeprefix("nacos").rstrip("/")
+
+    async def token_hashes_of(self, request: Request) -> list[bytes]:
+        given = await read_parameters(request, is_authenticated=False)
+        if self.path_of(request) in _LOGINS:
+            token_hash = sha256_of(given.password)
+            is_right = self._node.catalog.identities.owner_of(token_hash) == given.username
+            return [token_hash if is_right else UNKNOWN_TOKEN_HASH]
+        token = given.access_token or request.headers.get("accesstoken")
+        if is_login_token(bearer := sent_token(request.headers)):
+            token = bearer
+            # Remove the Authorization header. Otherwise, the common authentication code would treat
+            # the login token as an access token and reject it.
+            request.headers = request.headers | {"authorization": ""}
+        return [token_hash_of(self._node, token)[0]] if token else []
+
+    async def call(
+        self,
+        route: _Route,
+        request: Request,
+        parameters: dict[str, str],  # noqa: ARG002
+    ) -> Response:
+        result = await route.handler(await read_parameters(request))
+        if isinstance(result, BufferedResponse | ChunkedResponse):
+            return result
+        is_enveloped = (
+            route.path.startswith(("/v2/", "/v3/")) and route.path not in _WITHOUT_ENVELOPE
+        )
+        if is_enveloped and not isinstance(result, Envelope):
+            result = Envelope(0, "success", result)
+        if isinstance(result, str):
+            return BufferedResponse.of(result.encode(), content_type=b"text/plain;charset=UTF-8")
+        return response_of(await _encode(result), b"application/json", [])
+
+    def error_response(self, error: Exception) -> BufferedResponse:
+        """Return an error response in the JSON envelope format of Nacos API version 3.
+
+        The same format is used for version 1 clients, which display the body without parsing it.
+        """
+        if not isinstance(error, WaypostError):
+            return super().error_response(error)
+        status = code_of(error, STATUSES | _STATUSES)
+        body = msgspec.json.encode(Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
+        return BufferedResponse.of(body, status, b"application/json", headers_of(error))
+
+    def unknown_route(self, path: str) -> NotServed:
+        return NotServed(
+            f"Waypost does not support the Nacos path {path[:200]!r}. "
+            "See docs/reference/apis/nacos.md for the supported features."
+        )
+
+    async def _log_in(self, given: NacosParameters) -> object:
+        """Issue a login token.
+
+        If authentication is not enforced, any password is accepted. Clients that migrate from a
+        Nacos server can then keep their existing credentials.
+        """
+        principal, token_hash = PRINCIPAL.get(), sha256_of(given.password)
+        return {
+            "accessToken": login_token(self._node, given.username, token_hash),
+            "tokenTtl": LOGIN_S,
+            "globalAdmin": principal is not None and principal.identity.grants.admin,
+            "username": given.username,
+        }
+
+    # Reads
+
+    def _list(self, given: NacosParameters) -> HostList:
+        return self._view.host_list(given.name(), PRINCIPAL.get())
+
+    async def _service_info(self, given: NacosParameters) -> object:
+        await (hosts := self._list(given)).prepare()
+        hosts.require_complete()
+        clusters = given.clusters or given.cluster_name
+        info = hosts.info_with(clusters, _LongArray(hosts.hosts(clusters, given.healthy_only)))
+        return info | {"name": given.name().grouped, "cacheMillis": POLL_MS, "allIPs": False}
+
+    async def _hosts(self, given: NacosParameters) -> object:
+        await (hosts := self._list(given)).prepare()
+        hosts.require_complete()
+        return _LongArray(hosts.hosts(given.cluster_name, given.healthy_only))
+
+    async def _host(self, given: NacosParameters) -> object:
+        name, given = given.name(), await self._located(given)
+        wanted = id_of(name, given.host())
+        async for host in cooperatively(await self._admin.hosts(given)):
+            if id_of(name, host) == wanted:
+                # Version 1 has ``service`` here, but ``serviceName`` in a list.
+                return msgspec.to_builtins(host) | {"service": name.grouped}
+        raise _unknown(given)
+
+    async def _service_names(self, given: NacosParameters) -> object:
+        names = await self._view.names(given.namespace_id, given.group_name, PRINCIPAL.get())
+        return {"count": len(names), "doms": page_of(names, given.page_no, given.page_size)}
+
+    async def _service_names_v2(self, given: NacosParameters) -> object:
+        names = await self._view.names(given.namespace_id, given.group_name, PRINCIPAL.get())
+        return {"count": len(names), "services": page_of(names, given.page_no, given.page_size)}
+
+    async def _status(self, _: NacosParameters) -> object:
+        return {"status": "DOWN" if self._node.unready_reason else "UP"}
+
+    async def _health(self, given: NacosParameters) -> object:
+        await self._readiness(given)
+        return {"status": "UP"}
+
+    async def _liveness(self, given: NacosParameters) -> object:
+        return "OK" if "/v1/" in given.request.path else "ok"
+
+    async def _readiness(self, given: NacosParameters) -> object:
+        if self._node.unready_reason:
+            raise Unavailable(self._node.unready_reason)
+        return await self._liveness(given)
+
+    # Writes
+
+    async def _register(self, given: NacosParameters) -> object:
+        if not given.heart_beat:
+            await self._registrations.register_address(given.name(), given.host(), given.sender)
+        elif not await self._registrations.renew(given.name(), given.host(), given.sender):
+            return Envelope(_INSTANCE_NOT_FOUND, _unknown(given).message)
+        return "ok"
+
+    async def _deregister(self, given: NacosParameters) -> object:
+        await self._registrations.deregister(given.name(), given.host())
+        return "ok"
+
+    async def _update(self, given: NacosParameters) -> object:
+        """Set an operator's values. Unlike Nacos, keep the values that the request omits."""
+        given = await self._located(given)
+        name, host = given.name(), given.host()
+        before = await self._registrations.find_latest(name, host)
+        # An operator may enable an instance again while its provider is restarting.
+        key = key_of(before) if before else self._registrations.retained_override(name, host)
+        if key is None:
+            raise _unknown(given)
+        enabled = given.enable if given.enabled is None else given.enabled
+        weight = None if given.weight is None else host.own_weight
+        values = OperatorValues(weight, enabled, without_additions(meta_of(host.metadata)))
+        # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
+        await self.features.overrides.change(*key, values, ("meta",) if given.metadata else ())
+        return "ok"
+
+    async def _change_metadata(self, given: NacosParameters) -> object:
+        """Add or remove an operator's metadata pairs, for the listed instances or for all."""
+        if not given.metadata:
+            raise Invalid("The metadata parameter is required.", field="metadata")
+        name, pairs = given.name(), without_additions(meta_of(given.pairs()))
+        updated: list[str] = []
+        for record in await self._registrations.find_all(name, given.hosts()):
+            key, host = key_of(record), host_of(name, record)
+            if given.request.method == "DELETE":
+                held = self._node.catalog.overrides.values_of(key).meta
+                values = OperatorValues(meta={k: v for k, v in held.items() if k not in pairs})
+                reset: tuple[OverrideField, ...] = ("meta",)
+            else:
+                values, reset = OperatorValues(meta=pairs), ()
+            try:
+                await self.features.overrides.change(*key, values, reset)
+            except (UnknownInstance, UnknownService):
+                continue  # The instance was removed meanwhile.
+            kind = "ephemeral" if host.ephemeral else "persist"
+            updated.append(f"{host.ip}:{host.port}:unknown:{host.cluster_name}:{kind}")
+        return {"updated": updated}
+
+    async def _beat(self, given: NacosParameters) -> object:
+        name, host = given.name(), given.host()
+        record = await self._registrations.renew(name, host, given.sender)
+        if record is None and given.beat:
+            await self._registrations.register_address(name, host, given.sender)
+        return {
+            "code": _BEAT_OK if record or given.beat else _BEAT_UNKNOWN,
+            "clientBeatInterval": timeouts_ms(record.instance.meta if record else host.metadata)[0],
+            # Disable Nacos's "light" heartbeats. Only a full heartbeat has enough data to register
+            # the instance again if it has expired.
+            "lightBeatEnabled": False,
+        }
+
+    async def _located(self, given: NacosParameters) -> NacosParameters:
+        """Add the cluster in which the address is registered, if the request names no cluster."""
+        if given.cluster_name or given.cluster:
+            return given
+        host = await self._registrations.locate(given.name(), given.host())
+        return msgspec.structs.replace(given, cluster_name=host.cluster_name or "")
+
+
+def _unknown(given: NacosParameters) -> UnknownInstance:
+    return UnknownInstance(
+        f"No Nacos client has registered {join_host_port(given.ip[:80], given.port or 0)} in "
+        f"{given.name().grouped!r}. Check the cluster and the namespace, or register the instance."
+    )
+
+
+class _LongArray:
+    """The encoded items of a JSON array that may be too long to copy in one step."""
+
+    def __init__(self, items: list[bytes]) -> None:
+        self.items = items
+
+
+async def _encode(result: object) -> list[bytes]:
+    """Return the JSON of a result in chunks. The result may contain one ``_LongArray``."""
+    items: list[bytes] = []
+
+    def leave_gap(array: _LongArray) -> msgspec.Raw:
+        items.extend(array.items)
+        return msgspec.Raw(b"[\0]")  # JSON never contains this byte unescaped.
+
+    start, gap, end = msgspec.json.encode(result, enc_hook=leave_gap).partition(b"\0")
+    return await json_array(items, start, end) if gap else [start]

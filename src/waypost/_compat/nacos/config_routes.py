@@ -1,0 +1,272 @@
+"""The configuration routes of the Nacos HTTP API, in versions 1 to 3.
+
+Clients delete their local copy of a configuration when they receive a 404. That status is therefore
+only sent after a quorum has confirmed that the configuration does not exist.
+"""
+
+import asyncio
+import contextlib
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from waypost._compat.nacos import configs
+from waypost._compat.nacos.catalog_view import page_fields, page_of
+from waypost._compat.nacos.names import PUBLIC, waypost_namespace
+from waypost._compat.nacos.namespaces import namespace_for
+from waypost._compat.nacos.parameters import NacosParameters
+from waypost._compat.nacos.payloads import (
+    ConfigId,
+    ConfigPublishRequest,
+    Envelope,
+    KnownConfig,
+    NoConfig,
+    NotServed,
+)
+from waypost._protocol.access.key_names import full_key
+from waypost._protocol.native.wire import WATCHES_PER_CONNECTION_MAX
+from waypost._server.api.http_server.app import compacted, response_of
+from waypost._server.api.http_server.disconnects import run_until_disconnect
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.catalog.tables.keys import Pair
+from waypost._server.features.container import Features
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_usage
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Invalid
+
+_EARLY_MS: Final = 500
+"""How long before the client's timeout a listener responds. Nacos uses the same margin."""
+_WAIT_MS_MAX: Final = 120_000
+"""The longest wait of a listener. Clients request 30 s by default."""
+_RESOURCE_NOT_FOUND: Final = 20_004
+_END_OF_CONFIG, _END_OF_FIELD = "\x01", "\x02"
+
+
+class ConfigRoutes:
+    """Reads, publishes, deletes and listens to configurations for the current principal."""
+
+    def __init__(self, features: Features) -> None:
+        self._features = features
+        self._registry = features.registry
+        self._listeners: set[asyncio.Event] = set()
+        self._is_closing = False
+
+    def close(self) -> None:
+        """Complete all waiting listeners, and stop new ones from waiting."""
+        self._is_closing = True
+        for woken in self._listeners:
+            woken.set()
+
+    async def get_v1(self, given: NacosParameters) -> object:
+        """Return a configuration's content, its details, or the result of a search."""
+        if given.search:
+            return _json_response(await self._search(given))
+        if given.show == "all":
+            return await self.details(given)
+        fields = await self._query(given)
+        headers = [
+            (b"config-type", str(fields["contentType"]).encode()),
+            (b"content-md5", str(fields["md5"]).encode()),
+            (b"cache-control", b"no-cache,no-store"),
+        ]
+        content = str(fields["content"]).encode()
+        return BufferedResponse.of(content, 200, b"text/plain;charset=UTF-8", headers)
+
+    async def get_v3(self, given: NacosParameters) -> object:
+        try:
+            return {"resultCode": 200, "errorCode": 0, "success": True} | await self._query(given)
+        except NoConfig as error:
+            # Unlike the other routes, this one reports a missing configuration with status 200.
+            return Envelope(_RESOURCE_NOT_FOUND, error.message)
+
+    async def search_v3(self, given: NacosParameters) -> object:
+        page = await self._search(msgspec.structs.replace(given, search=given.search or "blur"))
+        return _json_response([b'{"code":0,"message":"success","data":', *page, b"}"])
+
+    async def content(self, given: NacosParameters) -> object:
+        return (await self._query(given))["content"]
+
+    async def details(self, given: NacosParameters) -> object:
+        fields = await self._query(given)
+        return _details(_config_of(given), fields)
+
+    async def _query(self, given: NacosParameters) -> dict[str, object]:
+        config, principal = _config_of(given), PRINCIPAL.get()
+        try:
+            return configs.query(self._features, config, principal)
+        except NoConfig:
+            await self._registry.view(principal).barrier()
+            return configs.query(self._features, config, principal)
+
+    async def publish(self, given: NacosParameters) -> object:
+        config, headers = _config_of(given), given.request.headers
+        if not given.content:
+            raise Invalid("The content parameter is required.", field="content")
+        request = ConfigPublishRequest(
+            given.content,
+            given.cas_md5 or headers.get("casmd5"),
+            {
+                "type": given.type,
+                "betaIps": headers.get("betaips"),
+                "encryptedDataKey": given.encrypted_data_key,
+            },
+            tenant=config.tenant,
+            group=config.group,
+            data_id=config.data_id,
+        )
+        await configs.publish(self._features, request)
+        return True
+
+    async def remove(self, given: NacosParameters) -> object:
+        await configs.remove(self._features, _config_of(given))
+        return True
+
+    async def listen(self, given: NacosParameters) -> object:
+        """Wait until a configuration differs from the client's copy, and name those that do."""
+        principal, request = PRINCIPAL.get(), given.request
+        known = {
+            configs.key_of(each, principal): each async for each in cooperatively(_listened(given))
+        }
+        reads, woken = self._registry.view(principal), asyncio.Event()
+        changed: list[KnownConfig] = []
+
+        async def compare() -> None:
+            woken.clear()
+            changed[:] = [
+                config
+                async for key, config in cooperatively(known.items())
+                if configs.md5_of(reads.catalog.keys.find(key)) != config.md5
+            ]
+
+        async def wait() -> None:
+            while not changed and not self._is_closing:
+                await woken.wait()
+                await compare()
+
+        # The request holds the list as a form, as parsed text and as keys.
+        usage = identity_usage(principal)
+        size = 3 * len(given.listening_configs)
+        with contextlib.ExitStack() as stack:
+            request.client.info.hold_watch(usage, size)
+            stack.callback(request.client.info.release_watch, usage, size)
+            self._listeners.add(woken)
+            stack.callback(self._listeners.discard, woken)
+            async for key in cooperatively(known):
+                stack.callback(reads.key_waits.on_key(key, woken.set))
+            await compare()
+            if not changed and (wait_s := _wait_s(given)):
+                await run_until_disconnect(wait(), request, asyncio.sleep(wait_s))
+        return "".join([_line_of(config) async for config in cooperatively(changed)])
+
+    async def stored(self, prefix: str = "") -> list[tuple[ConfigId, Pair]]:
+        """Return the configurations under a key prefix that the principal may read."""
+        reads = self._registry.view(PRINCIPAL.get())
+        reads.admit("list")
+        return [
+            (config, pair)
+            async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix))
+            async for pair in cooperatively(chunk)
+            if (config := configs.config_of(pair.key))
+        ]
+
+    async def _search(self, given: NacosParameters) -> list[bytes]:
+        """Return one page of the matching configurations, as chunks of JSON."""
+        if given.app_name or given.tags or given.config_tags or given.detail or given.config_detail:
+            raise NotServed(
+                "Waypost cannot search by application, tag or content. Search by group and dataId."
+            )
+        wanted = _config_of(given)
+        tenant = namespace_for(wanted.tenant, PRINCIPAL.get())
+        prefix = full_key("nacos/", waypost_namespace(tenant))
+
+        def matches(text: str | None, pattern: str | None) -> bool:
+            if not pattern or given.search != "blur":
+                return not pattern or text == pattern
+            return _is_like(text or "", pattern)
+
+        found = [
+            (config, pair)
+            async for config, pair in cooperatively(await self.stored(prefix))
+            if config.tenant == tenant
+            and matches(config.group, wanted.group)
+            and matches(config.data_id, wanted.data_id)
+        ]
+        head = page_fields(len(found), given.page_no, given.page_size)
+        parts = [msgspec.json.encode(head)[:-1] + b',"pageItems":[']
+        async for config, pair in cooperatively(page_of(found, given.page_no, given.page_size)):
+            self._features.keys.note_read(pair.key, PRINCIPAL.get())
+            as_sent = msgspec.structs.replace(config, tenant=wanted.tenant)
+            item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
+            parts.append(item if len(parts) == 1 else b"," + item)
+        return [*parts, b"]}"]
+
+
+def _json_response(chunks: list[bytes]) -> object:
+    return response_of(compacted(chunks), b"application/json", [])
+
+
+def _config_of(given: NacosParameters) -> ConfigId:
+    """Return the configuration that a request names.
+
+    Raise ``NotServed`` for a request about a gray release, which must not affect the configuration
+    itself, and for the bulk operations that share the path.
+    """
+    if given.tag or given.beta or given.export or given.export_v2:
+        raise NotServed(
+            "Waypost does not support gray releases or exports of configurations. Omit tag, beta "
+            "and export."
+        )
+    return ConfigId(
+        tenant=given.tenant or given.namespace_id,
+        group=given.group or given.group_name,
+        data_id=given.data_id,
+    )
+
+
+def _is_like(text: str, pattern: str) -> bool:
+    """Return True if the text matches a pattern in which ``*`` stands for any characters."""
+    first, *others = pattern.split("*", len(text) + 1)
+    if not others or not text.startswith(first):
+        return text == pattern
+    rest = text.removeprefix(first)
+    for part in filter(None, others[:-1]):
+        _, found, rest = rest.partition(part)
+        if not found:
+            return False
+    return rest.endswith(others[-1])
+
+
+def _details(config: ConfigId, fields: dict[str, object]) -> dict[str, object]:
+    names_v3 = {"namespaceId": config.tenant or PUBLIC, "groupName": config.group}
+    return fields | config.as_sent() | names_v3 | {"type": fields["contentType"], "appName": ""}
+
+
+def _listened(given: NacosParameters) -> list[KnownConfig]:
+    """Parse a listener's list, whose entries have a data id, a group, an MD5 and maybe a tenant."""
+    lines = given.listening_configs.rstrip(_END_OF_CONFIG).split(_END_OF_CONFIG)
+    if len(lines) > WATCHES_PER_CONNECTION_MAX or any(
+        line.count(_END_OF_FIELD) not in (2, 3) for line in lines
+    ):
+        raise Invalid(
+            f"Listening-Configs must have 1 to {WATCHES_PER_CONNECTION_MAX} entries of the form "
+            "dataId%02group%02md5%02tenant%01. The tenant is optional.",
+            field="Listening-Configs",
+        )
+    return [
+        KnownConfig(md5, data_id=data_id, group=group, tenant="".join(tenant))
+        for data_id, group, md5, *tenant in (line.split(_END_OF_FIELD) for line in lines)
+    ]
+
+
+def _line_of(config: ConfigId) -> str:
+    fields = [config.data_id or "", config.group or "", *filter(None, [config.tenant])]
+    return quote(_END_OF_FIELD.join(fields) + _END_OF_CONFIG, safe="")
+
+
+def _wait_s(given: NacosParameters) -> float:
+    headers = given.request.headers
+    timeout = headers.get("long-pulling-timeout", "")[:12]
+    if not timeout.isdecimal() or headers.get("long-pulling-timeout-no-hangup") == "true":
+        return 0
+    return min(max(int(timeout) - _EARLY_MS, _EARLY_MS), _WAIT_MS_MAX) / 1000

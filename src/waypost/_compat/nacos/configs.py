@@ -1,0 +1,106 @@
+"""Store Nacos configurations as the keys ``nacos/public/GROUP/DATA-ID`` of their namespaces.
+
+The key's value is the content, and its flags identify the format. Nacos identifies a version of a
+configuration by the MD5 hash of its content.
+"""
+
+from hashlib import md5
+from typing import Final
+from urllib.parse import unquote
+
+from waypost._compat.nacos.names import DEFAULT_GROUP, PUBLIC, config_key, read_part
+from waypost._compat.nacos.namespaces import namespace_for
+from waypost._compat.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
+from waypost._protocol.native.commands import DropKey, PutKey
+from waypost._server.catalog.tables.keys import Pair
+from waypost._server.features.container import Features
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
+from waypost.errors import Invalid, Rejected
+
+_FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
+"""The content formats. A key's flags field stores an index into this tuple.
+
+The indexes are persisted, so new formats must be added at the end.
+"""
+_NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
+
+
+def key_of(config: ConfigId, principal: Principal | None) -> str:
+    return config_key(
+        read_part("tenant", namespace_for(config.tenant, principal), 64),
+        read_part("group", config.group or DEFAULT_GROUP, 128),
+        read_part("dataId", config.data_id, 256),
+    )
+
+
+def config_of(key: str) -> ConfigId | None:
+    """Return the configuration that a full key stores, or None if it stores none."""
+    match [unquote(part) for part in key.split("/", 5)]:
+        case [namespace, "nacos", tenant, group, data_id] if tenant and group and data_id:
+            tenant = namespace if namespace and tenant == PUBLIC else tenant
+            # A Consul client can write a key that names the tenant of another namespace.
+            is_own = key == config_key(tenant, group, data_id)
+            return ConfigId(tenant=tenant, group=group, data_id=data_id) if is_own else None
+        case _:
+            return None
+
+
+def md5_of(pair: Pair | None) -> str:
+    return "" if pair is None else md5(_content(pair).encode(), usedforsecurity=False).hexdigest()
+
+
+def query(features: Features, config: ConfigId, principal: Principal | None) -> dict[str, object]:
+    """Read a configuration and return the fields of a ``ConfigQueryResponse``."""
+    pair = features.registry.view(principal).catalog.keys.find(key_of(config, principal))
+    if pair is None:
+        raise NoConfig("config data not exist")
+    features.keys.note_read(pair.key, principal)
+    return fields_of(pair)
+
+
+def fields_of(pair: Pair) -> dict[str, object]:
+    return {
+        "content": _content(pair),
+        "contentType": _FORMATS[pair.flags if pair.flags < len(_FORMATS) else 0],
+        "encryptedDataKey": "",
+        "md5": md5_of(pair),
+        # The key-value store does not record modification times. Report the key's revision instead,
+        # because the revision also increases with each change.
+        "lastModified": pair.revision,
+    }
+
+
+async def publish(features: Features, request: ConfigPublishRequest) -> None:
+    key, additions = key_of(request, PRINCIPAL.get()), request.addition_map or {}
+    require(PutKey(key, b""))
+    for field in _NOT_SERVED:
+        if additions.get(field):
+            raise Invalid(
+                f"Waypost does not support gray releases or encryption. Omit {field}.",
+                field=field,
+            )
+    revision, is_expected = -1, True
+    if request.cas_md5:
+        reads = features.registry.view(PRINCIPAL.get())
+        await reads.barrier()
+        pair = reads.catalog.keys.find(key)
+        revision = 0 if pair is None else pair.revision
+        is_expected = pair is None or request.cas_md5 == md5_of(pair)
+    if is_expected:
+        form = additions.get("type") or ""
+        flags = _FORMATS.index(form) if form in _FORMATS else 0
+        put = PutKey(key, request.content.encode(), flags, revision)
+        _, is_expected = await features.keys.put(put)
+    if not is_expected:
+        raise Rejected(
+            "The configuration has changed and no longer matches casMd5. Read it and publish again."
+        )
+
+
+async def remove(features: Features, config: ConfigId) -> None:
+    await features.keys.drop(DropKey(key_of(config, PRINCIPAL.get())))
+
+
+def _content(pair: Pair) -> str:
+    # Replace invalid UTF-8, because another API may have stored arbitrary bytes in the key.
+    return pair.value.decode(errors="replace")

@@ -1,0 +1,355 @@
+"""Sync instances to and from the EndpointSlices of one Kubernetes namespace, using lightkube.
+
+The Service NAME is the Waypost service NAMESPACE/NAME, or NAME with the option ``flat``.
+
+Each synced instance is written as a separate EndpointSlice, with its metadata in an annotation.
+Pods reach the instance through the Service with the same service name. The sync never creates or
+modifies that Service.
+
+The EndpointSlices of a Service are read together, because no single slice describes the Service. A
+slice omits the ports that its pods lack, and a dual-stack pod is in one slice per IP version. The
+EndpointSlice controller does not preserve the order of a Service's ports, so the order is ignored.
+
+Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
+"""
+
+# lightkube does not declare the key and value types of labels and annotations.
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# pyright: reportUnknownArgumentType=false
+
+import asyncio
+import ipaddress
+import re
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from lightkube import ApiError, AsyncClient, KubeConfig
+from lightkube.config.models import Cluster, User
+from lightkube.models.discovery_v1 import Endpoint, EndpointConditions, EndpointPort
+from lightkube.models.meta_v1 import ObjectMeta
+from lightkube.resources.discovery_v1 import EndpointSlice
+from msgspec.structs import replace
+
+from waypost._compat.sync.backend import SingleWrites
+from waypost._compat.sync.entries import (
+    ID_KEY,
+    MARK,
+    BackendEntry,
+    digest,
+    flat_meta,
+    read_instance,
+)
+from waypost._compat.sync.location import Location
+from waypost.errors import Invalid, Rejected
+from waypost.model import NO_PORT, Health
+
+LIST_EVERY_S: Final = 120.0
+"""How often to list all EndpointSlices again.
+
+A broken watch looks the same as a watch without events, so the sync cannot rely on the watch alone.
+"""
+_SERVICE: Final = "kubernetes.io/service-name"
+_MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
+_API_SERVER: Final = "kubernetes"
+_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_LABEL_CHARS_MAX: Final = 63
+"""The maximum length of a DNS label (RFC 1123)."""
+_AUXILIARY: Final = re.compile(
+    r"\b(metrics?|prom(etheus)?|exporter|monitoring|telemetry|health(z|check)?|admin|management"
+    r"|mgmt|actuator|jmx|stats|status|probes?|readiness|liveness|debug|pprof)\b"
+)
+"""The words that Helm charts commonly use in the name of a port that is not meant for consumers."""
+_WEB: Final = re.compile(r"(kubernetes\.io/)?(https?|http2|h2c|grpc|wss?)(-.*)?")
+"""An ``appProtocol`` or a port name that denotes HTTP or gRPC, with an optional Istio suffix."""
+
+
+class KubernetesBackend(SingleWrites):
+    def __init__(self, location: Location) -> None:
+        super().__init__(replace(location, path=location.path or "/default"))
+        self._namespace = self.location.path[1:]
+        if not _LABEL.fullmatch(self._namespace):
+            raise Invalid("The URL path must be a namespace, as in kubernetes:///default.")
+        if not location.addresses and location.options.keys() & {"token-file", "ca", "cert"}:
+            raise Invalid(
+                "Credentials require the address of the API server. Use kubernetes://HOST:PORT."
+            )
+        self._port_name = location.options.get("port", "")
+        self._prefix = "" if location.options.get("flat") == "true" else f"{self._namespace}/"
+        self._client: AsyncClient
+
+    def _config(self) -> KubeConfig:
+        addresses, options = self.location.addresses, self.location.options
+        if not addresses:
+            return KubeConfig.from_env()
+        ca, cert, key = (
+            str(Path(options[name]).absolute()) if name in options else None
+            for name in ("ca", "cert", "key")
+        )
+        server = f"https://{addresses[self.attempts % len(addresses)]}"
+        return KubeConfig.from_one(
+            cluster=Cluster(server=server, certificate_auth=ca),
+            user=User(token=self.location.token() or None, client_cert=cert, client_key=key),
+        )
+
+    async def follow(self) -> None:
+        config = self._config().get(self.location.options.get("context"))
+        self._client = AsyncClient(config, self._namespace, field_manager=MARK, trust_env=False)
+        try:
+            while True:
+                listing = self._client.list(EndpointSlice, chunk_size=500)
+                slices = {_name_of(each): each async for each in listing}
+                grouped: dict[str, list[EndpointSlice]] = {}
+                for each in slices.values():
+                    grouped.setdefault(_service_of(each), []).append(each)
+                self.unreadable.clear()
+                entries = {name: self._read(name, group) for name, group in grouped.items()}
+                self.show_all(entry for each in entries.values() for entry in each)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LIST_EVERY_S):
+                        await self._watch(slices, entries, listing.resourceVersion)
+        finally:
+            await self._client.close()
+
+    async def _watch(
+        self,
+        slices: dict[str, EndpointSlice],
+        entries: dict[str, list[BackendEntry]],
+        version: str | None,
+    ) -> None:
+        """Apply each change to ``slices`` (by slice name) and ``entries`` (by Service name)."""
+        async for kind, changed in self._client.watch(EndpointSlice, resource_version=version):
+            name = _name_of(changed)
+            before = slices.pop(name, changed)
+            self.unreadable.pop(name, None)
+            if kind != "DELETED":
+                slices[name] = changed
+            for service in {_service_of(before), _service_of(changed)}:
+                old = entries.pop(service, [])
+                group = [each for each in slices.values() if _service_of(each) == service]
+                if new := self._read(service, group):
+                    entries[service] = new
+                self.show(old, new)
+
+    def _read(self, service: str, slices: list[EndpointSlice]) -> list[BackendEntry]:
+        """Return the entries of one Service, with the ready entries last.
+
+        If an endpoint appears in several slices, the caller keeps the last entry, so a ready entry
+        takes precedence.
+        """
+        if service == _API_SERVER:
+            return []
+        entries: list[BackendEntry] = []
+        originals: list[EndpointSlice] = []
+        for each in slices:
+            with self.reading(_name_of(each)):
+                # Kubernetes does not check this label, which could select another namespace.
+                if not _LABEL.fullmatch(service):
+                    raise Invalid(f"The label {_SERVICE} is not a Service name. Correct it.")
+                if MARK in _meta_of(each):
+                    entries += self._copies_in(each)
+                elif each.endpoints:
+                    originals.append(each)
+        with self.reading(f"the Service {service}"):
+            if originals:
+                entries += _originals_in(self._prefix + service, originals, self._port_name)
+        return sorted(entries, key=lambda entry: entry.is_pickable)
+
+    def _copies_in(self, found: EndpointSlice) -> list[BackendEntry]:
+        ports = _ports_of(found)
+        if not ports:
+            raise Invalid("The EndpointSlice has no port. Delete the EndpointSlice.")
+        # A sync with a different ``port`` option may have written the slice. The main port is last.
+        port = ports.get("") or ports.get(self._port_name) or list(ports.values())[-1]
+        service = self._prefix + _service_of(found)
+        return [
+            replace(_entry_of(service, found, each, port), key=_name_of(found))
+            for each in found.endpoints or ()
+        ]
+
+    def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
+        instance = copy.instance
+        if not instance.service.startswith(self._prefix):
+            raise Invalid(
+                f"The service is outside the namespace {self._namespace}. Add --service "
+                f"'{self._prefix}*', or ?flat=true to sync the services without a namespace."
+            )
+        service = instance.service.removeprefix(self._prefix)
+        if service == _API_SERVER or not _LABEL.fullmatch(service):
+            raise Invalid("A Kubernetes Service name must be a DNS label other than 'kubernetes'.")
+        address = ipaddress.ip_address(instance.host)
+        if address.is_loopback or address.is_link_local or address.is_unspecified:
+            raise Invalid("Kubernetes does not accept loopback or link-local addresses.")
+        if instance.port == NO_PORT:
+            raise Invalid("An EndpointSlice requires a port. Register the instance with a port.")
+        ports = _labeled(instance.ports)
+        # Leave the main port unnamed if the instance uses the configured name for another port.
+        is_taken = ports.get(self._port_name, instance.port) != instance.port
+        main_name = "" if is_taken else self._port_name
+        ports.pop(main_name, None)
+        ports[main_name] = instance.port
+        meta = flat_meta(instance) | {ID_KEY: instance.id}
+        conditions = EndpointConditions(
+            ready=copy.is_pickable, terminating=copy.health == "draining"
+        )
+        return EndpointSlice(
+            metadata=ObjectMeta(
+                # Kubernetes does not allow changing the address type of an EndpointSlice. Include
+                # the IP version in the name, so that a change of version creates a new slice.
+                name=f"{service}-v{address.version}-{digest(instance.id)}",
+                labels={_SERVICE: service, _MANAGER: MARK},
+                annotations={MARK: msgspec.json.encode(meta).decode()},
+            ),
+            addressType=f"IPv{address.version}",
+            endpoints=[
+                Endpoint(
+                    addresses=[str(address)], conditions=conditions, zone=instance.zone or None
+                )
+            ],
+            ports=[EndpointPort(name=name, port=port) for name, port in ports.items()],
+        )
+
+    def stored(self, copy: BackendEntry) -> BackendEntry:
+        return self._copies_in(self._slice_of(copy))[0]
+
+    async def put(self, copy: BackendEntry) -> None:
+        with _refusals():
+            await self._client.apply(self._slice_of(copy), force=True)
+
+    async def delete(self, entry: BackendEntry) -> None:
+        with _refusals(accept=404):
+            await self._client.delete(EndpointSlice, entry.key)
+
+
+@contextmanager
+def _refusals(accept: int = 0) -> Generator[None]:
+    try:
+        yield
+    except ApiError as error:
+        if error.status.code not in (400, 403, 404, 413, 422):
+            raise
+        if error.status.code != accept:
+            raise Rejected(str(error)) from None
+
+
+def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> list[BackendEntry]:
+    """Return an entry for each pod of a Service. A pod without a main port has a ``problem``."""
+    offered = [port for each in slices for port in each.ports or () if port.port]
+    try:
+        names = _main_port_names(offered, wanted)
+        problem = f"The pod has no port {names[0]!r}. Check the Service's targetPort."
+    except Invalid as error:
+        names, problem = [], error.message
+
+    def main_port(found: EndpointSlice) -> int | None:
+        ports = _ports_of(found)
+        return next((ports[name] for name in names if name in ports), None)
+
+    entries: list[BackendEntry] = []
+    families: dict[str, str] = {}
+    # A pod can be in several slices. Prefer those with the main port, and among them IPv4.
+    for each in sorted(slices, key=lambda s: (main_port(s) is None, s.addressType != "IPv4")):
+        port = main_port(each)
+        for endpoint in each.endpoints or ():
+            pod = _pod_of(endpoint)
+            if port is None:
+                if pod not in families:
+                    entries.append(
+                        replace(_entry_of(service, each, endpoint, None), problem=problem)
+                    )
+            elif families.get(pod, each.addressType) == each.addressType:
+                entries.append(_entry_of(service, each, endpoint, port))
+            families.setdefault(pod, each.addressType)
+    return entries
+
+
+def _main_port_names(ports: Sequence[EndpointPort], wanted: str) -> list[str]:
+    """Return the name of the port that consumers call, or its names if it has several.
+
+    Raises:
+        Invalid: No port is suitable, or several ports are equally suitable.
+    """
+    if not ports:
+        raise Invalid("The Service has no port. Add a port to the Service.")
+    names = ", ".join(sorted({each.name or "(unnamed)" for each in ports}))
+    if wanted:
+        ports = (
+            [each for each in ports if each.name == wanted]
+            or [each for each in ports if each.appProtocol == wanted]
+            or [each for each in ports if not each.name]
+        )
+        if not ports:
+            raise Invalid(
+                f"None of the ports ({names}) has the name or appProtocol {wanted!r}. Rename a "
+                "port, or change ?port= in the URL."
+            )
+    # Each rule narrows the choice, unless no port satisfies the rule.
+    ports = [each for each in ports if not _AUXILIARY.search(each.name or "")] or ports
+    ports = [each for each in ports if each.protocol in (None, "TCP")] or ports
+    ports = [each for each in ports if each.name == "http"] or ports
+    ports = [each for each in ports if _WEB.fullmatch(each.appProtocol or each.name or "")] or ports
+    chosen = sorted({each.name or "" for each in ports})
+    if len(chosen) > 1 and len({each.port for each in ports}) > 1:
+        raise Invalid(
+            f"The main port is ambiguous ({names}). Name one port 'http', or add ?port=NAME to "
+            "the URL."
+        )
+    return chosen
+
+
+def _labeled(ports: dict[str, int]) -> dict[str, int]:
+    """Return the ports with names that Kubernetes accepts. A name that is already valid is kept."""
+    labeled = {name: port for name, port in ports.items() if _LABEL.fullmatch(name)}
+    for name in sorted(ports.keys() - labeled.keys()):
+        label = re.sub(r"[^a-z0-9]+", "-", name.lower())[:_LABEL_CHARS_MAX].strip("-")
+        if not label or labeled.setdefault(label, ports[name]) != ports[name]:
+            raise Invalid(
+                f"The port name {name!r} cannot be converted to a unique DNS label, which "
+                "Kubernetes requires. Rename the port."
+            )
+    return labeled
+
+
+def _entry_of(
+    service: str, found: EndpointSlice, endpoint: Endpoint, port: int | None
+) -> BackendEntry:
+    host = endpoint.addresses[0]
+    name = f"{host}:{port}" if port else host
+    instance = read_instance(service, name, host, port or NO_PORT, _meta_of(found))
+    ports = {name: number for name, number in _ports_of(found).items() if name}
+    instance = replace(instance, zone=endpoint.zone or "", ports=ports)
+    return BackendEntry(instance.id, instance, _health_of(endpoint.conditions))
+
+
+def _pod_of(endpoint: Endpoint) -> str:
+    """Return a key that is equal for all addresses of a pod, or the address if it is unknown."""
+    target = endpoint.targetRef
+    return (target and (target.uid or target.name)) or endpoint.hostname or endpoint.addresses[0]
+
+
+def _ports_of(found: EndpointSlice) -> dict[str, int]:
+    return {each.name or "": each.port for each in found.ports or () if each.port}
+
+
+def _meta_of(found: EndpointSlice) -> dict[str, str]:
+    annotations = (found.metadata or ObjectMeta()).annotations or {}
+    return msgspec.json.decode(annotations.get(MARK, "{}"), type=dict[str, str])
+
+
+def _service_of(found: EndpointSlice) -> str:
+    labels: dict[str, str] = (found.metadata or ObjectMeta()).labels or {}
+    return labels.get(_SERVICE, _API_SERVER)
+
+
+def _name_of(found: EndpointSlice) -> str:
+    return (found.metadata or ObjectMeta()).name or ""
+
+
+def _health_of(conditions: EndpointConditions | None) -> Health:
+    if conditions is None:
+        return "passing"
+    if conditions.terminating:
+        return "draining"
+    return "critical" if conditions.ready is False else "passing"

@@ -1,0 +1,406 @@
+"""Sync instances to and from one Nacos namespace.
+
+The backend polls the server, and converts names with the same code as Waypost's Nacos API.
+
+Synced instances are registered as ephemeral, because a Nacos service cannot mix ephemeral and
+persistent instances. The backend renews them by registering them again, because a heartbeat would
+also mark unhealthy instances as healthy.
+
+Sources: https://nacos.io/en/docs/v1/open-api/ and the v3 admin API, which is needed because Nacos
+3.2 removed the v1 API.
+"""
+
+import asyncio
+import itertools
+import re
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final, Generic, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._compat.nacos.instances import Host, health_of, host_of, instance_of, is_dubbo
+from waypost._compat.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
+from waypost._compat.sync.backend import for_each
+from waypost._compat.sync.entries import (
+    ID_KEY,
+    MARK,
+    BackendEntry,
+    address_of,
+    flat_meta,
+    read_tags,
+)
+from waypost._compat.sync.http_backend import HttpBackend, paced
+from waypost._compat.sync.location import Location
+from waypost._compat.sync.reconciler import SyncStep
+from waypost._net.host_port import join_host_port
+from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
+from waypost.model import NACOS_NAME_KEY, Record, dotted_name
+
+RENEW_S: Final = 30.0
+"""How often synced instances are registered again to keep them from expiring.
+
+Nacos removes a client's instances after three minutes of inactivity, regardless of the configured
+timeouts.
+"""
+NAMES_PER_PAGE: Final = 500
+"""The number of service names per list request. Large pages reduce the requests per poll."""
+META_CHARS_MAX: Final = 1_024
+"""Nacos's default limit for the total length of an instance's metadata keys and values."""
+_TIMEOUTS: Final = dict.fromkeys(
+    ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
+)
+_NO_SUCH_API: Final = (404, 410, 501)
+_V1: Final = "/v1/ns"
+_V3: Final = "/v3/admin/ns"
+_T = TypeVar("_T")
+
+
+class _Login(msgspec.Struct, frozen=True, rename="camel"):
+    access_token: str
+    token_ttl: float
+
+    __repr__ = repr_without("access_token")
+
+
+class _NamesV1(msgspec.Struct, frozen=True):
+    doms: list[str]
+
+
+class _HostsV1(msgspec.Struct, frozen=True):
+    hosts: list[Host]
+
+
+class _Named(msgspec.Struct, frozen=True, rename="camel"):
+    name: str
+    group_name: str
+
+
+class _Page(msgspec.Struct, frozen=True, rename="camel"):
+    page_items: list[_Named]
+
+
+class _Service(msgspec.Struct, frozen=True, rename="camel"):
+    cluster_map: dict[str, object] | None = None
+
+
+class _Registration(msgspec.Struct, frozen=True):
+    metadata: dict[str, str | None] | None = None
+
+
+class _Config(msgspec.Struct, frozen=True, rename="camel"):
+    data_id: str = ""
+    content: str | None = None
+
+
+class _Configs(msgspec.Struct, frozen=True, rename="camel"):
+    page_items: list[_Config]
+    pages_available: int = 1
+
+
+class _ResponseV3(msgspec.Struct, Generic[_T], frozen=True):
+    data: _T
+
+
+class NacosBackend(HttpBackend):
+    root = "/nacos"
+    lag_s = 10.0
+
+    def __init__(self, location: Location) -> None:
+        super().__init__(location)
+        location.login()
+        self._namespace = location.options.get("namespace") or PUBLIC
+        self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
+        self._api = _V1
+        self._owners: dict[str, NacosName] = {}
+        self._persistent: set[NacosName] = set()
+        self._writing = asyncio.Lock()
+        self._written_s: dict[tuple[str, str], float] = {}
+
+    async def watch(self) -> None:
+        self._log_in_at_s = 0.0
+        await self._log_in()
+        query = {"namespaceId": self._namespace, "pageNo": 1, "pageSize": 1}
+        response = await self.request(
+            "GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API
+        )
+        self._api = _V1 if response.is_success else _V3
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.keep_renewing(self._renew, RENEW_S))
+            while True:
+                await self._log_in()
+                await paced(self._read)
+
+    async def _log_in(self) -> None:
+        if time.monotonic() < self._log_in_at_s or not self.location.token():
+            return
+        form = dict(zip(("username", "password"), self.location.login(), strict=True))
+        for path in ("/v1/auth/users/login", "/v3/auth/user/login"):
+            response = await self.request("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
+            if response.is_success:
+                login = msgspec.json.decode(response.content, type=_Login)
+                self.headers["Authorization"] = f"Bearer {login.access_token}"
+                self._log_in_at_s = time.monotonic() + login.token_ttl / 2
+                return
+        raise Unauthenticated("The Nacos login failed. Check the USER:PASSWORD in the token file.")
+
+    async def _read(self) -> None:
+        entries: list[BackendEntry] = []
+        persistent: set[NacosName] = set()
+
+        async def read_service(name: NacosName) -> None:
+            try:
+                hosts = await self._hosts(name)
+            except (Rejected, msgspec.ValidationError) as error:
+                self.unreadable[name.grouped] = str(error)
+                entries.extend(known.get(name, ()))
+                return
+            self.unreadable.pop(name.grouped, None)
+            for host in hosts:
+                if not (host.ephemeral or _is_copy(host)):
+                    persistent.add(name)
+                with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
+                    entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
+
+        # Also query every service from the previous poll. If the service list changes between
+        # pages, a service can be missing from the list, and its instances would wrongly be treated
+        # as removed.
+        known: dict[NacosName, list[BackendEntry]] = {}
+        owners: dict[str, NacosName] = {}
+        for service, each in self.services.items():
+            for entry in each.values():
+                if found := name_of(entry.instance):
+                    known.setdefault(found, []).append(entry)
+                    owners[service] = found
+        names = set(known)
+        for group in self._groups:
+            for name in await self._names(group):
+                with self.reading(name):
+                    names.add(read_name(self._namespace, group, name))
+        # Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
+        # only in case, one of them maps to the normal Waypost name, and the others map to names
+        # that include a hash.
+        for found in sorted(names, key=lambda each: each.name, reverse=True):
+            owners.setdefault(found.plain, found)
+        self._owners = owners
+        await for_each(names, read_service)
+        self._persistent = persistent
+        # Entries are keyed by address, and ``show_all`` keeps the last entry for each key. Sort so
+        # that instances registered directly in Nacos take precedence, followed by healthy
+        # instances.
+        self.show_all(sorted(entries, key=lambda e: (not e.source, e.is_pickable, e.instance.id)))
+        recent_s = time.monotonic() - RENEW_S
+        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
+
+    async def _names(self, group: str) -> set[str]:
+        seen: set[_Named] = set()
+        query = {"namespaceId": self._namespace, "groupName": group, "pageSize": NAMES_PER_PAGE}
+        for number in itertools.count(1):
+            path = f"{self._api}/service/list"
+            body = (await self.request("GET", path, params=query | {"pageNo": number})).content
+            if self._api == _V1:
+                page = [
+                    _Named(name, group) for name in msgspec.json.decode(body, type=_NamesV1).doms
+                ]
+            else:
+                page = msgspec.json.decode(body, type=_ResponseV3[_Page]).data.page_items
+            is_last = len(page) < NAMES_PER_PAGE or seen.issuperset(page)
+            seen.update(page)
+            if is_last:
+                break
+        return {each.name for each in seen if each.group_name == group}
+
+    async def _hosts(self, name: NacosName) -> list[Host]:
+        if self._api == _V1:
+            response = await self.request("GET", f"{_V1}/instance/list", params=_query(name))
+            return msgspec.json.decode(response.content, type=_HostsV1).hosts
+        # Without a list of clusters, Nacos 3.0 to 3.2 returns only the default cluster
+        # (alibaba/nacos#14778). The statuses 400 and 404 mean that the service does not exist.
+        query = _query(name)
+        response = await self.request("GET", f"{_V3}/service", params=query, accept=(400, 404))
+        clusters = (
+            _decode(response.content, _Service, _V3).cluster_map if response.is_success else {}
+        )
+        query["clusterName"] = ",".join(clusters or ())
+        response = await self.request("GET", "/v3/client/ns/instance/list", params=query)
+        return _decode(response.content, list[Host], _V3)
+
+    def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
+        name = name_of(copy.instance)
+        if NACOS_NAME_KEY not in copy.instance.meta:
+            # The public namespace receives the services of every namespace.
+            if self._namespace == PUBLIC:
+                name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
+            name = self._owners.get(copy.instance.service, name)
+        if name is None or name.namespace != self._namespace or name.group not in self._groups:
+            raise Invalid("The service is outside the namespace and groups that this sync covers.")
+        instance, weight = copy.instance, copy.instance.weight
+        instance = replace(
+            instance,
+            meta=flat_meta(replace(instance, weight=None)) | _TIMEOUTS | {ID_KEY: instance.id},
+            zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
+            weight=weight and min(max(weight, 0.01), 10_000.0),
+        )
+        host = host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
+        # Nacos identifies an instance by its address, so omit the id if there is no room for it.
+        if host.metadata and _length(host.metadata) > META_CHARS_MAX:
+            del host.metadata[ID_KEY]
+        return name, host
+
+    def expected_refusal(self, copy: BackendEntry, /) -> str:
+        name, host = self._translate(copy)
+        if (length := _length(host.metadata or {})) > META_CHARS_MAX:
+            return (
+                f"The copy has {length:,} characters of metadata, but Nacos accepts "
+                f"{META_CHARS_MAX:,} by default. Shorten the metadata or raise the limit in Nacos."
+            )
+        if name in self._persistent:
+            return (
+                "Nacos rejects copies for a service that has persistent instances. Register those "
+                "instances as ephemeral."
+            )
+        return ""
+
+    async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
+        del namespace  # The consumers of this registry use the namespace in its URL.
+        try:
+            return await self._read_mapping(self._api)
+        except Rejected:
+            if self._api != _V1:
+                raise
+            # By default, Nacos 3.0 and 3.1 serve version 1 for naming, but not for searches.
+            return await self._read_mapping(_V3)
+
+    async def _read_mapping(self, api: str) -> dict[str, str]:
+        mapping: dict[str, str] = {}
+        if api == _V1:
+            tenant = "" if self._namespace == PUBLIC else self._namespace
+            path, scope = "/v1/cs/configs", {"tenant": tenant, "group": "mapping"}
+        else:
+            path = "/v3/admin/cs/config/list"
+            scope = {"namespaceId": self._namespace, "groupName": "mapping"}
+        query = scope | {"search": "accurate", "dataId": "", "pageSize": NAMES_PER_PAGE}
+        for number in itertools.count(1):
+            body = (await self.request("GET", path, params=query | {"pageNo": number})).content
+            page = _decode(body, _Configs, api)
+            for config in page.page_items:
+                content = config.content
+                if content is None:  # The v3 API lists configurations without their content.
+                    one = scope | {"dataId": config.data_id}
+                    response = await self.request("GET", "/v3/admin/cs/config", params=one)
+                    content = _decode(response.content, _Config, api).content
+                mapping[config.data_id] = content or ""
+            if number >= page.pages_available:
+                break
+        return mapping
+
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
+        # disabled instances from the sync, and may still return unhealthy instances to consumers.
+        # Do not write unhealthy Dubbo instances either, because Dubbo clients ignore the health
+        # flag.
+        if copy.health == "draining" or (is_dubbo(copy.instance.meta) and not copy.is_pickable):
+            return None
+        name, host = self._translate(copy)
+        return _entry_of(name, host, is_plain=self._owners.get(name.plain, name) == name)
+
+    async def write(self, steps: Sequence[SyncStep]) -> list[str]:
+        async with self._writing:
+            for step in steps:
+                self._written_s[step.entry.instance.service, step.entry.key] = time.monotonic()
+            return await super().write(steps)
+
+    async def _renew(self, entry: BackendEntry) -> None:
+        # Skip instances that were written recently. ``entry`` may predate that write, so
+        # registering ``entry`` again would revert the write.
+        async with self._writing:
+            if (entry.instance.service, entry.key) not in self._written_s:
+                await self.put(entry)
+
+    async def put(self, copy: BackendEntry) -> None:
+        name, host = self._translate(copy)
+        present = await self._hosts_at(name, host)
+        if not all(map(_is_copy, present)):
+            return
+        if await self._has_hidden_original(name, host, present):
+            raise Rejected(
+                f"Nacos has a disabled instance at {address_of(copy.instance)}. Deregister it, so "
+                "that the copy can use the address."
+            )
+        for other in present:
+            if other.cluster_name != host.cluster_name:
+                await self.request("DELETE", f"{self._api}/instance", params=_place(name, other))
+        metadata = msgspec.json.encode(host.metadata).decode()
+        form = {"weight": host.weight, "healthy": host.healthy, "metadata": metadata}
+        await self.request("POST", f"{self._api}/instance", data=_place(name, host) | form)
+
+    async def delete(self, entry: BackendEntry) -> None:
+        name, host = self._translate(entry)
+        present = await self._hosts_at(name, host)
+        if present and not any(map(_is_copy, present)):
+            return
+        if not await self._has_hidden_original(name, host, present):
+            await self.request("DELETE", f"{self._api}/instance", params=_place(name, host))
+
+    async def _has_hidden_original(self, name: NacosName, host: Host, listed: list[Host]) -> bool:
+        """Return True if a disabled original, which lists omit, has the identity of ``host``."""
+        if any(each.cluster_name == host.cluster_name for each in listed):
+            return False
+        # The status for a missing instance depends on the version of Nacos.
+        response = await self.request(
+            "GET",
+            f"{self._api}/instance",
+            params=_place(name, host),
+            accept=(400, 500, *_NO_SUCH_API),
+        )
+        return response.is_success and not _is_copy(
+            _decode(response.content, _Registration, self._api)
+        )
+
+    async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
+        """Fetch the Nacos instances that currently have the same IP address and port as ``host``.
+
+        A provider may have registered that address since the last poll, and the sync must not
+        overwrite the provider's registration.
+        """
+        return [
+            each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)
+        ]
+
+
+def _decode(body: bytes, kind: type[_T], api: str) -> _T:
+    if api != _V1:
+        body = bytes(msgspec.json.decode(body, type=_ResponseV3[msgspec.Raw]).data)
+    return msgspec.json.decode(body, type=kind)
+
+
+def _length(metadata: Mapping[str, str | None]) -> int:
+    """Count UTF-16 code units, as Java does."""
+    text = "".join(key + (value or "") for key, value in metadata.items())
+    return len(text.encode("utf-16-le")) // 2
+
+
+def _is_copy(host: Host | _Registration) -> bool:
+    return MARK in (host.metadata or {})
+
+
+def _query(name: NacosName) -> dict[str, object]:
+    return {"namespaceId": name.namespace, "groupName": name.group, "serviceName": name.name}
+
+
+def _place(name: NacosName, host: Host) -> dict[str, object]:
+    where = {"ip": host.ip, "port": host.port, "clusterName": host.cluster_name}
+    return {**_query(name), **where, "ephemeral": True}
+
+
+def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
+    # The HTTP API cannot write an instance id, so a copy with one would never equal its original.
+    host = replace(host, instance_id=None)
+    instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)
+    meta = dict(instance.meta)
+    if MARK in meta:
+        instance = replace(instance, id=meta.pop(ID_KEY, instance.id))
+        meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
+    instance = replace(instance, meta=meta, tags=read_tags(meta))
+    return BackendEntry(address_of(instance), instance, health_of(host)[0])

@@ -1,0 +1,264 @@
+"""Sync instances to and from Waypost, using the native protocol.
+
+The backend watches all services that its token may resolve, and writes in batches. The watch only
+returns the registry's own instances, not those of other sites.
+
+Synced instances have no lease, so they remain registered if the sync stops. They also have no
+health checks, so the registry never connects to them.
+"""
+
+import asyncio
+import os
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
+from waypost._compat.nacos.names import config_key
+from waypost._compat.sync.backend import TIMEOUT_S, Backend
+from waypost._compat.sync.entries import MARK, BackendEntry
+from waypost._compat.sync.location import Location
+from waypost._compat.sync.reconciler import SyncStep
+from waypost._connection_files import ADDRESS_VARIABLE
+from waypost._protocol.access.addresses import ADDRESS_DEFAULT, parse_addresses
+from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import (
+    ClientCommand,
+    Deregister,
+    Refused,
+    Register,
+    SetHealth,
+)
+from waypost._protocol.routing.offers import Offers
+from waypost._protocol.routing.rules import RoutingRule
+from waypost._server.registry.freshness import CUT_OFF_MS
+from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownInstance, UnknownService
+from waypost.model import (
+    Change,
+    InstanceId,
+    Query,
+    Record,
+    ServiceName,
+    is_lane,
+    validate_instance,
+)
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
+
+CONNECT_S: Final = 3.0
+"""The connection timeout. A short timeout lets the sync quickly try the next node."""
+CONFIRM_S: Final = 2.0
+"""How often the sync sends a linearizable read to check that the node still has a quorum.
+
+These reads are cheap, so a short interval is acceptable.
+"""
+_ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
+
+
+class WaypostBackend(Backend):
+    def __init__(self, location: Location) -> None:
+        addresses = tuple(map(str, _connection_string(location).addresses))
+        super().__init__(replace(location, addresses=addresses))
+        self.is_named = "name" in location.options
+        self._given = location
+        self._members: tuple[str, ...] = ()
+        self._connection: NodeConnection
+        self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
+        self._snapshot: list[Record] = []
+        self._rules: dict[ServiceName, RoutingRule] = {}
+        self._next_rules: dict[ServiceName, RoutingRule | None] = {}
+        """The rules that take effect with the next event of the watch."""
+        self._ranked: set[ServiceName] = set()
+        """The services in which the health of an instance depends on the other instances."""
+
+    async def follow(self) -> None:
+        registry = _connection_string(self._given)
+        addresses = parse_addresses(",".join((*map(str, registry.addresses), *self._members)))
+        address = addresses[self.attempts % len(addresses)]
+        connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
+        self._connection, self._members, self._snapshot = connection, connection.welcome.members, []
+        self._next_rules = {}
+        try:
+            await self._confirm_freshness()
+            if not self.is_named:
+                # Name the registry after its cluster id, which all of its nodes share. An in-memory
+                # registry gets a new cluster id on each start, so in that case keep the name that
+                # was derived from the URL.
+                status = wire.decode_status(await connection.request(wire.STATUS))
+                self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
+                self.is_named = True
+            connection.on_event = self._take
+            connection.on_going = lambda: connection.abort(
+                "The node asked its clients to reconnect to another node."
+            )
+            if connection.is_going_away:
+                connection.on_going()
+            # A watch request produces events but no response, so this future completes only if the
+            # watch fails.
+            request = wire.encode(wire.Watch("", partial=True, rule=True))
+            watch = connection.start_request(wire.WATCH, request)
+            try:
+                while not watch.done():
+                    await self._confirm_freshness()
+                    await asyncio.wait([watch], timeout=CONFIRM_S)
+                watch.result()
+            finally:
+                watch.cancel()
+        finally:
+            connection.abort("The sync closed the connection.")
+
+    async def _confirm_freshness(self) -> None:
+        """Raise an error if the connected node has no quorum.
+
+        The node's data may then be stale, and syncing from it could revert newer changes in the
+        target registry.
+        """
+        # Only the barrier matters, and a filter for this state never depends on a remote site.
+        request = wire.encode(wire.Resolve(MARK, Query("starting"), "linearizable"))
+        async with asyncio.timeout(TIMEOUT_S):
+            try:
+                await self._connection.request(wire.RESOLVE, request)
+            except Denied:  # The token covers only some services.
+                status = wire.decode_status(await self._connection.request(wire.STATUS))
+                # A node on a slow etcd has old data too, but it still accepts writes.
+                if status.age_ms > CUT_OFF_MS and not status.writable:
+                    raise Unavailable(
+                        f"Node {status.node} has lost quorum. Check 'waypost status'."
+                    ) from None
+
+    def _take(self, kind: int, watch_id: int, body: bytes) -> None:
+        if kind == wire.RULES:
+            self._next_rules |= wire.decode_rules(body)
+            return
+        if kind == wire.SNAPSHOT:
+            part = wire.decode_snapshot(body)
+            self._snapshot += part.records
+            if part.more:
+                return
+            self._records, self._rules, self._ranked = {}, {}, set()
+            for record in self._snapshot:
+                self._records.setdefault(record.instance.service, {})[record.instance.id] = record
+            self._snapshot = []
+            self._take_rules(())
+            self.show_all(
+                entry for name, ids in self._records.items() for entry in self._entries(name, ids)
+            )
+        elif kind == wire.CHANGES:
+            self._apply(wire.decode_changes(body).changes)
+        elif kind == wire.BOOKMARK:
+            self._apply(())
+        elif kind == wire.CONFIRM:
+            self._connection.send_frame(wire.SEEN, watch_id, body)
+
+    def _apply(self, changes: Iterable[Change]) -> None:
+        touched: dict[ServiceName, list[InstanceId]] = {}
+        for change in changes:
+            instance = change.record.instance
+            touched.setdefault(instance.service, []).append(instance.id)
+            records = self._records.setdefault(instance.service, {})
+            if change.kind == "down":
+                records.pop(instance.id, None)
+            else:
+                records[instance.id] = change.record
+        for name in self._take_rules(touched):
+            ids, shown = touched.get(name, []), self.services.get(name, {})
+            self.show([shown[each] for each in ids if each in shown], self._entries(name, ids))
+            if not self._records[name]:
+                del self._records[name]
+
+    def _take_rules(self, changed: Iterable[ServiceName]) -> list[ServiceName]:
+        """Store the rules of an event, and return the known services that the event concerns."""
+        rules, self._next_rules = dict.fromkeys(changed) | self._next_rules, {}
+        for name, rule in rules.items():
+            if rule is not None and self._records.get(name):
+                self._rules[name] = rule
+            else:
+                self._rules.pop(name, None)
+        return [name for name in rules if name in self._records]
+
+    def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
+        """Return the entries for the given ids, and for all others whose health may have changed.
+
+        Other registries have no suspect state and no splits. A spare is therefore copied as
+        critical.
+        """
+        everyone, rule = self._records[name], self._rules.get(name)
+        records = [everyone[each] for each in ids if each in everyone]
+        if rule or name in self._ranked or any(record.suspect for record in records):
+            records = list(everyone.values())
+            is_ranked = rule or any(record.suspect for record in records)
+            (self._ranked.add if is_ranked else self._ranked.discard)(name)
+        offers = Offers(rule, records)
+        return [
+            BackendEntry(
+                record.instance.id,
+                replace(record.instance, incarnation=0, node=""),
+                record.health,
+                is_spare=offers.of(record).role == "spare",
+            )
+            for record in records
+        ]
+
+    def stored(self, copy: BackendEntry) -> BackendEntry:
+        if is_lane(validate_instance(copy.instance).service):
+            raise Invalid("The name refers to a lane, and lanes are not synced.")
+        return copy
+
+    async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
+        prefix = config_key(namespace, "mapping", "")
+        request = wire.encode(wire.Inspect("keys", prefix=prefix))
+        async with asyncio.timeout(TIMEOUT_S):
+            body = wire.decode_bytes(await self._connection.request(wire.INSPECT, request))
+        texts = msgspec.json.decode(body, type=dict[str, str])
+        return {key.removeprefix(prefix): text for key, text in texts.items()}
+
+    async def write(self, steps: Sequence[SyncStep]) -> list[str]:
+        commands = [(at, each) for at, step in enumerate(steps) for each in _commands(step)]
+        body = wire.encode([command for _, command in commands])
+        try:
+            if len(body) > REQUEST_BYTES_MAX - 64 or len(commands) > COMMANDS_PER_WRITE_MAX:
+                raise Invalid("The instance exceeds the maximum request size.")
+            async with asyncio.timeout(TIMEOUT_S):
+                response = await self._connection.request(wire.WRITE, body) if steps else None
+        # The whole batch was rejected. Split it in half and retry, to isolate the invalid changes.
+        except (Denied, Invalid, Rejected) as error:
+            if len(steps) == 1:
+                return [error.message]
+            half = len(steps) // 2
+            return await self.write(steps[:half]) + await self.write(steps[half:])
+        refusals = [""] * len(steps)
+        outcomes = provider_wire.decode_outcomes(response).outcomes if response else []
+        for (at, _), outcome in zip(commands, outcomes, strict=True):
+            if isinstance(outcome, Refused) and outcome.code not in _ALREADY_GONE:
+                refusals[at] = outcome.message
+        return refusals
+
+
+def _commands(step: SyncStep) -> list[ClientCommand]:
+    instance, health = step.entry.instance, step.entry.health
+    if step.copy is None:
+        return [Deregister(instance.service, instance.id)]
+    why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
+    commands: list[ClientCommand] = [Register(instance, "", health, why)]
+    # Set the health explicitly, because a draining instance remains draining when it is registered
+    # again.
+    if step.action == "update":
+        commands.append(SetHealth(instance.service, instance.id, health, why))
+    return commands
+
+
+def _connection_string(location: Location) -> ConnectionString:
+    """Build the Waypost connection string for a registry URL.
+
+    The token file may contain either a token or a full connection string. Addresses in the URL take
+    precedence over addresses in the token file.
+    """
+    token, addresses = location.token(), ",".join(location.addresses)
+    if not token:
+        text = addresses or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
+    else:
+        text = token if "@" in token else f"{token}@{addresses or ADDRESS_DEFAULT}"
+    found = parse_connection_string(text)
+    return replace(found, addresses=parse_addresses(addresses)) if addresses else found

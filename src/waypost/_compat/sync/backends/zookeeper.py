@@ -1,0 +1,327 @@
+"""Sync instances to and from ZooKeeper, in the layout of Curator, Spring Cloud or Dubbo.
+
+    curator, spring   /services/SERVICE/ID              JSON (the payload field differs)
+    dubbo             /dubbo/INTERFACE/providers/URL    no data
+
+Clients of these frameworks send requests to every listed address, so only healthy instances are
+written. A Dubbo interface gets the service name that Dubbo would use in Nacos, so that consumers
+can find it through the Nacos API.
+
+Sources: Curator's ``JsonInstanceSerializer``, and Dubbo's ``ZookeeperRegistry`` and
+``NacosServiceName``.
+"""
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final
+from urllib.parse import quote_plus, unquote_plus
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._compat.nacos.names import NAME_KEYS, name_of, read_name
+from waypost._compat.sync.backend import NOT_A_COPY, TIMEOUT_S, SingleWrites, for_each
+from waypost._compat.sync.entries import (
+    ID_KEY,
+    UNREADABLE,
+    BackendEntry,
+    address_of,
+    digest,
+    flat_meta,
+    read_instance,
+    split_address,
+)
+from waypost._compat.sync.location import Location
+from waypost._net.host_names import lookup_allowance_s
+from waypost._protocol.schemes import declares_tls
+from waypost.errors import Invalid, Rejected, Unavailable
+from waypost.model import NO_PORT, Instance, dotted_name
+
+kazoo = import_module("kazoo.client")  # kazoo has no type annotations.
+errors = import_module("kazoo.exceptions")
+# Silence kazoo, which would otherwise log every connection attempt.
+logging.getLogger("kazoo").setLevel(logging.CRITICAL)
+
+CONNECT_S: Final = 5.0
+"""The connection timeout.
+
+The value is shorter than kazoo's default of 15 s, so that outages are reported sooner.
+"""
+NODE_BYTES_MAX: Final = 100_000
+"""The maximum combined size of a znode's path and data.
+
+ZooKeeper closes the connection if a request exceeds 1 MB, so this limit is well below that size.
+"""
+_SPRING_CLASS: Final = "org.springframework.cloud.zookeeper.discovery.ZookeeperInstance"
+_URI_PARTS: Final = [
+    {"value": part, "variable": part.isalpha()}
+    for part in ("scheme", "://", "address", ":", "port")
+]
+_SERVICE_KEY: Final = "waypost-service"
+"""The Dubbo URL parameter that stores the name of a service that is not a Dubbo interface."""
+_MAPPING: Final = "/dubbo/mapping"
+"""The znode whose children map each Dubbo interface to its applications."""
+_URL: Final = re.compile(r"([\w+-]+)://(?:[^/?]*@)?([^/?]+)/?([^?]*)\??(.*)", re.DOTALL)
+
+
+class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
+    address: str
+    port: int | None = None
+    ssl_port: int | None = None
+    enabled: bool = True
+    payload: dict[str, Any] | list[Any] | str | float | bool | None = None
+    waypost: dict[str, str] = {}
+    """The metadata of a synced instance.
+
+    The metadata is stored outside ``payload``, because Curator ignores unknown fields but rejects a
+    payload of an unknown class.
+    """
+
+
+class ZookeeperBackend(SingleWrites):
+    def __init__(self, location: Location) -> None:
+        layouts = ("curator", "spring", "dubbo")
+        self._layout = location.layout(*(layouts[::-1] if location.path == "/dubbo" else layouts))
+        self._is_dubbo = self._layout == "dubbo"
+        self._root = location.path or ("/dubbo" if self._is_dubbo else "/services")
+        super().__init__(replace(location, path=self._root))
+        location.login()
+        self._client: Any = None
+
+    async def follow(self) -> None:
+        location, token = self.location, self.location.token()
+        self._client = client = kazoo.KazooClient(
+            ",".join(location.addresses),
+            auth_data=[("digest", token)] if token else None,
+            use_ssl=location.has_tls,
+            check_hostname=location.has_tls,
+            ca=location.options.get("ca"),
+            certfile=location.options.get("cert"),
+            keyfile=location.options.get("key"),
+        )
+        try:
+            lookups_s = sum(lookup_allowance_s(host) for host, _ in client.hosts)
+            await asyncio.to_thread(client.start, CONNECT_S + lookups_s)
+            await self._watch()
+        finally:
+            await asyncio.to_thread(lambda: (client.stop(), client.close()))
+
+    async def _watch(self) -> None:
+        """Read all znodes, and then reread each changed znode until the connection is lost."""
+        loop, fired = asyncio.get_running_loop(), asyncio.Queue[str | None]()
+
+        def notify(event: object) -> None:
+            with suppress(RuntimeError):  # The event loop may already be closed.
+                loop.call_soon_threadsafe(fired.put_nowait, getattr(event, "path", None))
+
+        self._on_event = notify
+        self._client.add_listener(notify)
+        self._children: dict[str, set[str]] = {}
+        self._entries: dict[str, BackendEntry] = {}
+        await self._read(self._root)
+        self.show_all(self._entries.values())
+        while path := await fired.get():
+            await self._read(path)
+        raise Unavailable("The connection to ZooKeeper was lost.")
+
+    async def _read(self, path: str) -> None:
+        try:
+            await self._read_node(path)
+        # ZooKeeper ACLs apply per znode, so skip this znode and keep reading the others.
+        except Rejected as error:
+            if path == self._root:
+                raise
+            self._take(path, None)
+            self.unreadable[path] = error.message
+
+    async def _read_node(self, path: str) -> None:
+        depth = path.removeprefix(self._root).count("/")
+        if depth == 2 and not self._is_dubbo:
+            data = None
+            with suppress(errors.NoNodeError):
+                data = (await _call(self._client.get_async, path, self._on_event))[0] or b""
+            self._take(path, data)
+            return
+        names = await self._list(path)
+        suffix = "/providers" if self._is_dubbo and depth == 0 else ""
+        children = {f"{path}/{name}{suffix}" for name in names}
+        before = self._children.pop(path, set[str]())
+        if children:
+            self._children[path] = children
+        if depth == 2:
+            for child in (*(children - before), *(before - children)):
+                self._take(child, b"" if child in children else None)
+        # Read only the new children. The existing children are already being watched, so their
+        # deletion is detected separately.
+        else:
+            await for_each(children - self._entries.keys() - self._children.keys(), self._read)
+
+    async def _list(self, path: str) -> list[str]:
+        while True:
+            with suppress(errors.NoNodeError):
+                return list(await _call(self._client.get_children_async, path, self._on_event))
+            if not await _call(self._client.exists_async, path, self._on_event):
+                return []
+
+    def _take(self, path: str, data: bytes | None) -> None:
+        old = [self._entries.pop(path)] if path in self._entries else []
+        with self.reading(_shown(path)):
+            if data is not None:
+                self._entries[path] = self._entry_of(path, data)
+        if self.is_current:
+            self.show(old, [self._entries[path]] if path in self._entries else [])
+
+    def _entry_of(self, path: str, data: bytes) -> BackendEntry:
+        return _from_dubbo(path) if self._is_dubbo else _from_curator(path, data)
+
+    def _node_of(self, copy: BackendEntry) -> tuple[str, bytes]:
+        if self._is_dubbo:
+            parts, data = _to_dubbo(copy.instance), b""
+        else:
+            parts = [copy.written_service, copy.instance.id]
+            data = _to_curator(copy, is_for_spring=self._layout == "spring")
+        if "/" in parts[0] or not parts[0].strip("."):
+            raise Invalid("The service name is not a valid znode name.")
+        path = "/".join((self._root, *parts))
+        if len(path) + len(data) > NODE_BYTES_MAX:
+            raise Invalid(f"The znode would be larger than {NODE_BYTES_MAX} bytes.")
+        return path, data
+
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        return self._entry_of(*self._node_of(copy)) if copy.is_pickable else None
+
+    async def put(self, copy: BackendEntry) -> None:
+        path, data = self._node_of(copy)
+        try:
+            await _call(self._client.create_async, path, data, makepath=True)
+        except errors.NodeExistsError:
+            version = await self._version_of_copy(path, copy.source)
+            await _call(self._client.set_async, path, data, version)
+
+    async def delete(self, entry: BackendEntry) -> None:
+        with suppress(errors.NoNodeError):
+            version = await self._version_of_copy(entry.key, entry.source)
+            await _call(self._client.delete_async, entry.key, version)
+
+    async def _version_of_copy(self, path: str, source: str) -> int:
+        """Fetch a znode's version, or raise ``Rejected`` if it is not a copy from ``source``."""
+        data, stat = await _call(self._client.get_async, path)
+        with suppress(*UNREADABLE):
+            if self._entry_of(path, data or b"").source == source:
+                return int(stat.version)
+        raise Rejected(NOT_A_COPY)
+
+    async def dubbo_mapping(self, _namespace: str, /) -> dict[str, str]:
+        mapping: dict[str, str] = {}
+
+        async def read(interface: str) -> None:
+            with suppress(errors.NoNodeError):
+                data, _ = await _call(self._client.get_async, f"{_MAPPING}/{interface}")
+                mapping[interface] = (data or b"").decode(errors="replace")
+
+        with suppress(errors.NoNodeError):
+            await for_each(await _call(self._client.get_children_async, _MAPPING), read)
+        return mapping
+
+
+async def _call(method: Callable[..., Any], path: str, *more: object, **options: object) -> Any:
+    """Call an asynchronous kazoo method and await its result, which arrives on a kazoo thread."""
+    loop, is_done = asyncio.get_running_loop(), asyncio.Event()
+
+    def notify(_: object) -> None:
+        with suppress(RuntimeError):  # The event loop may already be closed.
+            loop.call_soon_threadsafe(is_done.set)
+
+    result = method(path, *more, **options)
+    result.rawlink(notify)
+    async with asyncio.timeout(TIMEOUT_S):
+        await is_done.wait()
+    try:
+        return result.get()
+    except (errors.NoAuthError, errors.BadArgumentsError, errors.NotEmptyError) as error:
+        raise Rejected(f"ZooKeeper returned {type(error).__name__} for {_shown(path)}.") from None
+
+
+def _shown(path: str) -> str:
+    """Return a znode path that is safe to log.
+
+    Dubbo URLs may contain credentials, so any URL in the path is replaced with a hash.
+    """
+    parent, providers, url = path.partition("/providers/")
+    return f"{parent}{providers}{url and digest(url)}"
+
+
+def _from_curator(path: str, data: bytes) -> BackendEntry:
+    found = msgspec.json.decode(data, type=_ServiceInstance)
+    payload = found.payload if isinstance(found.payload, dict) else {}
+    meta = msgspec.convert(payload.get("metadata", payload) or {}, dict[str, Any]) | found.waypost
+    meta.pop("@class", None)
+    is_up = meta.pop("instance_status", "UP") == "UP" and found.enabled
+    _, name, instance_id = path.rsplit("/", 2)
+    port = found.port or found.ssl_port or NO_PORT
+    instance = read_instance(name, instance_id, found.address, port, meta)
+    if found.ssl_port:
+        instance = replace(instance, ports=instance.ports | {"secure": found.ssl_port})
+    return BackendEntry(path, instance, "passing" if is_up else "draining", name)
+
+
+def _to_curator(copy: BackendEntry, *, is_for_spring: bool) -> bytes:
+    instance = copy.instance
+    names = {"name": copy.written_service, "id": instance.id}
+    meta = flat_meta(instance)
+    fields: dict[str, object] = {
+        **names,
+        "address": instance.host,
+        "port": instance.port,
+        "sslPort": instance.port if declares_tls(instance) else None,
+        "registrationTimeUTC": 0,
+        "serviceType": "PERMANENT",
+        "uriSpec": {"parts": _URI_PARTS},
+    }
+    if is_for_spring:
+        fields["payload"] = {"@class": _SPRING_CLASS, **names, "metadata": meta}
+    else:
+        fields |= {"payload": None, "waypost": meta}
+    return msgspec.json.encode(fields)
+
+
+def _from_dubbo(path: str) -> BackendEntry:
+    _, interface, _, url = map(unquote_plus, path.rsplit("/", 3))
+    found = _URL.fullmatch(url)
+    if found is None:
+        raise Invalid("The znode name is not a URL.")
+    protocol, address, location, query = found.groups()
+    # Do not URL-decode the individual parameters. Dubbo encodes the URL as a whole, and the code
+    # above has already decoded the URL.
+    meta = {key: value for key, _, value in (p.partition("=") for p in query.split("&")) if key}
+    service = meta.pop(_SERVICE_KEY, "")
+    if not service:
+        version, group = meta.get("version", ""), meta.get("group", "")
+        name = read_name(None, None, f"providers:{interface}:{version}:{group}")
+        service = name.hashed
+        meta |= {"protocol": protocol, "path": location, "category": "providers"}
+        meta |= name.meta_in(service)
+    instance = read_instance(service, f"{protocol}:{address}", *split_address(address), meta)
+    is_off = meta.get("enabled") == "false" or meta.get("disabled") == "true"
+    return BackendEntry(path, instance, "draining" if is_off else "passing")
+
+
+def _to_dubbo(instance: Instance) -> list[str]:
+    name = name_of(instance)
+    if name is not None and name.name.startswith("providers:"):
+        # The instance is a Dubbo provider, so write only its original parameters. In particular,
+        # omit the Nacos weight, which uses a different scale than Dubbo's weight.
+        interface = name.name.split(":")[1]
+        meta = {key: value for key, value in instance.meta.items() if key not in NAME_KEYS}
+    else:
+        interface = dotted_name(instance.shown_service)
+        meta = flat_meta(instance) | {_SERVICE_KEY: interface}
+    protocol, location = meta.pop("protocol", "http"), meta.pop("path", interface)
+    pairs = sorted((meta | {ID_KEY: instance.id}).items())
+    query = "&".join(f"{key}={value}".replace("&", "%26") for key, value in pairs)
+    url = f"{protocol}://{address_of(instance)}/{location}?{query}"
+    return [quote_plus(interface), "providers", quote_plus(url)]

@@ -1,0 +1,114 @@
+"""Send many GET requests on one connection using HTTP/1.1 pipelining.
+
+Syncing a Consul catalog with a thousand services takes a thousand requests after each change. With
+httpx, each request would cost a millisecond of CPU time. No maintained client library supports
+pipelining, so it is implemented here.
+
+Source: RFC 9112, section 9.3.2.
+"""
+
+import asyncio
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, cast
+
+import httpx2
+import msgspec
+
+from waypost._compat.sync.backend import TIMEOUT_S
+from waypost._net.host_names import lookup_allowance_s
+from waypost._net.http.h1_codec import ResponseReader
+from waypost.errors import Unavailable
+
+AHEAD_MAX: Final = 100
+"""The maximum number of requests per connection.
+
+Some proxies close a connection after 100 requests.
+"""
+_READ_BYTES: Final = 1 << 20
+"""The size of the read buffer. A large buffer lets one read return many responses."""
+_FEW_BYTES: Final = 16_384
+"""The read size below which the client pauses, so that more responses can accumulate."""
+_GATHER_S: Final = 0.02
+"""How long the client pauses after a small read. The pause is much shorter than the poll interval.
+"""
+
+
+class PipelinedResponse(msgspec.Struct):
+    status: int = 0
+    headers: dict[bytes, bytes] = {}
+    """The header values by lowercase name."""
+    body: bytearray = msgspec.field(default_factory=bytearray)
+
+
+async def get_each(
+    base: httpx2.URL,
+    tls: ssl.SSLContext,
+    headers: Mapping[str, str],
+    paths: Sequence[str],
+    take: Callable[[int, PipelinedResponse], None],
+) -> None:
+    """GET each path, and call ``take`` with the path's index and the response.
+
+    The paths must already be escaped and be relative to ``base``.
+    """
+    fields = {"Host": base.netloc.decode(), **headers}
+    ending = "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
+    root, has_tls, done = base.raw_path.decode(), base.scheme == "https", 0
+    while ahead := paths[done : done + AHEAD_MAX]:
+        async with asyncio.timeout(TIMEOUT_S + lookup_allowance_s(base.host)):
+            reader, writer = await asyncio.open_connection(
+                base.host,
+                base.port or (443 if has_tls else 80),
+                ssl=tls if has_tls else None,
+                limit=_READ_BYTES,
+            )
+        first, responses, response = done, ResponseReader(), PipelinedResponse()
+        for _ in ahead:
+            responses.expect(b"GET")
+        try:
+            writer.write(
+                "".join(f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead).encode()
+            )
+            while done < first + len(ahead) and (data := await _read(reader)):
+                for part in responses.read(data):
+                    if part.head is not None:
+                        response = PipelinedResponse(part.head.status, part.head.by_name)
+                    response.body += part.data
+                    if part.is_last:
+                        take(done, response)
+                        done += 1
+                if responses.error:
+                    raise Unavailable(
+                        f"The server's response is not valid HTTP/1.1 ({responses.error}). Check "
+                        "the address and its scheme."
+                    )
+                if len(data) < _FEW_BYTES and done < first + len(ahead):
+                    await _let_responses_gather(writer)
+        finally:
+            writer.transport.abort()
+            responses.close()
+        if done == first:
+            raise Unavailable("The server closed the connection without a response.")
+
+
+async def _read(reader: asyncio.StreamReader) -> bytes:
+    # If the server closes the connection before it has read all requests, the connection is reset.
+    # Treat a reset as the end of the stream.
+    with suppress(ConnectionResetError):
+        async with asyncio.timeout(TIMEOUT_S):
+            return await reader.read(_READ_BYTES)
+    return b""
+
+
+async def _let_responses_gather(writer: asyncio.StreamWriter) -> None:
+    """Pause reading briefly, so that the next read returns several responses.
+
+    Waking up the event loop for each small response would cost more CPU time than parsing the
+    response.
+    """
+    transport = cast("asyncio.Transport", writer.transport)
+    transport.pause_reading()
+    await asyncio.sleep(_GATHER_S)
+    transport.resume_reading()

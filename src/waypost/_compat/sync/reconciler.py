@@ -1,0 +1,468 @@
+"""Compute the writes that give the target registry a copy of each instance in the source.
+
+The reconciler compares the current state of both registries instead of replaying events, so a
+missed event does no harm. It does not read the clock or perform I/O.
+
+Invariants:
+
+- The reconciler only modifies instances that were synced from its own source registry.
+- It never syncs an instance to a registry that the instance has already passed through.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal, Protocol
+
+import msgspec
+
+from waypost._compat.sync.disappearances import DOUBT_S, Disappearances
+from waypost._compat.sync.entries import (
+    UNREADABLE,
+    BackendEntry,
+    Entries,
+    Services,
+    address_of,
+    copy_of,
+)
+from waypost.errors import Invalid
+from waypost.model import ServiceName
+
+RETRY_S: Final = 10.0
+"""The delay before retrying a rejected write.
+
+Most rejections are permanent, so retrying sooner would rarely help.
+"""
+LOST_WRITES_MIN: Final = 2
+"""The number of consecutive writes without effect after which an instance is reported.
+
+A single write may only appear to be lost, because the target registry was slow to show it.
+"""
+LOST_RETRY_S: Final = 300.0
+"""The delay before repeating a write that was reported to have no effect.
+
+The usual cause is an operator's override, which can last for days. A change to the original or to
+the copy ends the delay.
+"""
+FORMER_SPELLINGS_MAX: Final = 1_024
+"""The number of services without instances whose spelling is retained.
+
+It is enough for the services that restart together, and uses about 200 KB.
+"""
+_FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
+
+
+class BackendView(Protocol):
+    """The last known state of a registry."""
+
+    name: str
+    backend_type: str
+    services: Services
+    lag_s: float
+    """The maximum time for a write to become visible in ``services``, in seconds."""
+
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        """Return the entry that the registry would return after ``copy`` is written.
+
+        Returns:
+            The entry, or None if the registry omits instances with this health status.
+
+        Raises:
+            Invalid: The registry cannot store the copy.
+        """
+        ...
+
+
+class SyncStep(msgspec.Struct, frozen=True, gc=False):
+    """A difference between the source and target registries, and the action that resolves it."""
+
+    action: Literal["add", "update", "remove", "hold", "skip"]
+    entry: BackendEntry
+    """The entry that the target registry currently stores, or will store after the write."""
+    why: str
+    copy: BackendEntry | None = None
+    """The entry to write to the target registry. Only ``add`` and ``update`` steps have one."""
+
+    def __str__(self) -> str:
+        instance = self.entry.instance
+        return f"{self.action} {instance.service} at {address_of(instance)}: {self.why}"
+
+
+class _Prepared(msgspec.Struct, frozen=True, gc=False):
+    """A source entry converted to the target's format.
+
+    The result is cached until the entry changes.
+    """
+
+    original: BackendEntry
+    copy: BackendEntry
+    stored: BackendEntry | None
+    refusal: str = ""
+
+
+class _Written(msgspec.Struct, frozen=True, gc=False):
+    """A recent write that the target registry has rejected or does not report yet."""
+
+    step: SyncStep
+    until_s: float
+    refusal: str
+    stuck: BackendEntry | None = None
+    """The copy that earlier writes have failed to update, if there is one."""
+
+    @property
+    def entry(self) -> BackendEntry | None:
+        """The entry that the target registry should report, or None after a removal."""
+        return self.step.entry if self.step.copy else None
+
+
+class _Gone(msgspec.Struct, gc=False):
+    """The removal timer for a synced instance that no longer exists in the source registry."""
+
+    since_s: float
+    wait_s: float
+
+
+class _ServiceState(msgspec.Struct):
+    """The reconciler's state for one service. All dictionaries are indexed by entry key."""
+
+    prepared: dict[str, _Prepared] = {}
+    unusable: list[BackendEntry] = []
+    """The source entries that have a ``problem``. Their copies are removed like missing instances.
+    """
+    written: dict[str, _Written] = {}
+    lost: dict[str, int] = {}
+    """The number of consecutive writes that the target registry accepted but never showed."""
+    gone: dict[str, _Gone] = {}
+    copies: Entries = {}
+    """The entries in the target registry that were synced from the source registry."""
+    others: Entries = {}
+    """The entries in the target registry that were not synced from the source registry."""
+    others_before: int | None = None
+    """The smallest size of ``others`` since the service last gained an instance in the source.
+
+    If ``others`` has grown beyond this size, the additional instances may have migrated from the
+    source to the target.
+    """
+    prepared_before: int = 0
+    """The number of instances in the source registry right after an instance was last added."""
+
+    @property
+    def arrivals(self) -> int:
+        return max(0, len(self.others) - (self.others_before or 0))
+
+
+class Reconciler:
+    """Computes the writes that bring a target registry in line with a source registry."""
+
+    def __init__(self, source: BackendView, target: BackendView, hold_s: float) -> None:
+        self._source, self._target, self._hold_s = source, target, hold_s
+        self._services: dict[ServiceName, _ServiceState] = {}
+        self._spellings: dict[ServiceName, str] = {}
+        """The target registry's spelling of each service name."""
+        self._former_spellings: dict[ServiceName, str] = {}
+        """The spellings of services without instances, oldest first.
+
+        They are retained because consumers still look such a service up by the same name.
+        """
+        self._waiting: set[ServiceName] = set()
+        self._outdated: set[ServiceName] = set()
+        """The services that must be compared again because the target just rejected an update."""
+        self._disappearances = Disappearances()
+        self._is_first, self._source_was_away = True, False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a retry, a write confirmation or a delayed deletion is pending."""
+        return bool(self._waiting)
+
+    def steps(
+        self, changed: Iterable[ServiceName], now_s: float
+    ) -> dict[ServiceName, list[SyncStep]]:
+        """Return the sync actions for changed services. The first call must list all services."""
+        return dict(filter(None, self.steps_by_service(changed, now_s)))
+
+    def steps_by_service(
+        self, changed: Iterable[ServiceName], now_s: float
+    ) -> Iterator[tuple[ServiceName, list[SyncStep]] | None]:
+        """Yield the sync actions one service at a time, so that the caller can pause in between.
+
+        This generator first reads all changed services, and yields None after each service. Only
+        then does it compare them, because the decision to delete an instance depends on how many
+        instances have disappeared in total.
+        """
+        names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
+        names, self._outdated = names | self._outdated, set()
+        for name in names:
+            self._read(name, now_s)
+            yield None
+        wait_s = self._wait_of_deletions(now_s)
+        # Many instances have disappeared together. Deletions that are already pending probably have
+        # the same cause, so extend their delay too.
+        if wait_s > DOUBT_S:
+            for name in self._waiting:
+                for gone in self._services[name].gone.values():
+                    if gone.wait_s < wait_s:
+                        gone.wait_s = wait_s
+                        names.add(name)
+        for name in sorted(names):
+            service = self._services[name]
+            steps = [
+                _unless_refused(step, service) for step in self._compare(service, wait_s, now_s)
+            ]
+            steps += _lost_writes(steps, service)
+            self._waiting.discard(name)
+            if service.written or service.gone:
+                self._waiting.add(name)
+            elif not (service.prepared or service.copies or service.others):
+                self._forget(name)
+            yield name, steps
+
+    def _forget(self, name: ServiceName) -> None:
+        del self._services[name]
+        if name in self._spellings:
+            self._former_spellings[name] = self._spellings.pop(name)
+            if len(self._former_spellings) > FORMER_SPELLINGS_MAX:
+                del self._former_spellings[next(iter(self._former_spellings))]
+
+    def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
+        """Record the result of a write, so that the same write is not repeated immediately."""
+        name, key = step.entry.instance.service, step.entry.key
+        service = self._services[name]
+        written = _Written(step, now_s + (RETRY_S if refusal else self._target.lag_s), refusal)
+        if step.action == "update" and not refusal and service.lost.get(key, 0) >= LOST_WRITES_MIN:
+            present = self._target.services.get(name, {}).get(key)
+            if present is not None:
+                written = _Written(step, now_s + LOST_RETRY_S, "", present)
+        service.written[key] = written
+        self._waiting.add(name)
+        if refusal and step.action == "update":
+            self._outdated.add(name)
+
+    def note_outage(self, *, of_source: bool) -> None:
+        """Discard the pending writes and the instance counts after a registry was unreachable.
+
+        The registry may have lost its data. Comparing against the old counts could then wrongly
+        suggest that instances had migrated from the source to the target.
+        """
+        self._source_was_away = of_source
+        for service in self._services.values():
+            service.written.clear()
+            service.lost.clear()
+            service.others_before = None
+
+    def _is_due(self, name: ServiceName, now_s: float) -> bool:
+        service = self._services[name]
+        ends = [each.until_s for each in service.written.values()]
+        ends += [each.since_s + each.wait_s for each in service.gone.values()]
+        return min(ends, default=now_s) <= now_s
+
+    def _read(self, name: ServiceName, now_s: float) -> None:
+        service = self._services.setdefault(name, _ServiceState())
+        service.copies, service.others = {}, {}
+        for key, entry in self._target.services.get(name, {}).items():
+            is_ours = entry.source == self._source.name
+            (service.copies if is_ours else service.others)[key] = entry
+        spelling = self._spelling(name, service)
+        before, service.prepared, service.unusable = service.prepared, {}, []
+        for key, entry in self._source.services.get(name, {}).items():
+            known = before.get(key)
+            if entry.problem:
+                service.unusable.append(entry)
+            elif known is not None and known.original == entry and known.copy.spelling == spelling:
+                service.prepared[key] = known
+            elif self._target.name not in entry.path:
+                service.prepared[key] = self._prepare(entry, spelling)
+        if len(service.prepared) > len(before) or service.others_before is None:
+            service.others_before = len(service.others)
+            service.prepared_before = len(service.prepared)
+        service.others_before = min(service.others_before, len(service.others))
+        for key, written in list(service.written.items()):
+            if service.copies.get(key) == written.entry or key in service.others:
+                del service.written[key]
+                service.lost.pop(key, None)
+            elif written.until_s <= now_s or written.stuck not in (None, service.copies.get(key)):
+                del service.written[key]
+                service.lost[key] = 0 if written.refusal else service.lost.get(key, 0) + 1
+            elif written.refusal:
+                continue
+            elif written.entry is None:
+                del service.copies[key]
+            else:
+                service.copies[key] = written.entry
+
+    def _spelling(self, name: ServiceName, service: _ServiceState) -> str:
+        """Return the spelling of the service name that consumers use in the target registry.
+
+        Some registries treat ``orderService`` and ``orderservice`` as different services. The
+        spelling is taken from the instances that are registered directly in the target. If there
+        are none, it is taken from the instances that were synced earlier.
+        """
+        if name in self._former_spellings:
+            self._spellings[name] = self._former_spellings.pop(name)
+        known = self._spellings.get(name, "")
+        own = {entry.spelling for entry in service.others.values() if not entry.source}
+        seen = own or {known or entry.spelling for entry in service.copies.values()}
+        if known not in seen and (known := min(seen, default=known)):
+            self._spellings[name] = known
+        return known
+
+    def _prepare(self, entry: BackendEntry, spelling: str) -> _Prepared:
+        copy, backend_type = copy_of(entry, self._source.name, spelling), self._target.backend_type
+        try:
+            for name in entry.path:
+                if backend_type != self._source.backend_type and name.startswith(
+                    f"{backend_type}-"
+                ):
+                    raise Invalid(
+                        f"The instance came from {name}, which may be this registry at another "
+                        f"address. If so, add ?name={name} to the registry's URL."
+                    )
+            stored = self._target.stored(copy)
+            if stored is not None and stored.instance.service != copy.instance.service:
+                raise Invalid(f"The {backend_type} backend cannot store this service name.")
+            # Reject the instance if the backend would drop the sync marker from the metadata.
+            # Without the marker, the sync could not recognize the instance later.
+            if stored is not None and stored.path != copy.path:
+                raise Invalid(f"The {backend_type} backend cannot store this instance's metadata.")
+        except UNREADABLE as error:
+            return _Prepared(entry, copy, None, str(error))
+        return _Prepared(entry, copy, stored)
+
+    def _wait_of_deletions(self, now_s: float) -> float:
+        services, counts = self._services.values(), self._disappearances
+        moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
+        was_away, self._source_was_away = self._source_was_away, False
+        # On the first run, there is no earlier count of source instances to compare with. Use the
+        # number of instances that a previous sync wrote to the target. That sync may have been
+        # delaying their removal after an outage of the source, so assume that there was one.
+        if self._is_first:
+            self._is_first, was_away = False, True
+            counts.note(sum(len(each.copies) for each in services), moved, now_s)
+        counts.note(sum(len(each.prepared) for each in services), moved, now_s)
+        if counts.is_mass(now_s, after_outage=was_away):
+            return self._hold_s
+        return min(self._hold_s, DOUBT_S) if counts.is_in_doubt(now_s) else 0.0
+
+    def _compare(self, service: _ServiceState, wait_s: float, now_s: float) -> Iterator[SyncStep]:
+        source, wanted = self._source.name, _wanted(service)
+        yield from _skipped(service)
+        for key, (stored, copy) in wanted.items():
+            present = service.copies.get(key)
+            if present is None:
+                yield SyncStep("add", stored, f"it exists only in {source}", copy)
+            elif present != stored:
+                yield SyncStep("update", stored, _what_differs(present, stored), copy)
+        before, service.gone = service.gone, {}
+        unwanted = sorted(service.copies.keys() - wanted.keys())
+        ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
+        if service.arrivals >= len(unwanted):
+            # At least as many instances were registered directly in the target as are being
+            # removed, so the service has probably migrated to the target. Remove the old addresses
+            # without delay.
+            wait_s = 0.0
+        for key in unwanted:
+            entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
+            if entry.instance.id in ids:
+                yield SyncStep("remove", entry, f"it changed in {source} or is unhealthy")
+            elif gone.since_s + gone.wait_s <= now_s:
+                yield SyncStep("remove", entry, f"it no longer exists in {source}")
+            else:
+                service.gone[key] = gone
+                if gone.wait_s == self._hold_s:
+                    yield SyncStep(
+                        "hold", entry, f"most instances in {source} disappeared suddenly"
+                    )
+
+
+def _skipped(service: _ServiceState) -> Iterator[SyncStep]:
+    """Yield a ``skip`` step for each source instance that the sync does not attempt to write."""
+    for entry in service.unusable:
+        yield SyncStep("skip", entry, entry.problem)
+    for each in service.prepared.values():
+        if each.refusal:
+            yield SyncStep("skip", each.copy, each.refusal)
+        elif each.stored and (other := service.others.get(each.stored.key)):
+            # An entry with the same address makes the copy unnecessary, so nothing is missing.
+            address = address_of(other.instance)
+            if address != address_of(each.stored.instance):
+                why = f"The copy would replace the instance at {address}. Change one of the ids."
+                yield SyncStep("skip", each.copy, why)
+
+
+def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntry]]:
+    """Return the synced instances that the target registry should contain, by key.
+
+    Each value is a pair of the entry as the target would report it and the entry to write.
+    """
+    # If several syncs form a ring, the same instance can reach the target by two routes. Keep only
+    # the entry that passed through fewer registries.
+    rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
+    for entry in service.others.values() if service.prepared else ():
+        if path := entry.path:
+            rivals.setdefault((path[0], address_of(entry.instance)), []).append((len(path), path))
+    wanted: dict[str, tuple[BackendEntry, BackendEntry]] = {}
+    for each in service.prepared.values():
+        stored, copy = each.stored, each.copy
+        if stored is None or stored.key in service.others:
+            continue
+        if rivals:
+            path = copy.path
+            paths = rivals.get((path[0], address_of(copy.instance)))
+            if paths and min(paths) < (len(path), path):
+                continue
+        # A registry without instance ids can store only one instance per address, so keys can
+        # collide. Prefer a healthy instance in that case.
+        if stored.key not in wanted or _rank(copy) > _rank(wanted[stored.key][1]):
+            wanted[stored.key] = stored, copy
+    return wanted
+
+
+def _rank(copy: BackendEntry) -> tuple[bool, str]:
+    return copy.is_pickable, copy.key
+
+
+def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
+    written = service.written.get(step.entry.key)
+    if written and written.refusal and written.entry in (None, step.copy and step.entry):
+        present = service.copies.get(step.entry.key)
+        if written.entry and present and _called_at(present) not in ("", _called_at(step.entry)):
+            return SyncStep("remove", present, f"the update was rejected: {written.refusal}")
+        return SyncStep("skip", step.entry, written.refusal)
+    return step
+
+
+def _lost_writes(steps: list[SyncStep], service: _ServiceState) -> list[SyncStep]:
+    """Return a ``skip`` step for each write that repeatedly has no effect.
+
+    The steps only report the problem. The writes themselves are still retried.
+    """
+    if not service.lost:
+        return []
+    pending = [each.step for each in service.written.values() if not each.refusal]
+    writes = {step.entry.key: step for step in pending + steps if step.action != "skip"}
+    service.lost = {key: count for key, count in service.lost.items() if key in writes}
+    return [
+        SyncStep(
+            "skip",
+            step.entry,
+            f"The registry accepts the request to {step.action} the copy, but the request has no "
+            f"effect ({step.why}). Check whether an operator has disabled or overridden "
+            f"{address_of(step.entry.instance)} there.",
+        )
+        for key, step in writes.items()
+        if service.lost.get(key, 0) >= LOST_WRITES_MIN
+    ]
+
+
+def _called_at(entry: BackendEntry) -> str:
+    return address_of(entry.instance) if entry.is_pickable else ""
+
+
+def _what_differs(present: BackendEntry, wanted: BackendEntry) -> str:
+    old, new = present.instance, wanted.instance
+    pairs: list[tuple[str, object, object]] = [("health", present.health, wanted.health)]
+    pairs += [(name, getattr(old, name), getattr(new, name)) for name in _FIELDS]
+    pairs += [(f"meta {key}", old.meta.get(key), new.meta.get(key)) for key in old.meta | new.meta]
+    return "; ".join(
+        f"{name} is {has!r} and should be {should!r}"
+        for name, has, should in pairs
+        if has != should
+    )

@@ -1,0 +1,284 @@
+"""Count Envoy's attempts and calls from the entries of its access log service (ALS).
+
+The router's ``upstream_log`` has an entry for each attempt, so a retry hides no failure. It also
+has periodic entries for open attempts, which reveal an instance that hangs. The connection
+manager's ``access_log`` has an entry for each call.
+
+An attempt's entry does not say why Envoy stopped waiting. The attempt counts as canceled, unless
+the entry of a call to the same instance reports a timeout.
+
+Envoy does not read WebSocket frames, and logs the same flag for a normal close and for a dropped
+connection. A drop is certain only if the instance has sent nothing, not even a close frame.
+
+See Envoy's ``als.proto`` and ``accesslog.proto``.
+"""
+
+from collections import Counter
+from collections.abc import Generator, Iterator
+from time import monotonic
+from typing import Any, Final, TypeVar
+
+import grpc
+
+from waypost._compat.xds.names import MARKED_SUFFIX, ROUTE_PREFIX
+from waypost._compat.xds.report_reader import (
+    CHARS_PER_ENTRY,
+    STEP_COST,
+    AddressesOf,
+    ReportReader,
+)
+from waypost._compat.xds.schema import parse
+from waypost._net.host_port import join_host_port
+from waypost._protocol.reports.statuses import (
+    CANCELED,
+    CONNECT,
+    FAILURES,
+    RESET,
+    TIMEOUT,
+    UNKNOWN,
+    status_of_http,
+)
+from waypost._protocol.reports.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
+from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
+from waypost._server.runtime.chunking import Steps
+from waypost.model import InstanceId, ServiceName, is_lane
+
+_DOWNSTREAM_END, _UPSTREAM_PERIODIC, _UPSTREAM_END = 6, 8, 9
+"""The values of ``AccessLogType`` for a call, an open attempt and a finished attempt."""
+_NO_INSTANCE, _REFUSED = "no_instance", "refused"
+"""The causes of a call that Envoy has failed without an attempt."""
+_CAUSES: Final = {
+    "no_healthy_upstream": _NO_INSTANCE,
+    "no_cluster_found": _NO_INSTANCE,
+    "upstream_overflow": _REFUSED,
+    "upstream_connection_failure": CONNECT,
+    "upstream_request_timeout": TIMEOUT,
+    "stream_idle_timeout": TIMEOUT,
+    "upstream_max_stream_duration_reached": TIMEOUT,
+    "duration_timeout": TIMEOUT,
+    "upstream_remote_reset": RESET,
+    "upstream_connection_termination": RESET,
+    "upstream_protocol_error": RESET,
+    "local_reset": RESET,
+    "downstream_connection_termination": CANCELED,
+    "downstream_remote_reset": CANCELED,
+    "downstream_protocol_error": CANCELED,
+}
+"""The cause that each response flag stands for. The first flag that is set applies."""
+_GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.StatusCode} | {b"0": ""}
+_HEADERS_MAX: Final = 16
+"""How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one."""
+OVERDUE_MAX: Final = 256
+"""The number of overdue attempts that a stream remembers. Further ones count in every period."""
+STREAMS_MAX: Final = 2_048
+"""The number of open streams that are remembered, in 200 KB. Further ones count when they end."""
+_UPGRADED: Final = 101
+_LOOKUP_COST: Final = 4
+"""The number of entries that take as long to read as finding the instance at an address."""
+_BUFFERED_MS: Final = 2_000
+"""The age that an entry can have on arrival. By default, Envoy sends its buffer every second."""
+
+_T = TypeVar("_T")
+_Target = tuple[ServiceName, InstanceId, str, bool]
+"""A service, an instance, its version, and whether the call was marked with a lane."""
+
+
+class AccessLogs(ReportReader):
+    """The access logs of one of Envoy's worker threads."""
+
+    source = "envoy"
+
+    def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
+        super().__init__(addresses_of, namespace)
+        self._abandoned = Counter[tuple[_Target, str, int]]()
+        """The attempts that Envoy did not wait for, with their status and bucket."""
+        self._timeouts = Counter[_Target]()
+        self._overdue: dict[int, None] = {}
+        self._served: dict[int, float] = {}
+        """The open streams that have been counted, ordered by the time of their latest entry."""
+
+    @property
+    def size(self) -> int:
+        """The number of counters that the next reports will be built from."""
+        return super().size + len(self._abandoned) + len(self._timeouts)
+
+    def read(self, data: bytes) -> Iterator[int]:
+        """Count the entries of a ``StreamAccessLogsMessage``."""
+        message = parse("envoy.service.accesslog.v3.StreamAccessLogsMessage", data)
+        self._identify(message.identifier)
+        cost = 0
+        targets: dict[tuple[str, bytes, bool], _Target | None] = {}
+        for entry in message.http_logs.log_entry:
+            common = entry.common_properties
+            is_marked = common.route_name.endswith(MARKED_SUFFIX)
+            key = common.upstream_cluster, common.upstream_remote_address, is_marked
+            if key not in targets:
+                targets[key] = yield from _uncharged(self._find(*key))
+                cost += _LOOKUP_COST + len(key[0]) // CHARS_PER_ENTRY
+            kind, target = common.access_log_type, targets[key]
+            if kind == _DOWNSTREAM_END:
+                self._count_call(target, common, entry.response)
+                if target is None:
+                    cost += _LOOKUP_COST + len(common.route_name) // CHARS_PER_ENTRY
+            elif target is not None and target[1]:
+                if kind == _UPSTREAM_END:
+                    self._count_attempt(target, common, entry.response)
+                elif kind == _UPSTREAM_PERIODIC and entry.response.response_code.value:
+                    self._count_open_stream(target, common, entry.response)
+                elif kind == _UPSTREAM_PERIODIC:
+                    self._count_overdue(target, hash(common.start_time))
+            if (cost := cost + 1) >= STEP_COST:
+                yield cost
+                cost = 0
+        yield cost
+
+    def _find(self, cluster: str, encoded_address: bytes, is_marked: bool) -> Steps[_Target | None]:
+        """Return None if the cluster is not a service. The id is "" for an unknown address."""
+        service = self._service_of(cluster)
+        steps = self._addresses_of(service) if service else None
+        if steps is None or not (addresses := (yield from steps)):
+            return None
+        address = parse("envoy.config.core.v3.Address", encoded_address).socket_address
+        found = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
+        instance_id, version = found or ("", "")
+        return service, instance_id, version, is_marked or is_lane(service)
+
+    def _count_attempt(self, target: _Target, common: Any, response: Any) -> None:
+        cause = _cause_of(common)
+        if cause in (_NO_INSTANCE, _REFUSED):
+            return
+        if cause and (response.response_code.value == _UPGRADED or _is_old(common, response)):
+            cause = ""
+        status = cause or _status_of(response)
+        bucket = _bucket_of(status, common)
+        is_open_ended = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
+        if self._served and self._served.pop(hash((target, common.start_time)), 0.0):
+            if _is_old(common, response):
+                return
+            if bucket == FAILED:
+                self.tally.revise(target, status)
+            elif is_open_ended:
+                self._abandoned[target, status, RETRACTED] += 1
+        elif status == CANCELED or is_open_ended:
+            self._abandoned[target, status, bucket] += 1
+        else:
+            self.tally.attempts[*target, status, bucket] += 1
+
+    def _count_open_stream(self, target: _Target, common: Any, response: Any) -> None:
+        if _status_of(response):
+            return
+        served, attempt, now_s = self._served, hash((target, common.start_time)), monotonic()
+        if served.pop(attempt, None) is None:
+            if len(served) >= STREAMS_MAX:
+                if now_s - served[oldest := next(iter(served))] < STREAM_S:
+                    return
+                del served[oldest]  # The entry for its end was lost or skipped.
+            self.tally.attempts[*target, "", _bucket_of("", common)] += 1
+        served[attempt] = now_s
+
+    def _count_overdue(self, target: _Target, attempt: int) -> None:
+        if attempt not in self._overdue:
+            self.tally.attempts[*target, "", OVERDUE] += 1
+            self._overdue[attempt] = None
+            if len(self._overdue) > OVERDUE_MAX:
+                del self._overdue[next(iter(self._overdue))]
+
+    def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
+        cause, calls = _cause_of(common), self.tally.calls
+        if target is None:
+            # Envoy logs no cluster for a call that has found no instance. The name of a route for
+            # marked calls is not the name of a cluster.
+            route = common.route_name if cause == _NO_INSTANCE else ""
+            cluster = route.removeprefix(ROUTE_PREFIX)
+            if cluster != route and (service := self._service_of(cluster)) and not is_lane(service):
+                calls[service, "no_instance"] += 1
+            return
+        service, _, _, is_marked = target
+        is_websocket = response.response_code.value == _UPGRADED
+        if cause and _is_old(common, response):
+            cause = ""
+        elif cause == RESET and is_websocket:
+            if response.response_body_bytes:
+                cause = ""
+            elif target[1]:
+                self.tally.revise(target, RESET)
+        elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
+            self._timeouts[target] += 1
+        if is_marked:
+            return
+        status = _status_of(response)
+        if cause == _NO_INSTANCE:
+            calls[service, "no_instance"] += 1
+        elif status == CANCELED:
+            if _nanoseconds(common.duration) >= PATIENCE_S * 1e9:
+                calls[service, "failed"] += 1
+        elif status in FAILURES or cause not in ("", CANCELED):
+            calls[service, "failed"] += 1
+        else:
+            calls[service, "answered"] += 1
+
+    def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:
+        """Match the abandoned attempts with the timeouts, and return the reports."""
+        attempts, timeouts = self.tally.attempts, self._timeouts
+        without_response_first = sorted(self._abandoned, key=lambda key: key[1] != CANCELED)
+        for key in without_response_first:
+            (target, status, bucket), count = key, self._abandoned[key]
+            if timed_out := min(count, timeouts[target]):
+                timeouts[target] -= timed_out
+                attempts[*target, TIMEOUT, FAILED] += timed_out
+            if bucket == RETRACTED:  # These streams have already counted as successes.
+                if timed_out:
+                    attempts[*target, "", RETRACTED] += timed_out
+            elif count > timed_out:
+                attempts[*target, status, bucket] += count - timed_out
+        self._abandoned.clear()
+        timeouts.clear()
+        return super().take_reports(consumer, period_ms)
+
+
+def _uncharged(steps: Steps[_T]) -> Generator[int, None, _T]:
+    """Run the steps that update an index for all clients. Half an index would be of no use."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: _T = end.value
+            return result
+        yield 0
+
+
+def _cause_of(common: Any) -> str:
+    """Return the cause that an entry's response flags name, or "" if they name none."""
+    if not common.HasField("response_flags"):
+        return ""
+    flags = common.response_flags
+    return next((cause for flag, cause in _CAUSES.items() if getattr(flags, flag)), "")
+
+
+def _is_old(common: Any, response: Any) -> bool:
+    """Return True if a response had begun successfully, and has lasted too long to fail."""
+    return 0 < response.response_code.value < 400 and not is_early(_nanoseconds(common.duration))
+
+
+def _bucket_of(status: str, common: Any) -> int:
+    # As in the Python client, the latency ends with the headers.
+    latency_ns = _nanoseconds(common.time_to_first_upstream_rx_byte)
+    return bucket_for(status, latency_ns if latency_ns > 0 else None)
+
+
+def _status_of(response: Any) -> str:
+    """Return the status of a response, which is ``CANCELED`` if there was none."""
+    code = response.response_code.value
+    if code != 200:
+        return status_of_http(code) if code else CANCELED
+    # A gRPC response without a body has its status in the headers.
+    for headers in (response.response_trailers, response.response_headers):
+        for header in headers[:_HEADERS_MAX]:
+            if header.key == b"grpc-status":
+                return _GRPC_STATUSES.get(header.value, UNKNOWN)
+    return ""
+
+
+def _nanoseconds(duration: Any) -> int:
+    nanoseconds: int = duration.seconds * 10**9 + duration.nanos
+    return nanoseconds

@@ -1,0 +1,68 @@
+"""Adapt the resources to one xDS client: its default namespace, and the policy of its library."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from waypost._compat.xds.names import (
+    GRPC,
+    full_resource,
+    service_of,
+    short_resource,
+    variant_of,
+)
+from waypost._compat.xds.resources import (
+    CDS,
+    Assignments,
+    FilteredResources,
+    Kind,
+    Resource,
+    ResourceCache,
+    encode_resource,
+)
+from waypost.model import ServiceName
+
+_EJECTING_LIBRARIES: Final = ("gRPC C-core", "gRPC Go", "gRPC Node")
+"""The user agents of the gRPC libraries that get outlier detection.
+
+With outlier detection, grpc-java 1.85 can lose a call that starts while an endpoint is removed, and
+the call then outlasts its deadline. The list names the safe libraries, because an agent caches the
+resources that it has requested itself, and may serve them to any library.
+"""
+
+
+class ClientView:
+    """The resources for one stream."""
+
+    def __init__(self, source: ResourceCache | FilteredResources, namespace: str) -> None:
+        self.namespace = namespace
+        """The client's default namespace, which its first request may replace."""
+        self._source = source
+        self.client = ""
+        """The client's id and user agent, from its first request."""
+
+    def awaits_site(self, name: str) -> bool:
+        """Return True if the endpoints are unknown until a remote site has been copied."""
+        return self._source.awaits_site(full_resource(name, self.namespace))
+
+    def lists(self, name: str) -> bool:
+        """Return True if a wildcard subscription includes this name."""
+        full = full_resource(name, self.namespace)
+        return short_resource(full, self.namespace) == name and self._source.lists(full)
+
+    def names(self) -> Iterable[str]:
+        """Return the names of the services that a wildcard subscription includes."""
+        return (short_resource(name, self.namespace) for name in self._source.names())
+
+    def further_clusters(self, service: ServiceName) -> list[str]:
+        """Return the names of Envoy's clusters for a service, except for the plain name."""
+        names = self._source.further_clusters(service)
+        return [short_resource(name, self.namespace) for name in names]
+
+    def find(self, kind: Kind, name: str) -> Resource | None:
+        """Return the resource with this name, or None if the name is invalid."""
+        is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
+        if is_grpc_cluster and not any(each in self.client for each in _EJECTING_LIBRARIES):
+            calls = self._source.call_settings(service_of(full_resource(name, self.namespace)))
+            # The cluster of a service without instances has no outlier detection.
+            return encode_resource(kind, name, service_of(name), Assignments(calls=calls))
+        return self._source.find(kind, name, self.namespace)

@@ -1,0 +1,131 @@
+"""The incremental xDS protocol, which Envoy uses with ``DELTA_GRPC``.
+
+Unlike in ``sotw``, a request lists only the subscriptions to add and remove, and a response lists
+only the changed and removed resources. A reconnecting client sends the versions that it has and
+receives the differences.
+
+- A requested name that is not a valid service name is reported as removed, so that the client does
+  not wait for it.
+- Resubscribing, by name or by wildcard, resends the resource, because the client may have discarded
+  it.
+
+See "Incremental xDS" in the xDS protocol specification.
+"""
+
+import msgspec
+
+from waypost._compat.xds.resources import FULL_STATE_KINDS, IN_ORDER, Kind, Resource
+from waypost._compat.xds.stream import (
+    RESPONSE_BYTES_MAX,
+    WILDCARD,
+    Nack,
+    Response,
+    Subscription,
+    XdsStream,
+    validate_name,
+)
+
+_GONE = ""
+"""The version recorded for a resource that has been reported as removed."""
+_UNKNOWN = "unknown"
+"""The version recorded for a resource that must be resent even if the client has it."""
+_VERSION_CHARS_MAX = 64
+"""The length above which a client's version is not stored. Resource versions are much shorter."""
+
+
+class DeltaRequest(msgspec.Struct, frozen=True, gc=False):
+    kind: Kind
+    subscribe: tuple[str, ...] = ()
+    unsubscribe: tuple[str, ...] = ()
+    initial: dict[str, str] = {}
+    """The resource versions that the client kept from an earlier stream, keyed by name."""
+    nonce: str = ""
+    error: str | None = None
+    namespace: str = ""
+
+
+_DeltaSubscription = Subscription[str]
+"""A subscription that tracks the version of each resource that the client has."""
+
+
+class DeltaStream(XdsStream[_DeltaSubscription]):
+    def receive(self, request: DeltaRequest) -> Nack | None:
+        """Process a request. If the client rejected the last response, return a ``Nack``."""
+        if request.kind not in IN_ORDER:
+            # Ignore the request, because xDS has no way to report an unsupported resource type.
+            return None
+        subscription = self._subscriptions.get(request.kind)
+        if subscription is None:
+            subscription = self._subscriptions[request.kind] = _DeltaSubscription(request.kind)
+            self._subscribe(subscription, request)
+            if not request.subscribe and request.kind in FULL_STATE_KINDS:
+                subscription.begin_wildcard(self._source)
+            self._remember(subscription, request.initial)
+            subscription.inherit(request.initial)
+            return None
+        refusal = subscription.settle(request.nonce, request.error)
+        self._unsubscribe(subscription, request.unsubscribe)
+        self._subscribe(subscription, request)
+        return refusal
+
+    def _subscribe(self, subscription: _DeltaSubscription, request: DeltaRequest) -> None:
+        if WILDCARD in request.subscribe:
+            subscription.begin_wildcard(self._source)
+            subscription.sent = dict.fromkeys(subscription.sent, _UNKNOWN)
+            subscription.dirty.update(dict.fromkeys(subscription.sent))
+        names = [name for name in request.subscribe if name != WILDCARD]
+        for name in names:
+            subscription.sent.pop(name, None)
+        subscription.add(names)
+
+    def _unsubscribe(self, subscription: _DeltaSubscription, names: tuple[str, ...]) -> None:
+        if WILDCARD in names:
+            subscription.end_wildcard()
+        subscription.drop(names)
+        for name in names:
+            # The client cannot tell whether its wildcard subscription still includes this resource.
+            # Either send the resource again or report it as removed.
+            if name in subscription.sent:
+                subscription.sent[name] = _UNKNOWN
+                subscription.dirty[name] = None
+
+    def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
+        # Checking thousands of names against the wildcard is slow, so ``_compose`` does that.
+        lists_all = subscription.lists_all
+        if lists_all:
+            validate_name(max(versions, key=len, default=""))
+            subscription.count_unnamed(versions)
+        for name, version in versions.items():
+            if lists_all or name in subscription.names:
+                subscription.sent[name] = (
+                    version if 0 < len(version) <= _VERSION_CHARS_MAX else _UNKNOWN
+                )
+                subscription.dirty[name] = None
+
+    def _compose(self, subscription: _DeltaSubscription) -> Response | None:
+        changed, gone, size = list[Resource](), list[str](), 0
+        for name in subscription.due():
+            if size > RESPONSE_BYTES_MAX:
+                break
+            if subscription.withholds(self._source, name):
+                continue
+            resource = subscription.refresh(self._source, name)
+            before = subscription.sent.pop(name, None)
+            if resource is not None:
+                subscription.sent[name] = resource.version
+                if before != resource.version:
+                    if before is not None:
+                        subscription.note_replaced(name)
+                    changed.append(resource)
+                    size += len(resource.body)
+            elif name in subscription.names:
+                subscription.sent[name] = _GONE
+                if before != _GONE:
+                    gone.append(name)
+            elif before not in (None, _GONE) and subscription.covers(name):
+                gone.append(name)
+        if not (changed or gone or (subscription.owes and not subscription.dirty)):
+            return None
+        subscription.owes = False
+        self._nonce += 1
+        return Response(subscription.kind, str(self._nonce), changed, gone)

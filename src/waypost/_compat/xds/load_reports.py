@@ -1,0 +1,75 @@
+"""Count the calls of a proxyless gRPC client from its load reports (LRS).
+
+A client reports the successes and errors of each locality, whose name contains the version. Every
+attempt counts, so a retry hides nothing, but each attempt also counts as a call. The reports have
+no instance, latency or status, and every status other than OK is an error. They omit the calls that
+found no connected instance. A marked call is recognized only if it goes to its lane.
+
+See "LRS" in gRFC A27, and Envoy's ``lrs.proto`` and ``load_report.proto``.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from waypost._compat.xds.names import version_in
+from waypost._compat.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, ReportReader
+from waypost._compat.xds.schema import duration, encode, parse
+from waypost._protocol.reports.statuses import UNKNOWN
+from waypost.errors import Invalid
+from waypost.model import ServiceName, is_lane
+from waypost.model._limits import STRING_CHARS_MAX
+
+_AGE_S_MAX: Final = 3600
+"""The longest period of a report. The node retains no older traffic."""
+_ITEM_COST: Final = 2
+"""The number of log entries that take as long to read as a cluster or a locality."""
+
+
+class LoadReports(ReportReader):
+    """The load reports of one gRPC client."""
+
+    source = "grpc"
+
+    def request(self, interval_s: float) -> bytes:
+        """Return the message that requests the reports of all clusters."""
+        fields = {"load_reporting_interval": duration(interval_s), "send_all_clusters": True}
+        return encode("envoy.service.load_stats.v3.LoadStatsResponse", fields)
+
+    def read(self, data: bytes) -> Iterator[int]:
+        """Count the calls in a ``LoadStatsRequest``."""
+        message = parse("envoy.service.load_stats.v3.LoadStatsRequest", data)
+        if message.node.user_agent_name == "envoy":
+            raise Invalid(
+                "Envoy's load reports would count the requests in its access logs twice. Remove "
+                "load_stats_config, and configure the access log service instead."
+            )
+        self._identify(message)
+        self.age_s, cost = 0.0, 0
+        for cluster in message.cluster_stats:
+            name = cluster.cluster_name
+            if service := self._service_of(name):
+                interval, is_marked = cluster.load_report_interval, is_lane(service)
+                age_s = min(interval.seconds + interval.nanos / 1e9, _AGE_S_MAX)
+                self.age_s = max(self.age_s, age_s)
+                if cluster.total_dropped_requests and not is_marked:
+                    self.tally.calls[service, "failed"] += cluster.total_dropped_requests
+                for stats in cluster.upstream_locality_stats:
+                    self._count(service, stats, is_marked)
+                    if (cost := cost + _ITEM_COST) >= STEP_COST:
+                        yield cost
+                        cost = 0
+            if (cost := cost + _ITEM_COST + len(name) // CHARS_PER_ENTRY) >= STEP_COST:
+                yield cost
+                cost = 0
+        yield cost
+
+    def _count(self, service: ServiceName, stats: Any, is_marked: bool) -> None:
+        tally, sub_zone = self.tally, stats.locality.sub_zone
+        # The figures of a site cover only its own instances.
+        is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
+        counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
+        for status, count in counts.items():
+            if count and is_local:
+                tally.add(service, "", version_in(sub_zone), status, None, count, is_marked)
+            if count and not is_marked:
+                tally.calls[service, "failed" if status else "answered"] += count

@@ -1,0 +1,508 @@
+"""Encode and cache the listener, route, cluster and endpoint resources of a service.
+
+The listener depends only on the service name, the routes and clusters also on the call settings,
+and the endpoints on the instances and the split. Each lane also has routes and clusters. Each
+resource is encoded once for all streams and cached until its service changes. Its version is a hash
+of its content, so it is the same on every node.
+
+Some fields look redundant but are required. For example, gRPC rejects a listener without the router
+filter and skips a locality without a weight.
+
+Updates follow the "make before break" order, so clusters and endpoints are sent before the
+listeners and routes that refer to them.
+
+See gRFC A27, A28 and A42, Envoy's v3 API, and "Eventual consistency considerations" in the xDS
+protocol specification.
+"""
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._compat.xds import policy
+from waypost._compat.xds.endpoints import (
+    Locality,
+    XdsEndpoint,
+    localities_of,
+    numeric,
+)
+from waypost._compat.xds.names import (
+    GRPC,
+    HTTP1,
+    HTTP2,
+    MARKED_SUFFIX,
+    ROUTE_PREFIX,
+    full_resource,
+    is_canonical,
+    lane_of,
+    name_of,
+    service_of,
+    short_resource,
+    variant_of,
+)
+from waypost._compat.xds.route_policy import envoy_routes, grpc_hash_policy, grpc_routes
+from waypost._compat.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
+from waypost._net.name_caches import name_cache
+from waypost._protocol.calls import lane_patterns
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._protocol.routing.rules import RoutingRule
+from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
+from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
+from waypost.model import Record, Revision, ServiceName, lane_name, split_lane
+from waypost.model._limits import STRING_CHARS_MAX
+
+Kind = str
+"""The type URL of a resource type."""
+
+LDS: Final[Kind] = TYPE_PREFIX + "envoy.config.listener.v3.Listener"
+RDS: Final[Kind] = TYPE_PREFIX + "envoy.config.route.v3.RouteConfiguration"
+CDS: Final[Kind] = TYPE_PREFIX + "envoy.config.cluster.v3.Cluster"
+EDS: Final[Kind] = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
+
+IN_ORDER: Final = (CDS, EDS, LDS, RDS)
+"""The resource types in the order in which updates are sent."""
+FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
+"""The resource types for which a state-of-the-world response must list every resource.
+
+Omitting a resource from such a response deletes it on the client. Responses for the other types
+contain only the changed resources and cannot delete any.
+"""
+_ENDPOINT_CACHE_MAX: Final = 32_768
+"""The maximum number of encoded endpoints to cache.
+
+When one instance changes, the cache avoids re-encoding the other instances of the service. The size
+is sufficient for a large catalog.
+"""
+_MANAGER: Final = (
+    "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
+)
+_ROUTER: Final = "envoy.extensions.filters.http.router.v3.Router"
+_LOCALITY: Final = "envoy.config.endpoint.v3.LocalityLbEndpoints"
+_BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
+_SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
+_SAME_SERVER.self.SetInParent()  # The constructors of pure-Python protobuf reject this name.
+log = logging.getLogger("waypost.api.xds")
+_NAMES_PER_SERVICE_MAX: Final = 48 + 6 * LANES_PER_SERVICE_MAX
+"""The maximum number of cached resources per service.
+
+A client can append any port to a service name, so one service can have a very large number of
+resource names. The limit also covers the clusters and endpoints of each lane, in three variants.
+"""
+_WARNED_MAX: Final = 1_000
+"""The maximum number of services for which ``_warn_unreachable`` logs a warning.
+
+The limit bounds both the log output and the memory used to track the warnings.
+"""
+
+
+def short(kind: Kind) -> str:
+    """Return the short name of a resource type, such as "Cluster"."""
+    return kind.rpartition(".")[2]
+
+
+class Resource(msgspec.Struct, frozen=True, gc=False):
+    """An encoded resource, ready to be included in a response."""
+
+    name: str
+    version: str
+    body: bytes
+    """The resource as a serialized ``google.protobuf.Any``."""
+
+
+class Assignments(msgspec.Struct, frozen=True):
+    """The data from the catalog that a resource depends on."""
+
+    localities: tuple[bytes, ...] = ()
+    """The encoded localities of a service or a lane."""
+    has_peers: bool = False
+    """Whether the localities have several endpoints."""
+    lanes: tuple[str, ...] = ()
+    """The lanes that the routes refer to."""
+    grpc_localities: tuple[bytes, ...] = ()
+    """The localities for gRPC calls, if an instance has another port for them."""
+    ring_localities: tuple[bytes, ...] = ()
+    """The localities for proxyless gRPC, if it uses ring hash."""
+    calls: CallSettings = NO_CALL_SETTINGS
+
+
+_EMPTY: Final = Assignments()
+
+
+def encode_resource(
+    kind: Kind, name: str, service: ServiceName, assignments: Assignments = _EMPTY
+) -> Resource:
+    """Encode a service's resource of the given type, under the name that the client requested."""
+    encoded = encode(kind, _BUILDERS[kind](name, service, assignments))
+    body = encode(ANY, {"type_url": kind, "value": encoded})
+    version = hashlib.blake2b(body, digest_size=8).hexdigest()
+    return Resource(name, version, body)
+
+
+def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
+    manager = {
+        "rds": {
+            "route_config_name": name_of(service, lane_of(name), GRPC),
+            "config_source": _BY_ADS,
+        },
+        "http_filters": [{"name": "router", "typed_config": pack(_ROUTER, {})}],
+    }
+    return {"name": name, "api_listener": {"api_listener": pack(_MANAGER, manager)}}
+
+
+def _routes(name: str, service: ServiceName, assignments: Assignments) -> Message:
+    is_grpc, default = variant_of(name) == GRPC, lane_of(name)
+    targets = [(lane_patterns.pattern_of(lane), lane, "") for lane in assignments.lanes]
+    if not (is_grpc or default):
+        # A broken lane further down can fail these calls, so Envoy's log must identify them. gRPC
+        # reports by cluster, and a second cluster would double its connections.
+        targets.append((lane_patterns.ANY_LANE, "", MARKED_SUFFIX))
+    routes_of = grpc_routes if is_grpc else envoy_routes
+    ordinary = routes_of(assignments.calls)
+    # A route for each glob in each lane could make thousands of routes.
+    in_lane = routes_of(replace(assignments.calls, idempotent=())) if assignments.lanes else []
+    routes: list[Message] = []
+    for pattern, lane, suffix in (*targets, ("", default, "")):
+        mark = {"name": BAGGAGE_HEADER, "string_match": {"safe_regex": {"regex": pattern}}}
+        for path, headers, variant, action in ordinary if lane == default else in_lane:
+            cluster = name_of(service, lane, variant)
+            match = {**path, "headers": [mark, *headers] if pattern else headers}
+            route = {"cluster": cluster, **action}
+            # Only the route's name shows for which cluster Envoy has found no instance.
+            routes.append({"name": ROUTE_PREFIX + cluster + suffix, "match": match, "route": route})
+    everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
+    return {"name": name, "virtual_hosts": [everything]}
+
+
+def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Message:
+    lane, variant = lane_of(name), variant_of(name)
+    # If two clusters shared their endpoints, Envoy would wait for them to be sent again.
+    endpoints = name_of(service, lane, variant)
+    if variant == GRPC:
+        fields: Message = {
+            "lrs_server": _SAME_SERVER,  # Makes gRPC send load reports.
+            **policy.grpc_cluster_policy(assignments.calls, has_peers=assignments.has_peers),
+        }
+    else:
+        fields = policy.envoy_cluster_policy(assignments.calls, variant, name_of(service))
+    return {
+        "name": name,
+        "type": "EDS",
+        "eds_cluster_config": {"eds_config": _BY_ADS, "service_name": endpoints},
+        "lb_policy": "ROUND_ROBIN",
+        **fields,
+    }
+
+
+def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
+    for_grpc = () if variant_of(name) == HTTP1 else assignments.grpc_localities
+    if variant_of(name) == GRPC:
+        for_grpc = assignments.ring_localities or for_grpc
+    return {"cluster_name": name, "endpoints": for_grpc or assignments.localities}
+
+
+def assignments_of(
+    records: Iterable[Record], rule: RoutingRule | None, calls: CallSettings = NO_CALL_SETTINGS
+) -> Steps[Assignments]:
+    """Encode the localities of a service or a lane."""
+    usable = yield from localities_of(records, rule)
+    has_peers = sum(len(each.endpoints) for each in usable) > 1
+    for_grpc: tuple[bytes, ...] = ()
+    if any(any(map(attrgetter("for_grpc"), each.endpoints)) for each in usable):
+        for_grpc = yield from _localities(usable, is_grpc=True)
+    for_ring = yield from _localities(_ring_localities(usable) if grpc_hash_policy(calls) else ())
+    localities = yield from _localities(usable)
+    return Assignments(localities, has_peers, grpc_localities=for_grpc, ring_localities=for_ring)
+
+
+def _ring_localities(localities: list[Locality]) -> Iterator[Locality]:
+    """Move each endpoint's weight to a locality of its own.
+
+    For ring hash, grpcio and grpc-js multiply the weights of an endpoint and its locality, which
+    squares the shares and can overflow. Go and Java normalize them first. All agree on this form.
+    """
+    for locality in localities:
+        for each in locality.endpoints:
+            yield replace(
+                locality,
+                sub_zone=f"{locality.sub_zone}@{each.host}:{each.port}",
+                weight=each.weight,
+                endpoints=(replace(each.for_grpc or each, weight=1),),
+            )
+
+
+def _localities(
+    localities: Iterable[Locality], *, is_grpc: bool = False
+) -> Steps[tuple[bytes, ...]]:
+    """Encode the entries of a ``ClusterLoadAssignment``'s ``endpoints`` field."""
+    encoded: list[bytes] = []
+    for locality in localities:
+        place = {"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone}
+        header = {
+            "locality": place,
+            "load_balancing_weight": {"value": locality.weight},
+        }
+        # Concatenating encoded messages merges their fields.
+        parts = [encode(_LOCALITY, header)]
+        for endpoint in locality.endpoints:
+            parts.append(_endpoint((endpoint.for_grpc or endpoint) if is_grpc else endpoint))
+            yield
+        encoded.append(b"".join(parts))
+    return tuple(encoded)
+
+
+@name_cache(_ENDPOINT_CACHE_MAX)
+def _endpoint(endpoint: XdsEndpoint) -> bytes:
+    """Encode a locality that has only this endpoint."""
+    address = {"address": endpoint.host, "port_value": endpoint.port}
+    entry: dict[str, object] = {
+        "endpoint": {"address": {"socket_address": address}},
+        "health_status": "HEALTHY",
+        "load_balancing_weight": {"value": endpoint.weight},
+    }
+    if endpoint.uses_tls:
+        entry["metadata"] = policy.TLS_METADATA
+    return encode(_LOCALITY, {"lb_endpoints": [entry]})
+
+
+def _spelling_of(kind: Kind, name: str, namespace: str) -> str:
+    """Return the name of the service in a resource's references to other resources.
+
+    Envoy's routes must name the clusters as its wildcard subscription does. All other resources
+    keep the requested name, by which an agent groups them in its cache.
+    """
+    if kind == RDS and variant_of(name) != GRPC:
+        name = short_resource(full_resource(name, namespace), namespace)
+    return service_of(name)
+
+
+def _uses_instances(kind: Kind, name: str) -> bool:
+    return kind == EDS or (kind == CDS and variant_of(name) == GRPC)
+
+
+def _names_in(catalog: CatalogReader) -> Iterable[str]:
+    """Return the resource names of the services that have instances, even if only in a lane."""
+    with_lanes = (split_lane(name)[0] for name in catalog.lane_names())
+    return map(name_of, dict.fromkeys([*catalog.service_names(), *with_lanes]))
+
+
+_BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
+
+
+class ResourceCache:
+    """A node's cache of encoded resources, shared by all streams."""
+
+    def __init__(
+        self,
+        catalog: Callable[[], CatalogReader],
+        missing_sites: Callable[[ServiceName], Collection[str]] = lambda _: (),
+    ) -> None:
+        self._missing_sites = missing_sites
+        self._catalog = catalog
+        self._cache: dict[ServiceName, dict[tuple[Kind, str, str], Resource]] = {}
+        self._warned: set[ServiceName] = set()
+        self._current: dict[ServiceName, Assignments] = {}
+        """The assignments of each small service, until the service changes."""
+        self._prepared: dict[ServiceName, tuple[Revision | None, Assignments]] = {}
+        """The revision and the assignments of each large service, as of ``prepare``."""
+        self._preparing = asyncio.Lock()
+
+    async def prepare(self, kind: Kind, requested: str, namespace: str = "") -> None:
+        """Encode a resource ahead of ``find``, in time slices if its service is large.
+
+        If a large service changes meanwhile, ``find`` returns the earlier state, and
+        ``is_outdated`` returns True.
+        """
+        service = service_of(name := full_resource(requested, namespace))
+        key = kind, requested, _spelling_of(kind, requested, namespace)
+        if not self._is_known(service) or key in self._cache.get(service, ()):
+            return
+        if _uses_instances(kind, name) and is_large(self._catalog().rows(self._source_of(name))):
+            source = self._source_of(name)
+            before = self._prepared.get(source)
+            async with self._preparing:
+                catalog = self._catalog()
+                # If another stream has prepared the service meanwhile, that is recent enough.
+                is_needed = not before or self.is_outdated(kind, name)
+                if self._prepared.get(source) is before and is_needed:
+                    revision = catalog.service_revision(source)
+                    rule, calls = catalog.routing(source), catalog.call_settings(source)
+                    steps = assignments_of(catalog.records(source), rule, calls)
+                    self._prepared[source] = revision, await in_slices(steps)
+        self.find(kind, requested, namespace)
+
+    def is_outdated(self, kind: Kind, name: str) -> bool:
+        """Return True if a large service has changed since this resource was prepared."""
+        prepared = self._prepared.get(source := self._source_of(name))
+        if prepared is None or not _uses_instances(kind, name):
+            return False
+        return prepared[0] != self._catalog().service_revision(source)
+
+    def _is_known(self, service: ServiceName) -> bool:
+        catalog = self._catalog()
+        return catalog.service(service) is not None or bool(catalog.lanes(service))
+
+    def _source_of(self, name: str) -> ServiceName:
+        """Return the name in the catalog whose instances a cluster has.
+
+        A client uses a lane's cluster until it receives the routes without that lane. The cluster
+        has the ordinary instances meanwhile, so that no call fails.
+        """
+        service, lane = service_of(name), lane_of(name)
+        return lane_name(service, lane) if lane in self._catalog().lanes(service) else service
+
+    def find(self, kind: Kind, requested: str, namespace: str = "") -> Resource | None:
+        """Return the resource with this name, or None if the name is not a valid service name.
+
+        A service without instances still has a listener, routes and a cluster, but no endpoints.
+        Calls to such a service fail immediately, whereas gRPC would wait 15 s for a missing
+        listener. Keeping the listener also avoids a problem in grpc-js 1.14, which ignores a
+        listener that is deleted and later restored unchanged.
+        """
+        service = service_of(name := full_resource(requested, namespace))
+        if not service:
+            return None
+        spelling = _spelling_of(kind, requested, namespace)
+        # Don't cache resources for unknown services, because clients can request any number of
+        # names.
+        if not self._is_known(service):
+            self._prepared.pop(service, None)
+            return encode_resource(
+                kind, requested, spelling, Assignments(calls=self.call_settings(service))
+            )
+        cached = self._cache.setdefault(service, {})
+        found = cached.get((kind, requested, spelling))
+        if found is None:
+            assignments = replace(self._assignments(kind, name), calls=self.call_settings(service))
+            found = encode_resource(kind, requested, spelling, assignments)
+            if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, name):
+                cached[kind, requested, spelling] = found
+        return found
+
+    def call_settings(self, service: ServiceName) -> CallSettings:
+        return self._catalog().call_settings(service)
+
+    def awaits_site(self, name: str) -> bool:
+        """Return True if the endpoints are unknown until a remote site has been copied."""
+        service = service_of(name)
+        return bool(service and self._missing_sites(service))
+
+    def _assignments(self, kind: Kind, name: str) -> Assignments:
+        catalog, service = self._catalog(), self._source_of(name)
+        if kind == RDS and not lane_of(name):
+            return Assignments(lanes=catalog.lanes(service))
+        if catalog.service(service) is None or not _uses_instances(kind, name):
+            return _EMPTY
+        if service in self._prepared and is_large(catalog.rows(service)):
+            return self._prepared[service][1]
+        self._prepared.pop(service, None)
+        if service not in self._current:
+            records = (catalog.service(service) or {}).values()
+            self._warn_unreachable(service, [record.instance.host for record in records])
+            rule, calls = catalog.routing(service), catalog.call_settings(service)
+            self._current[service] = at_once(assignments_of(records, rule, calls))
+        return self._current[service]
+
+    def further_clusters(self, service: ServiceName) -> list[str]:
+        """Return the names of Envoy's clusters for a service, except for the plain name."""
+        if not self.lists(name_of(service)):
+            return []
+        lanes = "", *self._catalog().lanes(service)
+        names = [name_of(service, each, variant) for each in lanes for variant in (HTTP1, HTTP2)]
+        return names[1:]
+
+    def lists(self, name: str) -> bool:
+        """Return True if the name is the canonical name of a cluster that has instances."""
+        service, lane = service_of(name), lane_of(name)
+        catalog = self._catalog()
+        # Envoy would request the endpoints of an overlong name, which would end its stream.
+        is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
+        is_known = is_valid and self._is_known(service)
+        if lane and lane not in catalog.lanes(service):
+            return False
+        # Exclude names such as 'orders.SITE'. Such a name selects one site of a service and is not
+        # a separate service.
+        return is_known and service in catalog.granted_as(service)
+
+    def names(self) -> Iterable[str]:
+        """Return the resource names of all services, for wildcard subscriptions."""
+        return _names_in(self._catalog())
+
+    def forget(self, services: Iterable[ServiceName]) -> None:
+        for service in services:
+            self._cache.pop(service, None)
+            self._current.pop(service, None)
+            if service in self._prepared and self._catalog().service(service) is None:
+                del self._prepared[service]
+
+    def forget_all(self) -> None:
+        """Clear the cache."""
+        self._cache.clear()
+        self._current.clear()
+        self._prepared.clear()
+
+    def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
+        """Return a view of this cache that only exposes the services visible in ``catalog``."""
+        return FilteredResources(self, catalog)
+
+    def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
+        """Log a warning, once per service, if an instance's host is not an IP address."""
+        named = [host for host in hosts if not numeric(host)]
+        if named and service not in self._warned and len(self._warned) < _WARNED_MAX:
+            self._warned.add(service)
+            log.warning(
+                "Service %s has %d of %d instances registered with a host name, such as %r. xDS "
+"omits them because it only supports IP addresses. Register them by IP address.",
+                service, len(named), len(hosts), named[0],
+            )  # fmt: skip
+
+
+class FilteredResources:
+    """The xDS resources that one principal may see.
+
+    A service that the principal may not see appears to have no endpoints. An error cannot be used
+    instead, because xDS errors close the whole stream, which would break the client's calls to
+    other services.
+    """
+
+    def __init__(self, whole: ResourceCache, catalog: Callable[[], CatalogReader]) -> None:
+        self._whole = whole
+        self._catalog = catalog
+
+    def find(self, kind: Kind, name: str, namespace: str = "") -> Resource | None:
+        """Return the resource with this name.
+
+        If the principal may not see the service, the resource has no endpoints.
+        """
+        service = service_of(full_resource(name, namespace))
+        if service and not self._catalog().shows(service):
+            return encode_resource(kind, name, _spelling_of(kind, name, namespace))
+        return self._whole.find(kind, name, namespace)
+
+    def call_settings(self, service: ServiceName) -> CallSettings:
+        """Return a service's call settings, or none if the principal may not see the service."""
+        is_shown = self._catalog().shows(service)
+        return self._whole.call_settings(service) if is_shown else NO_CALL_SETTINGS
+
+    def further_clusters(self, service: ServiceName) -> list[str]:
+        """Return the names of Envoy's clusters for a service, except for the plain name."""
+        return self._whole.further_clusters(service) if self._catalog().shows(service) else []
+
+    def awaits_site(self, name: str) -> bool:
+        """Return True if the endpoints are unknown until a remote site has been copied."""
+        return self._whole.awaits_site(name) and self._catalog().shows(service_of(name))
+
+    def lists(self, name: str) -> bool:
+        """Return True if a wildcard subscription includes this name."""
+        return self._catalog().shows(service_of(name)) and self._whole.lists(name)
+
+    def names(self) -> Iterable[str]:
+        """Return the resource names of all visible services."""
+        return _names_in(self._catalog())

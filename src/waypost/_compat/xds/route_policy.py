@@ -1,0 +1,140 @@
+"""Convert a service's call settings to the timeouts, retries and hash keys of its routes.
+
+If xDS cannot express a setting exactly, a route repeats fewer requests than the Python client.
+
+See gRFC A31 (timeouts), A42 (hash keys) and A44 (retries), and Envoy's ``route_components.proto``.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from waypost._compat.xds.names import GRPC, HTTP1, HTTP2, Variant
+from waypost._compat.xds.schema import Message, duration, pack
+from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_MAX_ATTEMPTS, CallSettings
+from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
+
+_PICKS_PER_RETRY: Final = 20
+"""How often a retry picks again to find another instance, which may have only a small share."""
+_REGEX_GLOB_CHARS_MAX: Final = 80
+"""The longest path that may become a regular expression, which Envoy limits to 100 instructions."""
+
+_OTHER_HOST: Final = "envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate"
+_IS_GRPC: Final = {"name": "content-type", "string_match": {"prefix": "application/grpc"}}
+_IS_IDEMPOTENT: Final = {
+    "name": ":method",
+    "string_match": {"safe_regex": {"regex": "|".join(sorted(IDEMPOTENT_METHODS))}},
+}
+_HAS_KEY: Final = {"name": "idempotency-key", "present_match": True}
+_ANY_PATH: Final[Message] = {"prefix": ""}
+
+
+class Route(NamedTuple):
+    """The requests that a route matches, the variant of its cluster, and its action."""
+
+    path: Message
+    headers: list[Message]
+    variant: Variant
+    action: Message
+
+
+def envoy_routes(calls: CallSettings) -> list[Route]:
+    """Return Envoy's routes. The request decides the protocol, as few instances declare theirs."""
+    attempts, timeout_ms = calls.max_attempts or DEFAULT_MAX_ATTEMPTS, calls.attempt_timeout_ms
+    if calls.deadline_ms:
+        # A route's timeout would cut off a streaming response, but an attempt's timeout ends with
+        # the headers. The deadline therefore allows only the attempts that fit into it.
+        timeout_ms = min(timeout_ms or calls.deadline_ms, calls.deadline_ms)
+        attempts = min(attempts, calls.deadline_ms // timeout_ms)
+    sent_once = _forwarding(calls, "reset-before-request", DEFAULT_MAX_ATTEMPTS, timeout_ms)
+    # No status is retried. Envoy's budget limits only concurrent retries, so each proxy with few
+    # open requests would triple its load on a service that responds with 503.
+    repeatable = _forwarding(calls, "reset", attempts, timeout_ms) if attempts > 1 else sent_once
+    return [
+        *(Route(path, [_IS_GRPC], HTTP2, repeatable) for path in _grpc_matches(calls)),
+        Route(_ANY_PATH, [_IS_GRPC], HTTP2, sent_once),
+        Route(_ANY_PATH, [_IS_IDEMPOTENT], HTTP1, repeatable),
+        Route(_ANY_PATH, [_HAS_KEY], HTTP1, repeatable),
+        *(Route(path, headers, HTTP1, repeatable) for path, headers in _http_matches(calls)),
+        Route(_ANY_PATH, [], HTTP1, sent_once),
+    ]
+
+
+def _forwarding(
+    calls: CallSettings, retry_on: str, attempts: int, timeout_ms: int | None
+) -> Message:
+    return {
+        # The default of 15 s includes the body. Callers have their own timeouts.
+        "timeout": duration(0),
+        "upgrade_configs": [{"upgrade_type": "websocket"}],
+        "hash_policy": _envoy_hash_policy(calls),
+        "host_rewrite_literal": calls.server_name,
+        "retry_policy": {
+            "retry_on": f"connect-failure,refused-stream,{retry_on}",
+            "num_retries": {"value": attempts - 1},
+            "per_try_timeout": duration(timeout_ms / 1000) if timeout_ms else None,
+            "retry_host_predicate": [{"name": "other", "typed_config": pack(_OTHER_HOST, {})}],
+            "host_selection_retry_max_attempts": _PICKS_PER_RETRY,
+        },
+    }
+
+
+def grpc_routes(calls: CallSettings) -> list[Route]:
+    """Return the routes for proxyless gRPC, which itself repeats a call that no server has seen."""
+    action: dict[str, object] = {"hash_policy": grpc_hash_policy(calls)}
+    if calls.deadline_ms:
+        action["max_stream_duration"] = {"max_stream_duration": duration(calls.deadline_ms / 1000)}
+    routes: list[Route] = []
+    # gRPC rejects a policy with no retries.
+    if retries := (calls.max_attempts or DEFAULT_MAX_ATTEMPTS) - 1:
+        retry = {"retry_on": "unavailable", "num_retries": {"value": retries}}
+        repeatable = {**action, "retry_policy": retry}
+        routes = [Route(path, [], GRPC, repeatable) for path in _grpc_matches(calls)]
+    return [*routes, Route(_ANY_PATH, [], GRPC, action)]
+
+
+def grpc_hash_policy(calls: CallSettings) -> list[Message]:
+    """Return the source of gRPC's affinity key, if there is one. gRPC cannot hash a cookie."""
+    if calls.key == CALLER_KEY:
+        return [{"filter_state": {"key": "io.grpc.channel_id"}}]
+    return [each for each in _envoy_hash_policy(calls) if "header" in each]
+
+
+def _envoy_hash_policy(calls: CallSettings) -> list[Message]:
+    if calls.key is None:
+        return []
+    match calls.key.split(":"):
+        case "header", name:
+            return [{"header": {"header_name": name.lower()}}]
+        case "cookie", name:
+            return [{"cookie": {"name": name}}]
+        case _:
+            return [{"connection_properties": {"source_ip": True}}]
+
+
+def _grpc_matches(calls: CallSettings) -> Iterator[Message]:
+    """Yield the path of each idempotent gRPC call."""
+    return filter(None, (_path_match(glob) for glob in calls.idempotent if " " not in glob))
+
+
+def _http_matches(calls: CallSettings) -> Iterator[tuple[Message, list[Message]]]:
+    """Yield the path and the headers of each idempotent HTTP request."""
+    for glob in calls.idempotent:
+        method, _, path_glob = glob.partition(" ")
+        if not glob.startswith("/") and (path := _path_match(path_glob or "*")):
+            is_method = {"name": ":method", "string_match": {"exact": method}}
+            yield path, [] if method == "*" else [is_method]
+
+
+def _path_match(glob: str) -> Message | None:
+    """Return the fields that match a path, or None if Envoy might reject them."""
+    match re.split(r"\*+", glob):
+        case [path]:
+            return {"path": path}
+        case [prefix, ""]:
+            return {"prefix": prefix}
+        case parts if len(glob) <= _REGEX_GLOB_CHARS_MAX:
+            # A dot would also match UTF-8, which takes many more instructions.
+            return {"safe_regex": {"regex": "[!-~]*".join(map(re.escape, parts))}}
+        case _:
+            return None

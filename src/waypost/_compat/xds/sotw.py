@@ -1,0 +1,138 @@
+"""The state-of-the-world (SotW) xDS protocol, which gRPC uses and Envoy supports.
+
+``receive`` processes requests, ``touch`` marks changed services, and ``take`` returns the next
+response. A slow client receives only the latest state when it catches up, and costs only the set of
+changed names in the meantime.
+
+- Every request lists the client's full subscription, which is applied regardless of the nonce. An
+  ACK or NACK only counts if its nonce matches the latest response.
+- An ACK triggers no response. Resources are only resent if the client starts over by sending a
+  request without a nonce, either after it has used a nonce or with an unchanged subscription.
+- A listener or cluster response contains all subscribed resources, and omitted resources are
+  deleted. A route or endpoint response contains only the changed resources.
+
+See "State of the World" in the xDS protocol specification.
+"""
+
+import msgspec
+
+from waypost._compat.xds.resources import FULL_STATE_KINDS, IN_ORDER, Kind, Resource
+from waypost._compat.xds.stream import (
+    RESPONSE_BYTES_MAX,
+    WILDCARD,
+    Nack,
+    Response,
+    Subscription,
+    XdsStream,
+)
+
+
+class SotwRequest(msgspec.Struct, frozen=True, gc=False):
+    kind: Kind
+    names: tuple[str, ...]
+    nonce: str = ""
+    version: str = ""
+    """The version of the last response that the client accepted.
+
+    The client may have received that response on an earlier stream or from another node.
+    """
+    error: str | None = None
+    namespace: str = ""
+
+
+class _SotwSubscription(Subscription[Resource]):
+    """A subscription that tracks which resources have been sent to the client."""
+
+    __slots__ = ("has_named", "has_responded")
+
+    def __init__(self, kind: Kind) -> None:
+        super().__init__(kind)
+        self.has_named = False
+        """True if the client has ever requested a resource by name.
+
+        Until then, an empty list of names means a wildcard subscription.
+        """
+        self.has_responded = False
+
+
+class SotwStream(XdsStream[_SotwSubscription]):
+    def receive(self, request: SotwRequest) -> Nack | None:
+        """Process a request. If the client rejected the last response, return a ``Nack``."""
+        if request.kind not in IN_ORDER:
+            # Ignore the request, because xDS has no way to report an unsupported resource type.
+            return None
+        subscription = self._subscriptions.get(request.kind)
+        if subscription is None:
+            subscription = self._subscriptions[request.kind] = _SotwSubscription(request.kind)
+            self._set_names(subscription, request.names)
+            subscription.inherit(request.names if request.version else ())
+            return None
+        refusal = subscription.settle(request.nonce, request.error)
+        subscription.has_responded = subscription.has_responded or bool(request.nonce)
+        has_changed = self._set_names(subscription, request.names)
+        if not request.nonce and (subscription.has_responded or not has_changed):
+            self._begin_again(subscription)
+        return refusal
+
+    def _begin_again(self, subscription: _SotwSubscription) -> None:
+        """Reset the subscription so that all of its resources are sent again."""
+        subscription.outstanding = None
+        subscription.sent.clear()
+        subscription.touch_all(self._source)
+        subscription.owes = True
+
+    def _set_names(self, subscription: _SotwSubscription, names: tuple[str, ...]) -> bool:
+        """Replace the subscribed names, and return True if that changed the subscription."""
+        subscription.has_named = subscription.has_named or bool(names)
+        is_wild = WILDCARD in names or (
+            subscription.kind in FULL_STATE_KINDS and not subscription.has_named
+        )
+        was_wild = subscription.wildcard
+        # Every ACK repeats the subscription, and this comparison is much faster than the rest.
+        if is_wild == was_wild and names == tuple(subscription.names):
+            return False
+        if is_wild and not was_wild:
+            subscription.begin_wildcard(self._source)
+        wanted = dict.fromkeys(names)
+        wanted.pop(WILDCARD, None)
+        dropped = [name for name in subscription.names if name not in wanted]
+        added = [name for name in wanted if name not in subscription.names]
+        subscription.drop(dropped)
+        # Recheck the dropped names, because the wildcard subscription may still include them.
+        if is_wild:
+            subscription.dirty.update(dict.fromkeys(dropped))
+        subscription.add(added)
+        if not is_wild:
+            subscription.end_wildcard()
+        return bool(dropped or added) or is_wild != was_wild
+
+    def _compose(self, subscription: _SotwSubscription) -> Response | None:
+        is_whole, sent = subscription.kind in FULL_STATE_KINDS, subscription.sent
+        changed: list[Resource] = []
+        size = 0
+        for name in subscription.due():
+            if size > RESPONSE_BYTES_MAX and not is_whole:
+                break
+            if subscription.withholds(self._source, name):
+                continue
+            resource = subscription.refresh(self._source, name)
+            before = sent.get(name)
+            if resource is None:
+                if before is not None and is_whole:
+                    del sent[name]
+                    subscription.owes = True
+            elif before is None or before.version != resource.version:
+                if before is not None:
+                    subscription.note_replaced(name)
+                changed.append(resource)
+                size += len(resource.body)
+                # Only a full-state response repeats unchanged resources, so only it needs bodies.
+                sent[name] = resource if is_whole else Resource(name, resource.version, b"")
+                subscription.owes = True
+        # A full-state response must wait for all steps, because it deletes the omitted resources.
+        if not subscription.owes or (subscription.dirty and (is_whole or not changed)):
+            return None
+        subscription.owes = False
+        self._nonce += 1
+        resources = list(sent.values()) if is_whole else changed
+        return Response(subscription.kind, str(self._nonce), resources)

@@ -1,0 +1,256 @@
+"""Fan out the changes from one registry watch to all open xDS streams.
+
+Changes are delivered in *rounds*. A round is one pass that notifies all affected streams. It wakes
+only a few streams per event loop iteration, and is followed by a pause at least as long as the
+round itself. Pushing to thousands of clients therefore adds little latency to other requests.
+
+Every change is passed to the ``touch`` method of every open stream.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, Protocol
+
+from waypost._compat.xds.consumer import XdsConsumer
+from waypost._compat.xds.delta import DeltaStream
+from waypost._compat.xds.metrics import REFUSED, RESPONSES, STREAMS
+from waypost._compat.xds.names import name_of
+from waypost._compat.xds.resources import EDS, Kind, ResourceCache, short
+from waypost._compat.xds.sotw import SotwStream
+from waypost._compat.xds.stream import Nack, Receipt
+from waypost._server.catalog.rows import Records
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
+from waypost._server.registry.metrics import Metric
+from waypost._server.registry.reads.watches import ALL, ChangeBatch
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.problems import listed
+from waypost._server.runtime.scheduler import scheduler
+from waypost.errors import Overloaded, Unavailable
+from waypost.model import ServiceName, split_lane
+
+log = logging.getLogger("waypost.api.xds")
+
+STREAMS_MAX: Final = 4_096
+"""The maximum number of open streams.
+
+Each batch of changes is checked against every stream, so the limit bounds the work per batch.
+"""
+ROUND_S: Final = 0.01
+"""The minimum pause after a batch of changes has been pushed to the streams.
+
+The pause combines bursts of changes into one update without adding noticeable delay.
+"""
+WOKEN_AT_ONCE: Final = 8
+"""The maximum number of streams to wake per event loop iteration.
+
+Each woken stream sends an update, so a small number keeps other requests from waiting long.
+"""
+_REFUSALS_MAX: Final = 256
+"""The maximum number of distinct rejections (NACKs) to log.
+
+The limit prevents a client from flooding the log.
+"""
+
+
+class OpenStream(Protocol):
+    """The interface that ``XdsStreams`` uses to notify an open stream."""
+
+    @property
+    def stream(self) -> SotwStream | DeltaStream:
+        """The stream's protocol state."""
+        ...
+
+    @property
+    def consumer(self) -> XdsConsumer:
+        """The stream's client."""
+        ...
+
+    def wake(self) -> None:
+        """Wake the stream to check for pending responses."""
+        ...
+
+
+class XdsStreams:
+    """The open xDS streams of one node, which share a single watch on the registry."""
+
+    def __init__(self, reads: ReadView) -> None:
+        self._reads = reads
+        across = reads.across_sites()
+        self.cache = ResourceCache(lambda: across.catalog, across.missing_sites)
+        reads.on_site_change(self._touch)
+        self._open: dict[OpenStream, None] = {}
+        self._stop: Callable[[], None] | None = None
+        self._changed: dict[ServiceName, None] = {}
+        self._to_wake: dict[OpenStream, None] = {}
+        self._is_in_round = self._is_touched = False
+        self._loop = asyncio.get_running_loop()
+        self._refusals: set[tuple[Kind, str]] = set()
+        self.responses = 0
+        self.refused = 0
+
+    # Streams
+
+    def begin(self, listener: OpenStream) -> None:
+        """Register a stream.
+
+        Raise ``Unavailable`` or ``Overloaded`` if this node cannot serve the stream.
+        """
+        self._reads.admit("watch")
+        self._reads.require_providers()
+        if self._reads.age_ms == AGE_UNKNOWN_MS and not self._reads.revision:
+            raise Unavailable(
+                "This node has had no contact with a leader yet, so its catalog may be "
+                "incomplete. Try another node."
+            )
+        if len(self._open) >= STREAMS_MAX:
+            raise Overloaded(
+                f"This node has reached its limit of {STREAMS_MAX} xDS streams. Try another node.",
+                retry_after=5.0,
+            )
+        self._open[listener] = None
+        if self._stop is None:
+            self._stop = self._reads.listen(ALL, self)
+
+    def end(self, listener: OpenStream) -> None:
+        self._open.pop(listener, None)
+        if not self._open and self._stop is not None:
+            self._stop()
+            self._stop = None
+            self.cache.forget_all()
+
+    async def all_seen(self, service: ServiceName, timeout_s: float) -> tuple[int, int]:
+        """Wait until the clients of a service have accepted its current endpoints.
+
+        Returns:
+            The number of those clients, and the number that have not accepted them in time.
+        """
+        if not self._open:
+            return 0, 0
+        ends_s = self._loop.time() + timeout_s
+        # The first call may return the result of one that began before the change.
+        for _ in range(2):
+            await self.cache.prepare(EDS, name_of(service))
+        service = split_lane(service)[0]
+        receipts, confirmations = list[Receipt](), asyncio.Semaphore(0)
+        try:
+            async for each in cooperatively(list(self._open)):
+                if receipt := each.consumer.request_receipt(service, confirmations.release):
+                    receipts.append(receipt)
+                    self._to_wake[each] = None
+                    self._begin_round()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(ends_s):
+                    for _ in receipts:
+                        await confirmations.acquire()
+        finally:
+            for receipt in receipts:
+                receipt.withdraw()
+        return len(receipts), sum(not each.is_confirmed for each in receipts)
+
+    def refusal(self, refusal: Nack, client: str) -> None:
+        """Count a response that a client rejected (NACK), and log the reason.
+
+        Each distinct reason is logged only once, because many clients tend to report the same
+        error.
+        """
+        self.refused += 1
+        if not self._is_news(refusal.kind, refusal.why):
+            return
+        log.warning(
+            "Client %r rejected the %s update for %s and keeps its previous configuration: %s",
+            client, short(refusal.kind), listed(refusal.names) or "nothing", refusal.why,
+        )  # fmt: skip
+
+    def warn_ignored(self, kind: Kind, client: str) -> None:
+        """Log an unsupported request once per type, because xDS cannot report it to the client."""
+        name = short(kind)[:80]
+        if self._is_news(name, "unsupported"):
+            log.warning(
+                "Client %r gets no response to its request for %r resources, which Waypost does "
+                "not provide. Configure them statically or on another server.",
+                client, name,
+            )  # fmt: skip
+
+    def _is_news(self, kind: Kind, why: str) -> bool:
+        if (kind, why) in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
+            return False
+        self._refusals.add((kind, why))
+        return True
+
+    def wake_all(self) -> None:
+        """Wake every stream, so that each one rechecks its client's permissions."""
+        for each in list(self._open):
+            each.wake()
+
+    def metrics(self) -> list[Metric]:
+        return [
+            STREAMS.with_samples(len(self._open)),
+            RESPONSES.with_samples(self.responses),
+            REFUSED.with_samples(self.refused),
+        ]
+
+    # Watch callbacks
+
+    @property
+    def is_slow(self) -> bool:
+        return False
+
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        self.cache.forget_all()
+        for listener in self._open:
+            listener.stream.touch_all()
+        self._to_wake = dict.fromkeys(self._open)
+        self._begin_round()
+
+    def send_changes(self, batch: ChangeBatch) -> None:
+        self._touch([*batch.rerouted, *(each.record.instance.service for each in batch.changes)])
+
+    def _touch(self, names: Iterable[ServiceName]) -> None:
+        changed = set(names)
+        services = dict.fromkeys(split_lane(name)[0] for name in changed)
+        self.cache.forget(changed.union(services))
+        self._changed.update(services)
+        self._is_touched = True
+        self._begin_round()
+
+    def send_bookmark(self, revision: int) -> None:
+        """Ignore the bookmark, which only reports the current revision and contains no changes."""
+
+    # Delivering changes to the streams
+
+    def _begin_round(self) -> None:
+        if not self._is_in_round:
+            self._is_in_round = True
+            self._loop.call_soon(scheduler().run, self._round())
+
+    def _round(self) -> Iterator[None]:
+        services, self._changed, self._is_touched = self._changed, {}, False
+        to_wake, self._to_wake = self._to_wake, {}
+        for each in list(self._open):
+            yield
+            if each.stream.touch(services):
+                to_wake[each] = None
+        self._wake(deque(to_wake), self._loop.time())
+
+    def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:
+        """Wake the next few streams and schedule the rest for the next event loop iteration.
+
+        After the last stream has been woken, pause before delivering more changes. The pause is as
+        long as it took to wake all streams, and at least ``ROUND_S``.
+        """
+        for _ in range(min(WOKEN_AT_ONCE, len(listeners))):
+            listeners.popleft().wake()
+        if listeners:
+            self._loop.call_soon(self._wake, listeners, began_s)
+        else:
+            took_s = self._loop.time() - began_s
+            self._loop.call_later(max(ROUND_S, took_s), self._end_round)
+
+    def _end_round(self) -> None:
+        self._is_in_round = False
+        if self._is_touched or self._to_wake:
+            self._begin_round()

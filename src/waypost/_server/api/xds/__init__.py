@@ -1,6 +1,0 @@
-"""The xDS API, which pushes service discovery updates to Envoy and proxyless gRPC clients.
-
-The package has three layers. ``names``, ``endpoints`` and ``resources`` convert records to xDS
-resources. ``stream``, ``sotw`` and ``delta`` implement the stream protocols without I/O.
-``messages``, ``streams`` and ``server`` connect them to gRPC.
-"""

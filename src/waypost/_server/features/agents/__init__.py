@@ -1,0 +1,5 @@
+"""The registry's side of the agents, whose own process is in ``_compat/agent/``.
+
+``sessions`` handles an agent's reports, ``machines`` adds and removes its machine, and ``survey``
+reports the agents that are silent.
+"""

@@ -1,0 +1,272 @@
+"""The registry's side of ``waypost agent``: sessions, and the results of the agents' checks.
+
+A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it therefore writes
+nothing to the log. When it expires, the machine's lock sessions end and its instances are silent
+(see ``catalog.eviction``). ``machines`` decides which agent may have a session.
+
+A report, which renews the session, costs the same whatever runs on the machine, and uses none of
+the limits that results, listings and DNS queries count toward.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.health_checks import (
+    ALIVE,
+    CheckState,
+    NodeEntry,
+    NodeName,
+    abbreviated,
+    agent_of,
+    check_hash,
+    cut_output,
+    is_live_agent,
+    validate_node,
+)
+from waypost._protocol.native import agent_wire, wire
+from waypost._protocol.native.change_counters import COUNTERS, EPOCH_BYTES, counter_of
+from waypost._protocol.native.commands import (
+    AddCredential,
+    Apply,
+    Command,
+    DropTrustRule,
+    PutIdentity,
+    PutTrustRule,
+    ReportCheck,
+    RevokeIdentity,
+    SetAccess,
+    encode_part,
+)
+from waypost._protocol.native.provider_wire import Outcomes
+from waypost._server.catalog.state import Applied
+from waypost._server.features.agents.machines import ALIVE_OUTPUT, Machines
+from waypost._server.features.checks.operations import CheckOperations
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    PROTOCOL,
+    Principal,
+    current_account,
+    identity_namespace,
+    require_request,
+    using_principal,
+)
+from waypost._server.registry.namespaces import NO_AGENT, AgentDefault
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime.chunking import cooperatively
+from waypost._server.tenants import in_turns
+from waypost.errors import Overloaded, Unavailable
+from waypost.model import Revision, ServiceName
+from waypost.model._limits import ITEMS_MAX
+
+PROBED_BYTES_MAX: Final = 4 << 20
+"""The size of the checks that one agent runs, which fits about 15,000 and is sent in one frame."""
+RUN_AGENT: Final = "run the agent of"
+_LOST_OUTPUT: Final = "The agent cannot report its checks. See the agent's log."
+_NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of its owner's checks."
+_VERSION_BYTES: Final = 8
+"""The size of a listing's random version, with which two versions practically never collide."""
+_REVOKING: Final = (
+    AddCredential,
+    Apply,
+    DropTrustRule,
+    PutIdentity,
+    PutTrustRule,
+    RevokeIdentity,
+    SetAccess,
+)
+"""The commands that can end a token's access to data that an agent has cached."""
+
+
+class ForwardingAgent(msgspec.Struct, frozen=True):
+    """The agent that forwards the HTTP requests on a connection."""
+
+    name: NodeName
+    address: str
+    principal: Principal | None
+    """The agent's own principal. Each request is authenticated by its own token."""
+    default: AgentDefault = NO_AGENT
+
+    def require_grant(self) -> None:
+        """Raise ``Unauthenticated`` or ``Denied`` unless the agent's token is still sufficient."""
+        if self.principal is not None:
+            self.principal.refresh()
+            self.principal.require_request(wire.AGENT_TUNNEL, RUN_AGENT, self.name)
+
+
+class AgentOperations:
+    """The operations that a node performs for agents."""
+
+    def __init__(self, registry: NodeRegistry, checks: CheckOperations) -> None:
+        self._registry = registry
+        self._node = registry.node
+        self._checks = checks
+        self.machines = Machines(registry)
+        self._changes = bytearray()
+        """The summary of changes. It slows writes, so it is empty until an agent reports."""
+
+    def _summarize_changes(self) -> bytes:
+        if not self._changes:
+            self._changes += secrets.token_bytes(EPOCH_BYTES) + bytes(COUNTERS)
+            self._node.observers.on_services_changed.append(self._count)
+            self._node.observers.on_applied.append(self._applied)
+            self._registry.unfiltered.on_site_change(self._count)
+        return bytes(self._changes)
+
+    def _count(self, services: Iterable[ServiceName]) -> None:
+        for counter in set(map(counter_of, services)):
+            self._changes[counter] = (self._changes[counter] + 1) % 256
+
+    def _applied(self, _: Revision, applied: Applied) -> None:
+        if applied.rechecked:
+            self._count(applied.rechecked)
+        if applied.has_new_access and any(
+            isinstance(each, _REVOKING)
+            for _, commands, _ in applied.attributed
+            for each in commands
+        ):
+            self._changes[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
+
+    async def report(self, report: agent_wire.AgentReport) -> agent_wire.AgentState:
+        """Open or renew an agent's session."""
+        node = self._node
+        if report.is_first:
+            # The agent forgets the registrations that a listing omits, and deletes its cache if it
+            # is denied, so do not lag behind.
+            await node.barrier()
+        require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
+        validate_node(NodeEntry(report.name, report.address))
+        if report.has_unsent_failures and not is_live_agent(self.machines.session_of(report.name)):
+            # A machine that returns must not show its old results as current.
+            raise Unavailable("The agent is sending the results of its checks to the registry.")
+        if not await self.machines.join(report):
+            await self._renew_session(report.name)
+        if report.has_lost_checks:
+            with suppress(Overloaded):  # The session is renewed, and the next report tries again.
+                await self._fail_lost(report)
+        checks, version = node.catalog.checks, secrets.token_bytes(_VERSION_BYTES)
+        if checks.of_node(report.name):
+            version = checks.versions.setdefault(report.name, version)
+        session, namespace = self._session_id(report.name), identity_namespace(PRINCIPAL.get())
+        changes = self._summarize_changes()
+        return agent_wire.AgentState(session, version, changes, namespace, node.settings.apis)
+
+    def _session_id(self, name: NodeName) -> str:
+        entry = self._node.catalog.nodes.entries.get(name) or NodeEntry(name)
+        return f"{self._node.cluster}:{entry.revision}"
+
+    async def _fail_lost(self, report: agent_wire.AgentReport) -> None:
+        """Fail the checks that have failed on the agent, and those that have never had a result.
+
+        The agent still probes the others, so their status is right.
+        """
+        failed = None if report.failed_checks is None else set(report.failed_checks)
+        lost = [
+            each
+            async for each in cooperatively(_probed(report.name, await self._states(report.name)))
+            if failed is None or not each.output or check_hash(each) in failed
+        ]
+        await self._fail(lost, _LOST_OUTPUT)
+
+    async def _renew_session(self, name: NodeName) -> None:
+        # Reviving a session is a write, and the results may have used up the agent's write rate.
+        with using_principal(None):
+            await self._checks.report("", "", ALIVE, "passing", ALIVE_OUTPUT, node=name)
+
+    async def store(self, batch: agent_wire.AgentResults) -> None:
+        """Commit the results of the checks that run on this agent, and ignore all others.
+
+        The agent has no grant for the services, so the registry writes the results itself.
+        """
+        require_request(wire.AGENT_RESULTS, RUN_AGENT, batch.sender.name)
+        self.machines.require_free_name(batch.sender)
+        commands: list[Command] = [
+            msgspec.structs.replace(result, output=cut_output(result.output), is_silent=False)
+            for result in batch.results
+            if self._runs_on(batch.sender.name, result)
+        ]
+        if not commands:
+            return
+        principal = PRINCIPAL.get()
+        if principal is not None and principal.usage is not None:
+            # Count the commands toward the identity's write rate.
+            principal.usage.begin_write(len(commands), 0)
+            principal.usage.end_write(len(commands), 0)
+        await self._write_results(commands)
+
+    async def _write_results(self, commands: list[Command]) -> None:
+        """Commit results, which count toward the agent until then even if it disconnects."""
+        node, part = self._node, encode_part(commands)
+        for command in commands:
+            validate_fields(command)
+        node.admit("register")
+        end = node.pending_results.begin(current_account(), len(commands), len(part))
+        done: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
+        request_id = node.awaited.expect([(done, len(commands))])
+        done.add_done_callback(lambda _: end())
+        node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
+        # asyncio.shield would log a traceback if the write failed after the agent had left.
+        done.add_done_callback(lambda _: done.cancelled() or done.exception())
+        await asyncio.wait([done])
+        done.result()
+
+    def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
+        catalog, key = self._node.catalog, (result.service, result.id)
+        state = catalog.checks.find(key, result.node, result.check_id)
+        is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
+        return is_here and state is not None and agent_of(state.check)[0] == name
+
+    async def entries(self, name: NodeName) -> agent_wire.AgentEntries:
+        """List a machine's entries, and fail the checks that exceed their owner's share."""
+        require_request(wire.AGENT_ENTRIES, RUN_AGENT, name)
+        keys, ttls_ms = list(self._node.catalog.nodes.each_on(name)), dict[str, int]()
+        states = await self._states(name)
+        async for state in cooperatively(states):
+            # Tenants can use the same id, and must not shorten each other's TTL.
+            check_id, ttl_ms = abbreviated(state.check.id), state.check.ttl_ms
+            ttls_ms[check_id] = max(ttls_ms.get(check_id, 0), ttl_ms * (state.check.kind == "ttl"))
+        sized = [
+            (self._owner_of(each), len(wire.encode((each.service, each.id, each.check))), each)
+            async for each in cooperatively(_probed(name, states))
+        ]
+        sized = in_turns(sized, lambda each: each[0], lambda each: each[1])
+        probed, unprobed, left = dict[str, list[CheckState]](), list[CheckState](), PROBED_BYTES_MAX
+        async for owner, size, state in cooperatively(sized):
+            if (left := left - size) < 0:
+                unprobed.append(state)
+            else:
+                short = msgspec.structs.replace(state, output=abbreviated(state.output))
+                probed.setdefault(owner, []).append(short)
+        await self._fail(unprobed, _NO_ROOM_OUTPUT)
+        ids = [abbreviated(each) for _, each in keys]
+        return agent_wire.AgentEntries(ids, ttls_ms, probed, self._session_id(name))
+
+    async def _states(self, name: NodeName) -> list[CheckState]:
+        catalog = self._node.catalog
+        states = list(catalog.checks.of_node(name))
+        async for key in cooperatively(list(catalog.nodes.each_on(name))):
+            states += catalog.checks.own(key)
+        return states
+
+    def _owner_of(self, state: CheckState) -> str:
+        key = state.service, state.id, state.node, state.check.id
+        return self._node.catalog.owners.owner_of_check(key)
+
+    async def _fail(self, states: list[CheckState], output: str) -> None:
+        """Make checks critical because no result will arrive for them."""
+        commands: list[Command] = [
+            ReportCheck(each.service, each.id, each.node, each.check.id, "critical", output)
+            for each in states
+            if each.status != "critical" or each.has_timed_out or not each.output
+        ]
+        for start in range(0, len(commands), ITEMS_MAX):
+            await self._write_results(commands[start : start + ITEMS_MAX])
+
+
+def _probed(name: NodeName, states: list[CheckState]) -> list[CheckState]:
+    return [each for each in states if agent_of(each.check)[0] == name]

@@ -1,1 +1,0 @@
-"""Eureka's instance format and naming rules."""

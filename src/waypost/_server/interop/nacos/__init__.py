@@ -1,1 +1,0 @@
-"""Nacos's instance format and naming rules."""

@@ -1,0 +1,1 @@
+from tests.support.node_fixtures import server, server_options  # noqa: F401

@@ -1,0 +1,83 @@
+"""Test real Nacos clients together with the other APIs, and against a secured registry."""
+
+import re
+from pathlib import Path
+from queue import SimpleQueue
+
+import dns.message
+import dns.query
+import grpc
+import httpx2
+import pytest
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+
+import waypost
+from tests.support.clients.nacos.programs import Client
+from tests.support.clients.secured_registry import Secured, registry  # noqa: F401
+from waypost._compat.xds.server import SERVICE
+from waypost._net.event_loop import new_event_loop
+from waypost._server.app import ServerThread
+from waypost._server.config import ServerConfig
+
+pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
+
+
+@pytest.fixture
+def node():
+    thread = ServerThread(
+        ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0, nacos=True),
+        loop_factory=new_event_loop,
+    )
+    yield thread.start().server
+    thread.stop()
+
+
+def test_java_instances_are_shared_with_every_api(node, tmp_path: Path):
+    with (
+        Client("java", tmp_path, node.http_address, 8001) as java,
+        waypost.connect(node.native_address, cache_dir=None) as native,
+    ):
+        java.command("register")
+
+        (found,) = native.service("shop").instances
+        assert (found.port, found.weight, found.zone, found.meta["colour"]) == (
+            8001,
+            3,
+            "east",
+            "red",
+        )
+        (entry,) = httpx2.get(f"http://{node.http_address}/v1/health/service/shop?passing").json()
+        assert entry["Service"]["Weights"]["Passing"] == 3
+        assert entry["Service"]["Meta"]["colour"] == "red"
+        question = dns.message.make_query("shop.service.waypost", "SRV")
+        reply = dns.query.tcp(question, "127.0.0.1", 30, int(node.addresses["dns"].split(":")[1]))
+        assert reply.answer[0][0].port == 8001
+        (locality,) = by_xds(node.addresses["xds"], "shop").endpoints
+        assert locality.locality.zone == "east"
+        assert locality.lb_endpoints[0].endpoint.address.socket_address.port_value == 8001
+
+        native.register("shop", host="127.0.0.1", port=9, weight=7, zone="west", meta={"k": "v"})
+        java.expect(8001, 9)
+        assert re.search(r"port=9, weight=7.0, .*clusterName='DEFAULT'.*k=v", java.log())
+
+
+def by_xds(address: str, service: str) -> ClusterLoadAssignment:
+    kind = f"type.googleapis.com/{ClusterLoadAssignment.DESCRIPTOR.full_name}"
+    requests = SimpleQueue()
+    requests.put(DiscoveryRequest(type_url=kind, resource_names=[service]).SerializeToString())
+    with grpc.insecure_channel(address) as channel:
+        call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")
+        response = DiscoveryResponse.FromString(next(call(iter(requests.get, None))))
+        requests.put(None)
+    return ClusterLoadAssignment.FromString(response.resources[0].value)
+
+
+@pytest.mark.parametrize("kind", ["python", "go", "java", "npm"])
+def test_client_logs_in_with_its_identity(kind: str, registry: Secured, tmp_path: Path):  # noqa: F811
+    port = registry.node.registry.port_of("http")  # A persistent instance needs an open port.
+    with Client(
+        kind, tmp_path, registry.node.http_address, port, PASSWORD=registry.token
+    ) as client:
+        client.command("persist" if kind in ("go", "java") else "register")
+        client.expect(port)
