@@ -755,6 +755,21 @@ SINCE_VERSION: Final[dict[type[Command], int]] = {}
 """The cluster version that introduced each command. The commands of version 1 are not listed."""
 ClientCommand = Register | RegisterChecked | ServiceCommand | CheckCommand
 """The commands that a client may send. All other commands are created by nodes."""
+InternalCommand = (
+    Suspect
+    | Expire
+    | Sweep
+    | ReapCheck
+    | RemoveMachine
+    | ReportCheck
+    | LogIn
+    | PurgeRevoked
+    | ExpireCredentials
+    | RaiseVersion
+    | MarkRestored
+    | SetRouting
+)
+"""The commands that nodes write without an identity, even while authentication is enforced."""
 
 
 IDENTITY_CHANGED: Final = "identity-changed"

@@ -46,6 +46,7 @@ from waypost._protocol.native.commands import (
     PutTrustRule,
     RaiseVersion,
     ReapCheck,
+    Refused,
     Register,
     RegisterChecked,
     RemoveMachine,
@@ -88,7 +89,9 @@ from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.ownership import release_removed_keys, run_as_owner
+from waypost._server.catalog.permissions import needs_identity
 from waypost._server.catalog.state import Applied, Catalog
+from waypost.errors import Denied
 
 
 def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
@@ -161,7 +164,7 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
         return outcomes
     catalog.services.author, refused = Author(protocol), None
     if catalog.identities.revision or catalog.trust.is_secured:
-        refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
+        refused = _anonymous_refusal(catalog, commands)
     for command in commands:
         run = COMMANDS[type(command)]
         try:
@@ -169,6 +172,14 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
         except Exception as error:
             raise FailedEntry(catalog.revision, [[command]], error) from error
     return outcomes
+
+
+def _anonymous_refusal(catalog: Catalog, commands: list[Command]) -> Refused | None:
+    is_enforced = catalog.identities.is_enforced
+    has_admin = is_enforced or catalog.identities.has_admin or catalog.trust.is_secured
+    if has_admin and needs_identity(commands, is_enforced=is_enforced):
+        return Refused(Denied.code, "The registry is secured, so this write requires a token.")
+    return None
 
 
 def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:

@@ -8,7 +8,7 @@ that it affects, the grant must cover all of them.
 import re
 from collections.abc import Callable
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, get_args
 
 from msgspec.structs import replace
 
@@ -29,6 +29,7 @@ from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.health_checks import NodeName, alias_target
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import (
+    ActFor,
     Apply,
     Attach,
     CheckKey,
@@ -41,6 +42,7 @@ from waypost._protocol.native.commands import (
     DropNode,
     EndLogin,
     FireEvent,
+    InternalCommand,
     KeyOperation,
     LogOut,
     OnCheck,
@@ -57,10 +59,12 @@ from waypost._protocol.native.commands import (
     RegisterChecked,
     RemoveMachine,
     ReportCheck,
+    ServiceCommand,
     SetHealth,
     SetMutualTls,
     SetRouting,
     Transact,
+    TrustCommand,
 )
 from waypost._protocol.native.declarations import EntryKey
 from waypost.errors import Denied
@@ -129,7 +133,12 @@ def may(identity: Identity, command: Command | Operation) -> bool:
     if identity.grants.admin:
         return True
     rule = COMMAND_RULES.get(type(command))
-    return rule is not None and rule(identity, command)
+    return rule is not None and rule.allows(identity, command)
+
+
+def needs_identity(commands: list[Command], *, is_enforced: bool) -> bool:
+    """Return True if a registry that has an admin refuses the commands without an identity."""
+    return not (_INTERNAL if is_enforced else _OPEN_UNTIL_ENFORCED).issuperset(map(type, commands))
 
 
 def subject_of(command: Command) -> tuple[str, str] | None:
@@ -220,51 +229,24 @@ def denied_command(identity: Identity, command: Command) -> OperationDenied:
     return denied(identity, what)
 
 
-_ACTIONS: Final[dict[type[Command | Operation], str]] = {
-    Register: "register {}",
-    Deregister: "deregister instances of {}",
-    SetHealth: "change the health of {}",
-    Override: "override the weight, state or metadata of {}",
-    SetRouting: "change the split or the rollout of {}",
-    SetMutualTls: "start or end the enforcement of mutual TLS for {}",
-    Apply: "apply this configuration",
-    Attach: "open or renew this session",
-    Detach: "end this session",
-    PutCheck: "set the health checks of {}",
-    DropCheck: "remove the health checks of {}",
-    ReportCheck: "report check results for {}",
-    PutNode: "register a node",
-    DropNode: "deregister a node",
-    RemoveMachine: "remove a machine",
-    FireEvent: "fire an event",
-    OpenLockSession: "create a lock session",
-    CloseLockSession: "destroy this lock session",
-    Transact: "run every operation in this transaction",
-}
-"""The description of each command type, for use in "permission denied" messages.
-
-Commands that only admins may run are not listed.
-"""
-
-
-def what_it_does(command: Command | Operation) -> str:
+def what_it_does(command: Command) -> str:
     """Describe a command for an error message, for example "write the key 'a'"."""
-    if isinstance(command, PutKey):
-        return f"write the key {quoted_key(command.key)}"
-    if isinstance(command, DropKey):
-        what = "keys under" if command.is_prefix else "key"
-        return f"delete the {what} {quoted_key(command.key)}"
-    targets = _mirrored(command)
+    rule, mirrored = COMMAND_RULES.get(type(command)), _mirrored(command)
+    action = _ADMIN_ACTION if rule is None else rule.action.format(_target_of(command))
+    return f"{action} with an alias check of {mirrored[0][:200]!r}" if mirrored else action
+
+
+def _target_of(command: Command) -> str:
+    if isinstance(command, PutKey | DropKey):
+        is_prefix = isinstance(command, DropKey) and command.is_prefix
+        return f"the {'keys under' if is_prefix else 'key'} {quoted_key(command.key)}"
     if isinstance(command, RegisterChecked):
         command = command.register
     names = [getattr(command, "service", "")]
     if isinstance(command, Register):
         names = [command.instance.service, *_aliases(command.instance)]
-    shown = " and ".join(repr(name[:200]) for name in dict.fromkeys(names) if name)
-    action = _ACTIONS.get(type(command), "perform this admin operation")
-    # Commands for node checks have no service, so name "a node" as the target.
-    action = action.format(shown or "a node")
-    return f"{action} with an alias check of {targets[0][:200]!r}" if targets else action
+    # Commands for node checks have no service.
+    return " and ".join(repr(name[:200]) for name in dict.fromkeys(names) if name) or "a node"
 
 
 # Services
@@ -319,6 +301,14 @@ def _may_register(identity: Identity, command: Register) -> bool:
 
 def _in_lane(name: ServiceName, lane: str) -> ServiceName:
     return lane_name(split_lane(name)[0], lane) if lane else name
+
+
+def _may_change_service(identity: Identity, command: ServiceCommand) -> bool:
+    return _may_change(identity.grants, command.service)
+
+
+def _may_operate_service(identity: Identity, command: ServiceCommand | SetMutualTls) -> bool:
+    return may_operate(identity, command.service)
 
 
 def _may_override(identity: Identity, command: Override) -> bool:
@@ -405,7 +395,7 @@ def _may_mirror(identity: Identity, command: Command) -> bool:
     return all(_may_see(identity.grants, service) for service in _mirrored(command))
 
 
-def _mirrored(command: Command | Operation) -> list[ServiceName]:
+def _mirrored(command: Command) -> list[ServiceName]:
     if not isinstance(command, PutCheck | RegisterChecked):
         return []
     checks = (command.check,) if isinstance(command, PutCheck) else command.checks
@@ -452,39 +442,66 @@ def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
     return _covers_key(identity, identity.grants.keys + identity.grants.keys_read, operation)
 
 
-COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], bool]]] = {
-    Register: _may_register,
-    RegisterChecked: lambda who, command: (
-        _may_register(who, command.register) and _may_mirror(who, command)
+class Rule(NamedTuple):
+    """The permission that a command needs."""
+
+    action: str
+    """A verb phrase for "permission denied" messages. ``{}`` stands for the service or the key."""
+    allows: Callable[[Identity, Any], bool]
+
+
+_ADMIN_ACTION: Final = "perform this admin operation"
+_TRANSACT: Final = "run every operation in this transaction"
+COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
+    Register: Rule("register {}", _may_register),
+    RegisterChecked: Rule(
+        "register {}",
+        lambda who, command: _may_register(who, command.register) and _may_mirror(who, command),
     ),
-    Deregister: lambda who, command: _may_change(who.grants, command.service),
-    SetHealth: lambda who, command: _may_change(who.grants, command.service),
-    Override: _may_override,
-    SetRouting: lambda who, command: covers_service(who.grants.operate, command.service),
-    SetMutualTls: lambda who, command: covers_service(who.grants.operate, command.service),
-    Apply: _may_apply,
-    Attach: lambda who, command: _may_use_session(who, command.session),
-    Detach: _may_end_session,
-    PutCheck: _may_set_check,
-    DropCheck: _may_set_check,
-    ReportCheck: _may_set_check,
-    PutNode: lambda who, command: _may_change_node(who.grants, command.entry.name),
-    DropNode: lambda who, command: _may_change_node(who.grants, command.node),
-    RemoveMachine: lambda who, command: covers(who.grants.agent, command.node),
-    FireEvent: lambda who, event: covers_namespace(who.grants.operate, namespace_of(event.name)),
-    EndLogin: lambda who, command: who.name == command.name,
-    LogOut: lambda who, command: who.name == command.name,
-    PutKey: _may_put_key,
-    DropKey: lambda who, command: _covers_key(who, who.grants.keys, command),
-    ReadKey: _may_read_key,
-    CheckKey: _may_read_key,
-    OpenLockSession: lambda who, command: _may_use_lock_session(who, command.id),
-    CloseLockSession: lambda who, command: _may_use_lock_session(who, command.id),
-    Transact: lambda who, command: all(may(who, each) for each in command.operations),
-    OnNode: _may_do_on_node,
-    OnService: _may_do_on_node,
-    OnCheck: _may_do_on_node,
+    Deregister: Rule("deregister instances of {}", _may_change_service),
+    SetHealth: Rule("change the health of {}", _may_change_service),
+    Override: Rule("override the weight, state or metadata of {}", _may_override),
+    SetRouting: Rule("change the split or the rollout of {}", _may_operate_service),
+    SetMutualTls: Rule("start or end the enforcement of mutual TLS for {}", _may_operate_service),
+    Apply: Rule("apply this configuration", _may_apply),
+    Attach: Rule(
+        "open or renew this session", lambda who, command: _may_use_session(who, command.session)
+    ),
+    Detach: Rule("end this session", _may_end_session),
+    PutCheck: Rule("set the health checks of {}", _may_set_check),
+    DropCheck: Rule("remove the health checks of {}", _may_set_check),
+    ReportCheck: Rule("report check results for {}", _may_set_check),
+    PutNode: Rule("register a node", lambda who, put: _may_change_node(who.grants, put.entry.name)),
+    DropNode: Rule("deregister a node", lambda who, drop: _may_change_node(who.grants, drop.node)),
+    RemoveMachine: Rule("remove a machine", lambda who, drop: covers(who.grants.agent, drop.node)),
+    FireEvent: Rule(
+        "fire an event",
+        lambda who, event: covers_namespace(who.grants.operate, namespace_of(event.name)),
+    ),
+    EndLogin: Rule(_ADMIN_ACTION, lambda who, command: who.name == command.name),
+    LogOut: Rule(_ADMIN_ACTION, lambda who, command: who.name == command.name),
+    PutKey: Rule("write {}", _may_put_key),
+    DropKey: Rule("delete {}", lambda who, command: _covers_key(who, who.grants.keys, command)),
+    OpenLockSession: Rule(
+        "create a lock session", lambda who, command: _may_use_lock_session(who, command.id)
+    ),
+    CloseLockSession: Rule(
+        "destroy this lock session", lambda who, command: _may_use_lock_session(who, command.id)
+    ),
+    Transact: Rule(_TRANSACT, lambda who, command: all(may(who, op) for op in command.operations)),
+    ReadKey: Rule(_TRANSACT, _may_read_key),
+    CheckKey: Rule(_TRANSACT, _may_read_key),
+    OnNode: Rule(_TRANSACT, _may_do_on_node),
+    OnService: Rule(_TRANSACT, _may_do_on_node),
+    OnCheck: Rule(_TRANSACT, _may_do_on_node),
 }
+"""The rule for each command that a grant allows. All other commands require an admin."""
+_INTERNAL: Final = frozenset(get_args(InternalCommand))
+_OPEN_UNTIL_ENFORCED: Final = _INTERNAL.union(COMMAND_RULES, get_args(TrustCommand), [ActFor])
+"""The commands that need no identity until authentication is enforced.
+
+A node checks for an admin before it writes a ``TrustCommand``. ``ActFor`` has its own refusal.
+"""
 
 
 def _always(_: Grants, __: ServiceName) -> bool:

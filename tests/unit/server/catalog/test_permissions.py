@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.frame_kinds import REQUEST_KINDS
+from tests.unit.server.catalog.feed import Feed
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
 from waypost._protocol.access.credentials import ANYONE
 from waypost._protocol.access.identities import (
@@ -43,6 +44,7 @@ from waypost._protocol.native.commands import (
     ExpireCredentials,
     FinishRotation,
     FireEvent,
+    LogBatch,
     LogIn,
     LogOut,
     MarkRestored,
@@ -63,6 +65,7 @@ from waypost._protocol.native.commands import (
     RaiseVersion,
     ReadKey,
     ReapCheck,
+    Refused,
     Register,
     RegisterChecked,
     RemoveMachine,
@@ -80,6 +83,7 @@ from waypost._protocol.native.commands import (
     Transact,
 )
 from waypost._protocol.native.declarations import DeclaredService
+from waypost._server.catalog import apply
 from waypost._server.catalog.permissions import lock_session_id_of, may, may_request, session_of
 from waypost.model import Attachment, Instance
 
@@ -186,6 +190,25 @@ def test_command_needs_its_grant_or_an_admin(kind: type[Any]) -> None:
         permission = grant.partition(" ")[0]
         assert may(identity(grant), command)
         assert may(identity(f"{permission} *", f"{permission} */*"), command)
+
+
+def test_command_without_a_rule_needs_a_token_once_an_admin_exists(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Unlisted(msgspec.Struct):
+        pass
+
+    feed = Feed()
+    monkeypatch.setitem(apply.COMMANDS, Unlisted, lambda *_: 0)
+    parts: Any = [[Unlisted()], [Register(INSTANCE)]]
+    assert apply.apply_entry(feed.catalog, 1, LogBatch(1, parts)).outcomes[0] == [0]
+
+    feed.one(PutIdentity("ann", Grants(admin=True), b"ann"))
+
+    [refused], [registered] = apply.apply_entry(feed.catalog, 3, LogBatch(1, parts)).outcomes
+    assert isinstance(refused, Refused)
+    assert refused.code == "denied"
+    assert isinstance(registered, int)
 
 
 @pytest.mark.parametrize("kind", REQUEST_KINDS)

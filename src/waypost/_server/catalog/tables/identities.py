@@ -9,53 +9,9 @@ from typing import Final
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import OPERATOR, Identity
 from waypost._protocol.access.trust_rules import TrustRule, rule_name_of
-from waypost._protocol.native.commands import (
-    IDENTITY_CHANGED,
-    ActFor,
-    AddCredential,
-    Command,
-    DropTrustRule,
-    Expire,
-    ExpireCredentials,
-    LogIn,
-    MarkRestored,
-    PurgeRevoked,
-    PutIdentity,
-    PutTrustRule,
-    RaiseVersion,
-    ReapCheck,
-    Refused,
-    RemoveMachine,
-    ReportCheck,
-    RevokeIdentity,
-    SetAccess,
-    SetRouting,
-    Suspect,
-    Sweep,
-)
-from waypost.errors import Denied
+from waypost._protocol.native.commands import IDENTITY_CHANGED, ActFor, Refused
 from waypost.model import Revision
 
-_INTERNAL_COMMANDS: Final = frozenset(
-    (
-        Suspect,
-        Expire,
-        Sweep,
-        ReapCheck,
-        RemoveMachine,
-        ReportCheck,
-        LogIn,
-        PurgeRevoked,
-        ExpireCredentials,
-        RaiseVersion,
-        MarkRestored,
-        SetRouting,
-    )
-)
-"""The commands that nodes issue internally, without an identity."""
-_ADMIN_COMMANDS: Final = frozenset(
-    (PutIdentity, AddCredential, RevokeIdentity, SetAccess, PutTrustRule, DropTrustRule)
-)
 LOGOUTS_MAX: Final = 32
 """The number of logouts that are remembered per identity. A person needs fewer in one day.
 
@@ -234,17 +190,6 @@ class IdentityTable:
             IDENTITY_CHANGED,
             f"The identity {name!r} was revoked or changed while the request was in progress.",
         )
-
-    def refusal(self, part: list[Command], *, is_mixed: bool) -> Refused | None:
-        """Return a refusal if an anonymous client is not allowed to run these commands."""
-        kinds = set(map(type, part))
-        if self.is_enforced:
-            is_allowed = kinds <= _INTERNAL_COMMANDS
-        else:
-            is_allowed = not ((self.has_admin or is_mixed) and kinds & _ADMIN_COMMANDS)
-        if is_allowed:
-            return None
-        return Refused(Denied.code, "The registry is secured, so this write requires a token.")
 
 
 def calls_of(identity: Identity) -> tuple[str, ...]:
