@@ -1,6 +1,5 @@
 """The reference of the HTTP API."""
 
-import re
 from collections.abc import Iterator
 
 from docgen.reference.fields import Structs
@@ -11,20 +10,9 @@ from waypost._server.api.http_server.hosts import PRIVATE_DOMAINS
 from waypost._server.api.rest.bodies import ChangeEvent
 from waypost._server.api.rest.errors import PROBLEM_TYPE, Problem
 from waypost._server.api.rest.openapi import Operation, Parameter
-from waypost._server.api.rest.routes import OPERATIONS
+from waypost._server.api.rest.routes import SECTIONS
 from waypost.model import _limits
 
-_SECTIONS = {
-    "Services and instances": r"/(services|batch|watch)(?!.*/(checks|weight|maintenance|override))",
-    "Health checks": r"/checks",
-    "Overrides": r"/(weight|maintenance|override)",
-    "Split": r"/splits",
-    "Rollout": r"/(rollouts|ready/)",
-    "Gateways": r"/(traefik|reports)",
-    "Node": r"/(status|snapshot|healthz|readyz|metrics|openapi)",
-    "History and the console": "",
-}
-"""A route belongs to the first section whose pattern occurs in its path."""
 _INTRODUCTION = """\
 # HTTP API
 
@@ -70,11 +58,10 @@ def page() -> Iterator[str]:
         url_kib=_limits.URL_BYTES_MAX >> 10,
         idle_s=IDLE_MS // 1000,
     )
-    for title in _SECTIONS:
+    for title, operations in SECTIONS.items():
         yield f"## {title}"
-        for operation in OPERATIONS:
-            if _section_of(operation) == title:
-                yield from _operation(operation, structs)
+        for operation in operations:
+            yield from _operation(operation, structs)
     yield "## Errors"
     yield (
         f"An error is an RFC 9457 problem document with the content type `{PROBLEM_TYPE}`, unless "
@@ -90,10 +77,6 @@ def page() -> Iterator[str]:
         "is a position in the registry's log, which increases with every change."
     )
     yield from _objects(structs)
-
-
-def _section_of(operation: Operation) -> str:
-    return next(title for title, part in _SECTIONS.items() if re.search(part, operation.path))
 
 
 def _operation(operation: Operation, structs: Structs) -> Iterator[str]:

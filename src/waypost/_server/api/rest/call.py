@@ -1,7 +1,7 @@
 """The request context that is passed to REST handlers."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Concatenate
+from typing import Concatenate, Final
 
 import msgspec
 
@@ -9,7 +9,7 @@ from waypost._protocol.health_checks import Check
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, sender_of
-from waypost._server.api.rest.bodies import Registration
+from waypost._server.api.rest.bodies import ID_SCHEMA, SERVICE_SCHEMA, Registration
 from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.streams import EventStreams
 from waypost._server.features.checks.reachability import BackgroundTests
@@ -23,6 +23,17 @@ from waypost.model import (
     validate_instance_id,
     validate_service,
 )
+
+PATH_PARAMETERS: Final = {
+    "service": (
+        "The service name, optionally prefixed with a namespace and a slash.",
+        SERVICE_SCHEMA,
+    ),
+    "id": ("The instance id.", ID_SCHEMA),
+    "check": ("The health check id.", ID_SCHEMA),
+    "file": ("The name of a console script or style sheet.", ID_SCHEMA),
+}
+"""The description and the JSON schema of each path parameter that ``Call.of`` reads."""
 
 
 class RestState:

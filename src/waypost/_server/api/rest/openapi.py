@@ -15,26 +15,14 @@ import msgspec
 from waypost import __version__
 from waypost._server.api.http_server.router import Route
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
-from waypost._server.api.rest.bodies import ID_SCHEMA, SERVICE_SCHEMA, ChangeEvent
-from waypost._server.api.rest.call import Handler
+from waypost._server.api.rest.bodies import ChangeEvent
+from waypost._server.api.rest.call import PATH_PARAMETERS, Handler
 from waypost._server.api.rest.errors import PROBLEM_TYPE, Problem
 
 _DESCRIPTIONS: Final = {
     200: "The request succeeded.",
     201: "The resource was created.",
     304: "The instances have not changed since the response with the given ETag.",
-}
-_IN_PATH: Final = {
-    "service": "The service name, optionally prefixed with a namespace and a slash.",
-    "id": "The instance id.",
-    "check": "The health check id.",
-    "file": "The name of a console script or style sheet.",
-}
-_SCHEMAS: Final = {
-    "service": SERVICE_SCHEMA,
-    "id": ID_SCHEMA,
-    "check": ID_SCHEMA,
-    "file": ID_SCHEMA,
 }
 
 
@@ -177,13 +165,8 @@ def _names(path: str) -> list[str]:
 
 
 def _in_path(name: str) -> dict[str, Any]:
-    return {
-        "name": name,
-        "in": "path",
-        "required": True,
-        "description": _IN_PATH[name],
-        "schema": _SCHEMAS[name],
-    }
+    text, schema = PATH_PARAMETERS[name]
+    return {"name": name, "in": "path", "required": True, "description": text, "schema": schema}
 
 
 def _in_query(parameters: Iterable[Parameter]) -> list[dict[str, Any]]:

@@ -288,6 +288,8 @@ _CONSOLE_OPERATIONS: Final = (
         body=console.KeyBody,
         responses={200: Done},
     ),
+)
+_OVERRIDE_OPERATIONS: Final = (
     Operation(
         method="POST",
         path=f"{_INSTANCE}/weight",
@@ -379,7 +381,7 @@ _ROLLOUT_OPERATIONS: Final = (
         responses={200: ReadyStatus},
     ),
 )
-OPERATIONS: Final = (
+_SERVICE_OPERATIONS: Final = (
     Operation(
         method="GET",
         path=SERVICES_PATH,
@@ -515,6 +517,49 @@ OPERATIONS: Final = (
         responses={200: Done},
     ),
     Operation(
+        method="POST",
+        path="/api/v1/batch",
+        handler=handlers.batch,
+        summary="Apply a batch of changes",
+        access=Access.PER_ITEM,
+        description=(
+            "The items are applied in order, and each succeeds or fails by itself. If "
+            "any item is malformed, the whole batch is rejected. The addresses in a "
+            "batch are not tested."
+        ),
+        body=Batch,
+        responses={200: BatchReport},
+    ),
+    Operation(
+        method="GET",
+        path="/api/v1/watch",
+        handler=handlers.watch,
+        summary="Watch services as server-sent events",
+        access=Access.RESOLVE,
+        description=(
+            "The stream starts with a `snapshot` event, which has the `revision` and "
+            "all `instances` regardless of health. Each `change` event is a "
+            "ChangeEvent. Every instance has a `role`, and a new role is also a change. "
+            "A `bookmark` event has only the `revision`. A bookmark can arrive "
+            "at any time, and arrives about every ten seconds on an idle stream. "
+            "To resume, send the last event id in `since` or `Last-Event-ID`. "
+            "The node then sends the missed changes, or a snapshot if it has discarded "
+            "them. A slow reader receives the latest state instead of every change, and "
+            "is disconnected if it reads nothing for 30 seconds."
+        ),
+        parameters=(
+            Parameter(
+                "service",
+                "A service to watch. Omit it to watch all services that the token may resolve.",
+                is_repeatable=True,
+            ),
+            Parameter("since", "Send the changes after this revision.", _REVISION),
+        ),
+        responses={200: "text/event-stream"},
+    ),
+)
+_CHECK_OPERATIONS: Final = (
+    Operation(
         method="GET",
         path=f"{_INSTANCE}/checks",
         handler=handlers.list_checks,
@@ -561,6 +606,8 @@ OPERATIONS: Final = (
         body=CheckReport,
         responses={200: Done},
     ),
+)
+_SPLIT_OPERATIONS: Final = (
     _read(
         "/api/v1/splits", splits.list_splits, "List the traffic splits", Access.FILTERED, SplitList
     ),
@@ -582,6 +629,8 @@ OPERATIONS: Final = (
         access=Access.OPERATE,
         responses={200: Done},
     ),
+)
+_GATEWAY_OPERATIONS: Final = (
     _read(
         "/api/v1/traefik",
         traefik.traefik_configuration,
@@ -618,47 +667,8 @@ OPERATIONS: Final = (
         body=AttemptReport,
         responses={200: ReportReceipt},
     ),
-    Operation(
-        method="POST",
-        path="/api/v1/batch",
-        handler=handlers.batch,
-        summary="Apply a batch of changes",
-        access=Access.PER_ITEM,
-        description=(
-            "The items are applied in order, and each succeeds or fails by itself. If "
-            "any item is malformed, the whole batch is rejected. The addresses in a "
-            "batch are not tested."
-        ),
-        body=Batch,
-        responses={200: BatchReport},
-    ),
-    Operation(
-        method="GET",
-        path="/api/v1/watch",
-        handler=handlers.watch,
-        summary="Watch services as server-sent events",
-        access=Access.RESOLVE,
-        description=(
-            "The stream starts with a `snapshot` event, which has the `revision` and "
-            "all `instances` regardless of health. Each `change` event is a "
-            "ChangeEvent. Every instance has a `role`, and a new role is also a change. "
-            "A `bookmark` event has only the `revision`. A bookmark can arrive "
-            "at any time, and arrives about every ten seconds on an idle stream. "
-            "To resume, send the last event id in `since` or `Last-Event-ID`. "
-            "The node then sends the missed changes, or a snapshot if it has discarded "
-            "them. A slow reader receives the latest state instead of every change, and "
-            "is disconnected if it reads nothing for 30 seconds."
-        ),
-        parameters=(
-            Parameter(
-                "service",
-                "A service to watch. Omit it to watch all services that the token may resolve.",
-                is_repeatable=True,
-            ),
-            Parameter("since", "Send the changes after this revision.", _REVISION),
-        ),
-        responses={200: "text/event-stream"},
-    ),
+)
+_NODE_OPERATIONS: Final = (
     Operation(
         method="GET",
         path="/api/v1/status",
@@ -725,16 +735,26 @@ OPERATIONS: Final = (
         access=Access.TOKEN,
         responses={200: "application/json"},
     ),
-    *_ROLLOUT_OPERATIONS,
-    *_CONSOLE_OPERATIONS,
 )
+SECTIONS: Final = {
+    "Services and instances": _SERVICE_OPERATIONS,
+    "Health checks": _CHECK_OPERATIONS,
+    "Overrides": _OVERRIDE_OPERATIONS,
+    "Split": _SPLIT_OPERATIONS,
+    "Rollout": _ROLLOUT_OPERATIONS,
+    "Gateways": _GATEWAY_OPERATIONS,
+    "Node": _NODE_OPERATIONS,
+    "History and the console": _CONSOLE_OPERATIONS,
+}
+"""The operations under each heading of the reference."""
+OPERATIONS: Final = tuple(operation for section in SECTIONS.values() for operation in section)
 
 CONSOLE_HANDLERS: Final = {
-    *(operation.handler for operation in (*_CONSOLE_OPERATIONS, *_ROLLOUT_OPERATIONS)),
+    *(each.handler for each in (*_CONSOLE_OPERATIONS, *_ROLLOUT_OPERATIONS, *_SPLIT_OPERATIONS)),
     *(handlers.status, handlers.list_services, handlers.resolve, handlers.list_checks),
     *(handlers.drain, console.undo_drain, handlers.deregister),
-    *(splits.list_splits, splits.get_split, splits.put_split, splits.remove_split),
-} - {console.put_override, console.drop_override}
+    *(console.set_weight, console.list_overrides),
+}
 """The handlers that accept the console's session cookie.
 
 The console does not replace whole overrides, whose metadata can publish an instance under any name.

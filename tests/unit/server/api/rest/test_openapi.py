@@ -1,6 +1,7 @@
 """Check that ``/openapi.json`` matches the behavior of the server."""
 
 import inspect
+import re
 from typing import Any, get_type_hints
 
 import jsonschema_rs
@@ -29,7 +30,7 @@ async def test_document_lists_exactly_the_served_methods(rest: RestHarness) -> N
     document = await rest.get("/openapi.json")
 
     for path, described in document["paths"].items():
-        filled = path.format(service="web", id="a", check="c", file="main.js")
+        filled = re.sub(r"{\w+}", "a", path)
         allowed = set((await rest.request("BREW", filled, 405)).headers["allow"].split(", "))
         assert {method.upper() for method in described} == allowed - {"HEAD"}
 
