@@ -6,6 +6,7 @@ service ``ten`` and the node ``small``, so that the responses have a constant si
 
 import http.client
 import json
+import re
 import socket
 import struct
 from collections.abc import Callable, Iterator
@@ -27,6 +28,7 @@ from waypost._protocol.native.commands import (
     SetHealth,
 )
 from waypost._protocol.native.frames import encode_frame
+from waypost._server.api.rest.routes import OPERATIONS
 from waypost.model import Instance
 
 ONE = "/api/v1/services/s0/instances/one"
@@ -112,10 +114,8 @@ OVER_HTTP: dict[str, Any] = {
 }
 _READS = f"""
     /api/v1/services/ten /api/v1/services/ten?zone=a /api/v1/watch?service=ten&service=other
-    /api/v1/status /healthz /readyz /openapi.json / /prometheus/sd?service=ten /console/main.js
-    /api/v1/history?limit=2 /api/v1/past/ten /api/v1/consensus /api/v1/graph /api/v1/calls/ten
-    /api/v1/traffic /api/v1/traffic/ten /api/v1/releases/ten /api/v1/traefik?service=ten
-    /api/v1/cluster /api/v1/identities /api/v1/audit /api/v1/keys?prefix=none /api/v1/session
+    /prometheus/sd?service=ten /console/main.js /api/v1/history?limit=2 /api/v1/keys?prefix=none
+    /api/v1/traefik?service=ten
     /eureka/apps/TEN /eureka/vips/ten /eureka/svips/ten
     {AGENT}/self {AGENT}/members {AGENT}/version {AGENT}/services?node=small
     {AGENT}/checks?node=small {AGENT}/health/service/name/ten?node=big
@@ -131,6 +131,14 @@ LONG_OVER_HTTP = (
     *("/eureka/apps", "/eureka/apps/delta", "/api/v1/overview", "/metrics"),
 )
 """The paths whose responses grow with the registry."""
+# Every other read of the REST API is measured with the service ``ten`` and no query.
+_LISTED = [line.removeprefix("GET ").partition("?")[0] for line in (*OVER_HTTP, *LONG_OVER_HTTP)]
+OVER_HTTP |= {
+    f"GET {route.path.format(service='ten')}": None
+    for route in OPERATIONS
+    if route.method == "GET"
+    and not any(re.fullmatch(re.sub(r"{\w+}", "[^/]+", route.path), path) for path in _LISTED)
+}
 NATIVE: dict[str, tuple[int, object]] = {
     "attach": (wire.ATTACH, provider_wire.AttachSession("mine", 3_600_000, 0)),
     "register": (wire.WRITE, [Register(Instance("s0", "one", "127.0.0.1", 9), "mine")]),

@@ -39,6 +39,7 @@ from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.api.dns import names as dns
+from waypost._server.api.rest.routes import OPERATIONS
 from waypost.model import Instance, LoadReport, Query
 from waypost.model._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 
@@ -151,16 +152,16 @@ _REST = {
     **_cases("GET /api/v1/session", "DELETE /api/v1/session", of=_PLAIN),
     "GET /api/v1/history": _queries("limit=1000", "service=odd"),
     **_cases(
-        *(f"GET {_ONE}/checks", f"GET {_ONE}/checks/{{check}}", "GET /console/{file}"),
-        *(f"GET /api/v1/{path}" for path in ("past/{service}", "calls/{service}", "services")),
-        *(f"GET /api/v1/{path}" for path in ("overview", "graph", "keys", "status", "overrides")),
-        *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
-        *("GET /api/v1/cluster", "GET /api/v1/releases/{service}"),
-        *(f"GET /api/v1/{path}" for path in ("traffic", "traffic/{service}")),
-        *(f"GET /{path}" for path in ("healthz", "readyz", "metrics", "openapi.json", "")),
+        *(f"GET /api/v1/{path}" for path in ("past/{service}", "services", "overview", "graph")),
+        *(f"GET /api/v1/{path}" for path in ("keys", "overrides", "audit", "snapshot")),
+        *("GET /api/v1/cluster", "GET /api/v1/traffic"),
         of=_PLAIN,
     ),
 }
+# A read without query parameters has no input besides its path.
+for _route in OPERATIONS:
+    if _route.method == "GET" and not _route.parameters:
+        _REST.setdefault(f"GET {_route.path}", _PLAIN)
 
 _SERVICE = {"Name": "odd", "ID": ID, "Address": HOST, "Port": 1}
 _TTL = {"CheckID": CHECK, "Name": TEXT, "TTL": "1h"}

@@ -2,7 +2,7 @@
 
 Both tenants use the node directly, or share an agent or a pooling proxy. The operations are read
 from the server's own tables, so a new operation fails the test until ``hostile_requests.py`` has a
-request for it.
+request for it. Only a REST read without query parameters gets its request automatically.
 """
 
 import contextlib
