@@ -55,7 +55,7 @@ class Mesh(contextlib.ExitStack):
         return self.logins[name]
 
     def state(self, service: str) -> Any:
-        return json.loads(self.run("secure", service))
+        return json.loads(self.run("mtls", service))
 
     def start(self, identity: str, *arguments: str, **env: str) -> Process:
         process = self.cli.start(*arguments, server=self.logins[identity], env=env, own_group=True)
@@ -75,7 +75,7 @@ class Mesh(contextlib.ExitStack):
         return Served(service, port, process)
 
     def enforce(self, served: "Served") -> None:
-        self.run("secure", served.service, "--enforce", "--anyway")
+        self.run("mtls", served.service, "--enforce", "--anyway")
         assert b" 403 " in exchange(served.port)
 
     def proxy(self, identity: str, upstream: str) -> int:

@@ -5,6 +5,7 @@ import inspect
 import re
 import subprocess
 import sys
+import tomllib
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -15,6 +16,7 @@ import waypost
 from tests import public_api
 from tests.support.paths import ROOT
 from waypost import errors
+from waypost._client.settings.extras import missing_integration
 
 pytestmark = pytest.mark.slow
 
@@ -143,3 +145,14 @@ def test_missing_library_error_has_the_install_command(monkeypatch: pytest.Monke
         _ = waypost.httpx
 
     assert "pip install './waypost[httpx]'" in str(caught.value)
+
+
+@pytest.mark.parametrize("module", [*waypost._INTEGRATIONS, "grpc.aio"])
+def test_install_command_names_only_an_existing_extra(module: str) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    name = module.partition(".")[0]
+
+    error = missing_integration(module, ModuleNotFoundError(name=name))
+
+    wanted = f"'./waypost[{name}]'" if name in project["optional-dependencies"] else name
+    assert f"pip install {wanted}" in str(error)

@@ -3,6 +3,7 @@
 Commands that change the membership wait for the change to complete and then print the members.
 """
 
+import shlex
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -53,7 +54,21 @@ _STYLES: Final = {
 }
 
 
-@click.group(short_help="Inspect and change the cluster membership.")
+class _ClusterCommands(click.Group):
+    """A group that refers the user from ``add`` to ``promote``."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] == "add" and not ctx.resilient_parsing:
+            command = shlex.join(["waypost", "cluster", "promote", *args[1:]])
+            raise click.UsageError(
+                f"Unknown command 'add'. To make a learner a voting member, run '{command}'.", ctx
+            )
+        return super().resolve_command(ctx, args)
+
+
+@click.group(cls=_ClusterCommands, short_help="Inspect and change the cluster membership.")
 def cluster() -> None:
     """Inspect a running cluster, or change its members or consensus engine.
 
@@ -249,13 +264,17 @@ def status(server: str) -> int | None:
     return _run_operation(server, "get the cluster status", "status")
 
 
-@cluster.command("add")
+@cluster.command("promote")
 @click.argument("name")
 @server_option
 @json_option
-def add(name: str, server: str) -> int | None:
-    """Promote the learner NAME to a voting member."""
-    return _run_operation(server, f"add the member {name}", "add", name=name)
+def promote(name: str, server: str) -> int | None:
+    """Make the learner NAME a voting member.
+
+    The node must be running with a data directory, and must have joined the cluster with 'waypost
+    serve --join --learner'. A node that joins without --learner becomes a voting member by itself.
+    """
+    return _run_operation(server, f"promote the learner {name}", "add", name=name)
 
 
 @cluster.command("remove")
@@ -276,7 +295,7 @@ def remove(name: str, server: str) -> int | None:
 @server_option
 @json_option
 def replace(name: str, other: str, server: str) -> int | None:
-    """Replace the member NAME with the learner OTHER in a single step."""
+    """Replace the member NAME with the learner OTHER in one step."""
     return _run_operation(
         server, f"replace the member {name} with {other}", "replace", name=name, other=other
     )
@@ -342,7 +361,7 @@ def switch(
 @server_option
 @json_option
 def upgrade(server: str) -> int | None:
-    """Raise the cluster version after all nodes have been upgraded.
+    """Raise the cluster version after all nodes are upgraded.
 
     The new version enables the features and rules that older nodes do not support. After this
     command, no node can be downgraded, so take a backup first.

@@ -46,7 +46,7 @@ async def confirmed(
 
 def report_confirmation(service: ServiceName, state: Protection | None) -> bool:
     """Return True if a service's new enforcement is confirmed, or else print the reason."""
-    see = f"'waypost secure {command_argument(service)}'"
+    see = f"'waypost mtls {command_argument(service)}'"
     if state is None:
         warn(f"The registry has not reported whether {service} is enforced. Run {see} to check.")
     elif state.unconfirmed:

@@ -72,9 +72,8 @@ GROUPS: Final = {
         "rotate": Command("allow:rotate", "Issue a new token for an identity."),
         "revoke": Command("allow:revoke", "Revoke an identity and deregister its instances."),
         "trust": Command("trust:trust", "Let workloads log in with their platform's identity."),
-        "secure": Command(
-            "secure:secure", "Enable authentication, or enforce mutual TLS for a service."
-        ),
+        "secure": Command("secure:secure", "Enable authentication on the registry."),
+        "mtls": Command("mtls:mtls", "Show or enforce mutual TLS for a service."),
         "ca": Command("ca:ca", "Print the CA certificate for HTTPS clients."),
         "audit": Command("audit:audit", "Show the audit log."),
     },

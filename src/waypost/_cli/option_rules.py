@@ -58,6 +58,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
+    "mtls": (Excludes("--back", "--enforce"), Needs("--anyway", "--enforce")),
     "override": (Excludes("--remove", "--weight --meta"),),
     "register": (
         Needs("--check-interval --check-timeout", "--check"),
@@ -71,7 +72,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--mtls", "NAME"),
         Needs("--mtls-port --open", "--mtls"),
     ),
-    "secure": (Excludes("--back", "--enforce"), Needs("--namespace", "SERVICE")),
+    "secure": (Excludes("--back", "--enforce"),),
     "serve": (
         # A member may have etcd credentials, because its cluster can switch to etcd later.
         Needs("--etcd-ca --etcd-cert --etcd-user", "--etcd --data-dir"),

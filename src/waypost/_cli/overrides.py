@@ -68,9 +68,7 @@ async def change_override(
         raise click.UsageError("No change was given. Pass --weight, --meta or --remove.")
 
 
-@click.command(
-    "overrides", short_help="List the drains, weights and metadata that operators have set."
-)
+@click.command("overrides", short_help="List the drains, weights and metadata set by operators.")
 @click.argument("name", default="")
 @client_command("list the overrides")
 async def list_overrides(registry: "waypost.Registry", name: str) -> None:

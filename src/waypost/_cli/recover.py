@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from waypost._server.cluster.disaster_recovery import Recovery, Survivor
 
 
-@click.command()
+@click.command(short_help="Recover a cluster that has lost quorum or is stuck.")
 @click.argument(
     "directories",
     nargs=-1,

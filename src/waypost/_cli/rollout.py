@@ -118,7 +118,7 @@ _plan_options: Final = with_options(
 """The options whose names and units are those of ``Registry.start_rollout``."""
 
 
-@rollout.command("start")
+@rollout.command("start", short_help="Make a version a canary, and wait for the verdict.")
 @click.argument("name")
 @click.option("--to", "version", required=True, metavar="VERSION", help="The new version.")
 @_plan_options
@@ -203,11 +203,11 @@ async def resume(registry: "waypost.Registry", name: str) -> None:
 @click.argument("name")
 @client_command("abort the rollout of {name}")
 async def abort(registry: "waypost.Registry", name: str) -> None:
-    """Reject the canary, which returns its calls to the old version."""
+    """Reject the canary, and return its calls to the old version."""
     _Display().finish(await registry.abort_rollout(name))
 
 
-@rollout.command()
+@rollout.command(short_help="Accept a version at once.")
 @click.argument("name")
 @click.argument("version", default="")
 @client_command("promote a version of {name}")

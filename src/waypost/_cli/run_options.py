@@ -148,7 +148,7 @@ run_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_op
         is_flag=True,
         help="Accept calls with mutual TLS, through a proxy at the instance's address. The "
         "program should listen on 127.0.0.1. Every caller is admitted until "
-        "'waypost secure NAME --enforce'.",
+        "'waypost mtls NAME --enforce'.",
     ),
     click.option(
         "--mtls-port",

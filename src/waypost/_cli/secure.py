@@ -1,55 +1,47 @@
-"""The ``waypost secure`` command, for the registry and for the calls to a service."""
+"""The ``waypost secure`` command, which changes the authentication mode of the registry."""
+
+import shlex
 
 import click
-import msgspec
 
-import waypost
 from waypost._cli import exits, output
 from waypost._cli.allow import MODES
 from waypost._cli.client_calls import run
-from waypost._cli.enforcement import (
-    BACK_S,
-    CONFIRM_S,
-    confirmed,
-    protection_lines,
-    report_confirmation,
-)
-from waypost._cli.options import (
-    anyway_option,
-    is_given,
-    json_option,
-    namespace_option,
-    server_option,
-)
-from waypost._cli.terminal import echo, warn
-from waypost._client.admin import request_access, request_protection
-from waypost._client.registry import core_of
-from waypost._protocol.access.mutual_tls import ProtectionRequest
+from waypost._cli.mtls import mtls
+from waypost._cli.options import anyway_option, is_given, json_option, server_option
+from waypost._cli.terminal import echo
+from waypost._client.admin import request_access
 from waypost._protocol.native.admin_wire import AccessRequest
 
 
-@click.command(short_help="Enable authentication, or enforce mutual TLS for a service.")
-@click.argument("service", required=False)
-@click.option(
-    "--enforce",
-    is_flag=True,
-    help="Require a token from every client, or a certificate and the grant from every caller of "
-    "SERVICE.",
-)
+class _SecureCommand(click.Command):
+    """A command that refers the user to ``waypost mtls`` if the arguments name a service."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # Only a parser with the options of mtls can distinguish a service from an option's value.
+        as_mtls = mtls.make_context("mtls", list(args), ctx.parent, resilient_parsing=True)
+        if as_mtls.params["name"] is not None and not ctx.resilient_parsing:
+            raise click.UsageError(
+                "'waypost secure' applies to the registry, and takes no service. For the mutual "
+                f"TLS of a service, run 'waypost mtls {shlex.join(args)}'.",
+                as_mtls,
+            )
+        return super().parse_args(ctx, args)
+
+
+@click.command(cls=_SecureCommand, short_help="Enable authentication on the registry.")
+@click.option("--enforce", is_flag=True, help="Require a token from every client.")
 @click.option(
     "--back",
     is_flag=True,
-    help="Go back one step, from enforced to mixed or from mixed to open. With SERVICE, admit "
-    "every caller again.",
+    help="Go back one step, from enforced to mixed or from mixed to open. This needs --anyway "
+    "while a service enforces mutual TLS.",
 )
 @anyway_option
-@namespace_option
 @server_option
 @json_option
-def secure(
-    service: str | None, enforce: bool, back: bool, anyway: bool, namespace: str | None, server: str
-) -> int | None:
-    """Enable authentication on an open registry, or enforce mutual TLS for SERVICE.
+def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
+    """Enable authentication on an open registry.
 
     \b
         waypost secure                       # authenticate only the nodes
@@ -59,17 +51,8 @@ def secure(
     The first step sends a new cluster secret to the nodes in plaintext. To avoid that, restart each
     node with --secret-file first, and pass the same option to this command.
 
-    \b
-        waypost run prices --mtls -- CMD     # for each instance
-        waypost secure prices                # show its callers
-        waypost secure prices --enforce      # refuse those without --calls prices
-
-    With SERVICE, --enforce waits up to 15 s for the instances to confirm. If some do not, it names
-    them and exits with 5, and the setting stays.
+    To protect the calls between services, see 'waypost mtls'.
     """
-    if service is not None:
-        wanted = ProtectionRequest(service, enforce if enforce or back else None, anyway)
-        return run(_protect(server, namespace, wanted), f"secure {service!r}", server)
     request = AccessRequest(
         "enforce" if enforce else "open" if back else "secure",
         anyway=anyway,
@@ -99,20 +82,3 @@ async def _secure(server: str, request: AccessRequest) -> int:
             }
         )
     return exits.OK
-
-
-async def _protect(server: str, namespace: str | None, request: ProtectionRequest) -> int:
-    async with waypost.connect(server, namespace=namespace) as registry:
-        service = await core_of(registry).full_name(request.service)
-    state = await request_protection(server, msgspec.structs.replace(request, service=service))
-    if state.unconfirmed and request.is_enforced is not None:
-        if output.is_for_people():
-            warn("Waiting for the instances to confirm.")
-        timeout_s = CONFIRM_S if request.is_enforced else BACK_S
-        state = (await confirmed(server, [service], timeout_s)).get(service, state)
-    summary, *details = protection_lines(state)
-    output.print_result(
-        state, f"Mutual TLS for {service} is {summary}", *(f"  {line}" for line in details)
-    )
-    has_failed = request.is_enforced and not report_confirmation(service, state)
-    return exits.NOT_AS_WANTED if has_failed else exits.OK

@@ -18,7 +18,7 @@ from waypost._protocol.native.wire import Inspect, ServiceSummary
 from waypost.model import is_lane, split_lane
 
 
-@click.command()
+@click.command(short_help="List the services, with their states and traffic.")
 @click.option("--site", default="", metavar="NAME", help="List the services of another site.")
 @client_command("list the services")
 async def services(registry: "waypost.Registry", site: str) -> None:

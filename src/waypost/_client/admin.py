@@ -57,7 +57,7 @@ async def request_configuration(server: str, request: ConfigurationRequest) -> C
 
 async def request_protection(server: str, request: ProtectionRequest) -> Protection:
     """Read or change whether a service enforces mutual TLS."""
-    see = f"waypost secure {request.service}"
+    see = f"waypost mtls {request.service}"
     return decode_protection(await _request(server, wire.PROTECTION, request, see=see))
 
 

@@ -169,7 +169,7 @@ def switching(hosts: Hosts) -> None:
         app.restart(replica, has_mtls=True)
         app.expect_calls(10)
     for service in SERVICES:
-        app.registry.run("secure", service, "--enforce")
+        app.registry.run("mtls", service, "--enforce")
     assert app.readable_payloads() == set()
     for replica in replicas:
         app.restart(replica, has_mtls=True)
@@ -180,7 +180,7 @@ def switching(hosts: Hosts) -> None:
 
     wait_for(lambda: verified() == set(SERVICES), "the graph shows verified calls")
     for service in SERVICES:
-        app.registry.run("secure", service, "--back")
+        app.registry.run("mtls", service, "--back")
     for replica in replicas:
         app.restart(replica, has_mtls=False)
     assert app.readable_payloads() == set(PAYLOADS)
@@ -226,7 +226,7 @@ def switching_with_faults(hosts: Hosts) -> None:
                     leader = wait_for(registry.leader, "there is a leader")
                     others = ",".join(hosts.ips[name] for name in NODES if name != leader)
                     login = re.sub("@.*#", f"@{others}#", registry.admin)
-                    switch = threads.submit(hosts.run, "secure", service, option, server=login)
+                    switch = threads.submit(hosts.run, "mtls", service, option, server=login)
                     time.sleep(random.uniform(0, 2))
                     registry.nodes[leader].kill()
                     assert json.loads(switch.result())["is_enforced"] == (option == "--enforce")
@@ -285,7 +285,7 @@ def time_passes(hosts: Hosts) -> None:
         app.expect_calls()
 
     advance(0)
-    registry.run("secure", "prices", "--enforce", "--anyway")
+    registry.run("mtls", "prices", "--enforce", "--anyway")
     for replica in replicas:
         app.restart(replica, has_mtls=True)
     start_callers()

@@ -54,6 +54,7 @@ trust add: --issuer --audience --claim --subject --lowercase-name --register --r
     --keys --keys-read --agent --nomad --lifetime --jwks-url --jwks-file --issuer-ca-file
     --issuer-token-file --anyway --replace --lanes --namespace --calls
 secure: --enforce --back --anyway
+mtls: --enforce --back --anyway
 audit: --since --seen --compare
 cluster init: --etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user
     --etcd-password-file
@@ -114,6 +115,9 @@ def test_rules_name_only_existing_options() -> None:
         ("register a --port 1 --meta k=1 --meta k=2", "--meta"),
         ("override a b --remove --weight 0", "--weight"),
         ("secure --back --enforce", "--enforce"),
+        ("secure --namespace shop", "--namespace"),
+        ("mtls orders --back --enforce", "--enforce"),
+        ("mtls orders --anyway", "--anyway"),
         ("serve --backup-dir backups", "--backup-dir"),
         ("serve --join 127.0.0.1:1", "--join"),
         ("serve --without dns,eureka --dns-forward 127.0.0.1", "--dns-forward"),

@@ -463,7 +463,7 @@ def start_enforced_program(lab: Lab, node: NodeProcess) -> tuple[Path, subproces
     )
     lab.cleanup.enter_context(process)
     lab.cleanup.callback(process.kill)
-    poll_until(lambda: lab.run(node, "secure", "orders", "--json")[1]["protected"])
+    poll_until(lambda: lab.run(node, "mtls", "orders", "--json")[1]["protected"])
     return file, process
 
 
@@ -471,7 +471,7 @@ def start_enforced_program(lab: Lab, node: NodeProcess) -> tuple[Path, subproces
 def suspend_instance_before_a_new_grant(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.secured()
     _, process = start_enforced_program(lab, node)
-    assert lab.run(node, "secure", "orders", "--enforce")[0] == 0
+    assert lab.run(node, "mtls", "orders", "--enforce")[0] == 0
     process.send_signal(signal.SIGSTOP)
     lab.run(node, "allow", "web", "--calls", "orders")
     poll_until(lambda: "MtlsUnconfirmed" in lab.problems(node), timeout_s=120)

@@ -121,7 +121,9 @@ def change_members(m: GuideMachines) -> None:
     invite, serve, transfer, remove, switch = commands("Add or remove a node")
     m.serve("d", serve, "--join", m.run("c", invite).out.strip(), "--learner")
     poll_until(lambda: has_learner(m, "d"), "d is a learner")
-    poll_until(lambda: m.run("b", "waypost cluster add d", code=None).code == 0, "d is added")
+    poll_until(
+        lambda: m.run("b", "waypost cluster promote d", code=None).code == 0, "d is promoted"
+    )
     assert re.search('"name":"d"[^}]*"votes":true', m.run("b", "waypost cluster status").out)
 
     assert m.run("c", transfer).json["leader"] == "b"

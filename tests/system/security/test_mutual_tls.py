@@ -79,7 +79,7 @@ def own_mesh(tmp_path: Path) -> Iterator[Mesh]:
 
 
 def enforced(mesh: Mesh, service: str, *options: str, kind: str = "http") -> Served:
-    mesh.run("secure", service, "--enforce", "--anyway")
+    mesh.run("mtls", service, "--enforce", "--anyway")
     return mesh.serve(service, *options, kind=kind)
 
 
@@ -394,7 +394,7 @@ def test_enforcement_waits_for_the_callers_and_can_end(mesh: Mesh) -> None:
         ("web", "verified"),
     ]
 
-    refusal = mesh.attempt("secure", "stock", "--enforce").err
+    refusal = mesh.attempt("mtls", "stock", "--enforce").err
     assert "127.0.0.1, plaintext" in refusal
     assert f"monitor, no grant, just now (run '{GRANT}stock')" in refusal
 
@@ -403,15 +403,15 @@ def test_enforcement_waits_for_the_callers_and_can_end(mesh: Mesh) -> None:
     plain = mesh.attempt("register", "stock", "--host", "127.0.0.1", "--port", "1", "--ttl", "0")
     assert "enforces mutual TLS. Start it with 'waypost run --mtls'" in plain.err
 
-    mesh.run("secure", "stock", "--back")
+    mesh.run("mtls", "stock", "--back")
     assert post(served.port).status_code == 200
 
 
-@pytest.mark.parametrize("command", ["secure", "apply"])
+@pytest.mark.parametrize("command", ["mtls", "apply"])
 def test_enforcement_fails_without_a_confirmation_but_stays(mesh: Mesh, command: str) -> None:
     served = mesh.serve(name := f"frozen-{command}", "--id", "one")
     (file := mesh.directory / f"{name}.toml").write_text(f'services.{name}.mtls = "enforced"')
-    arguments = (name, "--enforce") if command == "secure" else (str(file),)
+    arguments = (name, "--enforce") if command == "mtls" else (str(file),)
     served.process.send_signal(signal.SIGSTOP)
 
     result = mesh.attempt(command, *arguments, "--anyway")
@@ -424,7 +424,7 @@ def test_enforcement_fails_without_a_confirmation_but_stays(mesh: Mesh, command:
     assert post(served.port).status_code == 403
 
     served.process.send_signal(signal.SIGSTOP)
-    assert json.loads(mesh.run("secure", name, "--back"))["unconfirmed"] == ["one"]
+    assert json.loads(mesh.run("mtls", name, "--back"))["unconfirmed"] == ["one"]
 
 
 def test_access_log_has_each_connection(mesh: Mesh) -> None:
@@ -477,7 +477,7 @@ def test_probes_and_scrapes_do_not_delay_enforcement(mesh: Mesh) -> None:
     assert post(mesh.proxy("web", "quiet")).status_code == 200
     poll_until(lambda: mesh.state("quiet")["callers"], "the proxy has reported")
 
-    assert json.loads(mesh.run("secure", "quiet", "--enforce"))["is_enforced"]
+    assert json.loads(mesh.run("mtls", "quiet", "--enforce"))["is_enforced"]
 
 
 def test_caller_of_an_enforced_service_never_uses_plaintext(mesh: Mesh) -> None:
@@ -486,9 +486,9 @@ def test_caller_of_an_enforced_service_never_uses_plaintext(mesh: Mesh) -> None:
     plain.wait_for_stderr("Waypost registered")
     port = mesh.proxy("web", "legacy")
     assert post(port).status_code == 200
-    assert "runs without --mtls" in mesh.attempt("secure", "legacy", "--enforce").err
+    assert "runs without --mtls" in mesh.attempt("mtls", "legacy", "--enforce").err
 
-    result = mesh.attempt("secure", "legacy", "--enforce", "--anyway")
+    result = mesh.attempt("mtls", "legacy", "--enforce", "--anyway")
 
     assert (result.code, json.loads(result.out)["is_enforced"]) == (5, False)
     poll_until(lambda: "enforces mutual TLS" in post(port).text, "the proxy avoids the instance")
@@ -504,7 +504,7 @@ def test_program_on_all_addresses_needs_its_own_port(mesh: Mesh) -> None:
 
     mesh.start("wide", "run", "wide", "--mtls", "--mtls-port", "0", "--", *program)
     assert poll_until(lambda: mesh.state("wide")["bypasses"], "the bypass is reported") == [port]
-    mesh.run("secure", "wide", "--enforce")
+    mesh.run("mtls", "wide", "--enforce")
     shown = mesh.cli.show("describe", "wide", server=mesh.allow("viewer", "--viewer"))
     assert "enforced, with a bypass" in shown.out
 

@@ -8,6 +8,8 @@ from waypost.errors import Rejected
 
 _SERVER_MODULES: Final = ("httptools", "jwt", "prometheus_client", "zstandard")
 """The modules that the server requires. uvloop is not listed because it is optional."""
+_INTEGRATION_EXTRAS: Final = ("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3")
+"""The integrations that have an extra. The others that need a library have that library's name."""
 
 
 def server_problem() -> str:
@@ -46,8 +48,13 @@ def not_bundled(module: str) -> str:
 
 def missing_integration(name: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
     """Return a copy of an integration's import error that includes the install command."""
+    library = name.partition(".")[0]
+    fix = (
+        f"pip install './waypost[{library}]', where ./waypost is your clone of the repository"
+        if library in _INTEGRATION_EXTRAS
+        else f"'pip install {library}'"
+    )
     return ModuleNotFoundError(
-        f"waypost.{name} requires the module {error.name!r}, which is not installed. Run "
-        f"pip install './waypost[{name}]', where ./waypost is your clone of the repository.",
+        f"waypost.{name} requires the module {error.name!r}, which is not installed. Run {fix}.",
         name=error.name,
     )

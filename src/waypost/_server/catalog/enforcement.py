@@ -16,7 +16,7 @@ ENFORCED_MAX: Final = 16_000
 """The maximum number of enforced services, which equals that of identities."""
 TOO_MANY: Final = Refused(
     Invalid.code,
-    f"The limit of {ENFORCED_MAX} enforced services has been reached. Run 'waypost secure SERVICE "
+    f"The limit of {ENFORCED_MAX} enforced services has been reached. Run 'waypost mtls SERVICE "
     "--back' for the retired ones.",
 )
 

@@ -96,7 +96,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     invite: ConnectionString | None = None
     """An invite, which the node exchanges for the cluster secret when it joins a cluster."""
     follows_only: bool = False
-    """Whether to remain a non-voting learner until ``waypost cluster add`` is run."""
+    """Whether to remain a non-voting learner until ``waypost cluster promote`` is run."""
     engine: str = "raft"
     """The engine to use when bootstrapping a new cluster."""
     settings: Settings = LAN
@@ -563,7 +563,7 @@ def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
             "The other nodes join when you start them with empty data directories."
             if set(names) < set(config.initial_cluster)
             else "The option does not change the members of an existing cluster. Use 'waypost "
-            "cluster add' or 'remove' for that.",
+            "serve --join' or 'waypost cluster remove' for that.",
         )
     if config.follows_only and me in epoch.members:
         log.warning("Ignoring --learner because this node is already a voting member.")

@@ -224,7 +224,7 @@ class IdentityOperations:
         if node.catalog.enforced and not request.anyway:
             raise Rejected(
                 f"Mutual TLS is enforced for {shortened(', '.join(node.catalog.enforced), 200)}, "
-                "and any client without a token could then end that. Run 'waypost secure SERVICE "
+                "and any client without a token could then end that. Run 'waypost mtls SERVICE "
                 "--back' first, or pass --anyway."
             )
         if node.catalog.mode == "enforced":

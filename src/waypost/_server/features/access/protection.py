@@ -56,7 +56,7 @@ _IDS_MAX: Final = 100
 
 
 class ServiceProtection:
-    """The operations behind inbound proxies and ``waypost secure SERVICE``."""
+    """The operations behind inbound proxies and ``waypost mtls SERVICE``."""
 
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry, self._node = registry, registry.node

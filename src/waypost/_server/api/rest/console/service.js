@@ -107,8 +107,8 @@ function protectionLine({ service, setting, is_enforced: isEnforced, unprotected
     plaintext && t(`Callers in plaintext: ${plaintext}.`, `明文调用方：${plaintext}。`),
   ];
   const missing = t(
-    `Callers without the grant: ${ungranted}. Run 'waypost secure ${service}' for the fix.`,
-    `未获授权的调用方：${ungranted}。运行 'waypost secure ${service}' 查看修复方法。`,
+    `Callers without the grant: ${ungranted}. Run 'waypost mtls ${service}' for the fix.`,
+    `未获授权的调用方：${ungranted}。运行 'waypost mtls ${service}' 查看修复方法。`,
   );
   return h("p", h("small", sentences.filter(Boolean).join(" "), " ", ungranted && h(isEnforced ? "span.bad" : "span", missing)));
 }
