@@ -41,8 +41,6 @@ _HOMES = {
     "Connector": "waypost._client.connect",
     "connect": "waypost._client.connect",
     "RegistrationState": "waypost._client.provider.desired_state",
-    "current_lane": "waypost._client.settings.lanes",
-    "lane": "waypost._client.settings.lanes",
     "Watch": "waypost._client.consumer.live_views",
     "PendingRegistration": "waypost._client.provider.registration",
     "Registration": "waypost._client.provider.registration",

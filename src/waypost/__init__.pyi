@@ -16,7 +16,6 @@ from waypost._client.provider.check import Check, CheckDefinition
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import PendingRegistration, Registration
 from waypost._client.registry import Registry, ResolveResult, ServiceList
-from waypost._client.settings.lanes import current_lane, lane
 from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
@@ -177,10 +176,8 @@ __all__ = [
     "WatchEvent",
     "WaypostError",
     "connect",
-    "current_lane",
     "explain",
     "instrument",
-    "lane",
 ]
 
 __version__: str

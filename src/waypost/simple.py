@@ -18,7 +18,7 @@ states, draining, watches and asyncio support.
 import atexit
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
@@ -40,7 +40,7 @@ from waypost._calls.call import timeout_of_call
 from waypost._calls.failover import Step
 from waypost._calls.loops import SyncCall
 from waypost._calls.mutual_tls import MutualTls, context_for
-from waypost._calls.request import HeaderItems, baggage_in, with_baggage
+from waypost._calls.request import HeaderItems
 from waypost._client.blocking import (
     BlockingRegistration,
     BlockingService,
@@ -51,13 +51,11 @@ from waypost._client.connect import connect
 from waypost._client.consumer.service import LiveService
 from waypost._client.provider.check import Check
 from waypost._client.settings.extras import require_server
-from waypost._client.settings.lanes import lane_or, mark_of, name_in_lane
 from waypost._client.settings.namespace import verbatim
 from waypost._client.settings.options import TIMEOUT_S
 from waypost._net.host_port import url_host
 from waypost._os.concealed import conceal
 from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER, with_lane
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import destination_of, full_host_of
@@ -65,7 +63,7 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations.httpx._deferred_context import DeferredContext
 from waypost.integrations.httpx._transports import classify_httpx_error, timeouts_of_attempt
-from waypost.model import Instance, split_lane, validate_host, validate_service
+from waypost.model import Instance, validate_host, validate_service
 
 if TYPE_CHECKING:
     import httpx2
@@ -192,7 +190,6 @@ class ServiceRegistry:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
-        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         checks: Sequence[Check] | None = None,
@@ -211,8 +208,6 @@ class ServiceRegistry:
                 counts as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
-            lane: The lane to register in, so that the instance gets only the calls that are marked
-                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             checks: Health checks for the registry to run against the instance.
@@ -227,7 +222,6 @@ class ServiceRegistry:
                 acknowledge the instance in time.
         """
         scheme, host, port, path = _taken_apart(url)
-        name = name_in_lane(name, lane)
         with self._lock:
             if (name, url) in self._registered:
                 return
@@ -248,7 +242,7 @@ class ServiceRegistry:
         if twin is not registration:  # Another thread registered the URL first.
             registration.deregister()
 
-    def deregister(self, name: str, url: str, *, lane: str = "") -> None:
+    def deregister(self, name: str, url: str) -> None:
         """Remove ``url`` from a service, even if another process registered it.
 
         Nothing happens if the URL is not registered.
@@ -256,14 +250,13 @@ class ServiceRegistry:
         Args:
             name: The service name.
             url: The base URL of the provider.
-            lane: The provider's lane. Defaults to ``$WAYPOST_LANE``.
 
         Raises:
             Invalid: The service name or the URL is malformed.
             Denied: The token may not deregister instances of this service.
             Unavailable: The registry is unreachable, and this object did not register the URL.
         """
-        wanted, name = _taken_apart(url), name_in_lane(name, lane)
+        wanted = _taken_apart(url)
         with self._lock:
             registration = self._registered.pop((name, url), None)
         if registration is not None:
@@ -370,7 +363,6 @@ class ServiceProvider:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
-        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         checks: Sequence[Check] | None = None,
@@ -387,8 +379,6 @@ class ServiceProvider:
                 counts as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
-            lane: The lane to register in, so that the instance gets only the calls that are marked
-                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             checks: Health checks for the registry to run against the instance.
@@ -406,7 +396,6 @@ class ServiceProvider:
             "weight": weight,
             "zone": zone,
             "version": version,
-            "lane": lane,
             "tags": tags,
             "meta": meta,
             "checks": checks,
@@ -444,7 +433,7 @@ class ServiceProvider:
         registry, self._registry = self._registry, None
         if registry is not None:
             try:
-                registry.deregister(self.name, self.url, lane=self._details["lane"])
+                registry.deregister(self.name, self.url)
             finally:
                 self._let_go(registry)
 
@@ -552,12 +541,9 @@ class _Http:
 
 
 def _detach_redirect(request: "httpx2.Request") -> None:
-    """Remove the service's TLS name and the mark from a redirect to another server."""
-    if request.extensions.get(_PROVIDER) in (None, _origin(str(request.url))):
-        return
-    request.extensions = {**request.extensions, "sni_hostname": None}
-    if others := with_lane(request.headers.pop(BAGGAGE_HEADER, ""), ""):
-        request.headers[BAGGAGE_HEADER] = others
+    """Remove the service's TLS name from a redirect to another server."""
+    if request.extensions.get(_PROVIDER) not in (None, _origin(str(request.url))):
+        request.extensions = {**request.extensions, "sni_hostname": None}
 
 
 class _Choice(NamedTuple):
@@ -565,12 +551,10 @@ class _Choice(NamedTuple):
 
     registry: ServiceRegistry
     service: LiveService
-    """The service of unmarked calls, even if the provider was picked for a marked call."""
     endpoint: TrackedEndpoint
     is_ambiguous: bool
     """Whether a provider of another service has the same scheme, host and port."""
     key: AffinityKey | None
-    picked_from: LiveService
     tls_name: str
     """The name that the certificate must have. A provider chooses the host in its URL."""
 
@@ -605,22 +589,12 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         self._may_reuse = not (self.needs_tls and choice.is_ambiguous)
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
-        self._headers = headers = httpx2.Headers(options.get("headers"))
-        self.mark = mark = mark_of(baggage_in(headers.raw), choice.service.own_lane)
-        service = choice.service
-        if mark is not None:
-            self._headers = httpx2.Headers(with_baggage(headers.raw, mark.baggage))
-            service = service.for_lane(mark.lane).ready_blocking()
-        self._chosen: TrackedEndpoint | None = choice.endpoint
-        """The provider of the URL, or None if it is not in the lane that this call must reach."""
-        if split_lane(service.name)[1] != split_lane(choice.picked_from.name)[1]:
-            self._chosen = None
-        elif service is not choice.picked_from:
-            self._chosen = service.pool.find(choice.endpoint.id) or choice.endpoint
+        self._chosen, self._headers = choice.endpoint, httpx2.Headers(options.get("headers"))
         self._timeouts = timeouts = http.timeouts_of(options)
         self.read_timeout_s = timeouts["read"]
         timeout_s = timeout_of_call(timeouts["connect"], timeouts["read"])
-        super().__init__(router, shared_route(service), method, _is_replayable(options), timeout_s)
+        route = shared_route(choice.service)
+        super().__init__(router, route, method, _is_replayable(options), timeout_s)
 
     def target(self) -> str:
         return self._library.URL(self._url).raw_path.decode()
@@ -629,12 +603,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return self._headers.raw
 
     def first(self) -> Step:
-        if step := self._chosen or self._if_allowed(super().first()):
-            return step
-        raise NoInstance(
-            f"The call must reach {self.route.service.name}, but {self._url} belongs to another "
-            "lane and cannot be replaced safely. Get the URL in the same lane as the call."
-        )
+        return self._chosen
 
     def send(self, endpoint: TrackedEndpoint) -> "httpx2.Response":
         url = self._url
@@ -687,15 +656,12 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return self._library.ConnectError(why) if self.tried else NoInstance(why)
 
     def next_step(self) -> Step:
-        return self._if_allowed(super().next_step()) or NO_OTHER_INSTANCE
-
-    def _if_allowed(self, step: Step) -> Step | None:
-        """Return the step, unless it is a provider that must not replace the chosen one."""
+        step = super().next_step()
         if step is self._chosen or not isinstance(step, TrackedEndpoint):
             return step
         # A provider's own URL decides the scheme, so failing over could downgrade the request.
         is_downgrade = self.needs_tls and not url_of(step.instance).startswith("https:")
-        return step if self._may_fail_over and not is_downgrade else None
+        return step if self._may_fail_over and not is_downgrade else NO_OTHER_INSTANCE
 
 
 def _is_replayable(options: RequestOptions) -> bool:
@@ -790,8 +756,7 @@ class ServiceConsumer:
             )
         registry = registry or self._registry
         service = self._service(registry, name)
-        picked_from = service.for_lane(lane_or(service.own_lane)).ready_blocking()
-        endpoint = picked_from.pick_for_call(key)
+        endpoint = service.pick_for_call(key)
         url = url_of(endpoint.instance)
         with self._lock:
             last = self._chosen.pop(_origin(url), None)
@@ -799,7 +764,7 @@ class ServiceConsumer:
                 last.is_ambiguous or last.service.name != service.name
             )
             self._chosen[_origin(url)] = _Choice(
-                registry, service, endpoint, is_ambiguous, key, picked_from, full_host_of(name)
+                registry, service, endpoint, is_ambiguous, key, full_host_of(name)
             )
             if last is None and len(self._chosen) > CHOSEN_SPARE:
                 self._forget_oldest()
@@ -814,8 +779,8 @@ class ServiceConsumer:
             origin
             for origin, choice in self._chosen.items()
             if len(self._chosen) > CHOSEN_MAX
-            or choice.picked_from.is_released
-            or choice.picked_from.pool.find(choice.endpoint.id) is not choice.endpoint
+            or choice.service.is_released
+            or choice.service.pool.find(choice.endpoint.id) is not choice.endpoint
         )
         self._chosen.pop(next(gone, ""), None)
 
@@ -871,9 +836,7 @@ class ServiceConsumer:
             with suppress(WaypostError):
                 service = self._service(choice.registry, verbatim(choice.service.name))
                 choice = choice._replace(service=service)
-        call = _ProviderCall(self._router, self._http, choice, method.upper(), url, options)
-        with call.mark or nullcontext():
-            return call.run()
+        return _ProviderCall(self._router, self._http, choice, method.upper(), url, options).run()
 
     def close(self) -> None:
         """Close the connections to providers, and the registry client if this consumer created it.

@@ -62,7 +62,6 @@ class LoggedCall(msgspec.Struct, gc=False):
     service: str
     method: str
     path: str
-    lane: str
     status: str
     duration_ms: float
     attempts: list[LoggedAttempt]
@@ -71,7 +70,7 @@ class LoggedCall(msgspec.Struct, gc=False):
         attempts = ",".join(map(str, self.attempts))
         return (
             f"{self.time} {self.service} {self.method} {self.path or '-'} {self.status} "
-            f"{self.duration_ms:.1f}ms lane={self.lane or '-'} attempts={attempts or '-'}"
+            f"{self.duration_ms:.1f}ms attempts={attempts or '-'}"
         )
 
 
@@ -111,9 +110,9 @@ class AccessEntry:
         success: The outcome of the current attempt if nothing goes wrong, such as "200".
     """
 
-    def __init__(self, service: str, lane: str, method: str, target: str) -> None:
+    def __init__(self, service: str, method: str, target: str) -> None:
         _writer.start()
-        self._service, self._lane, self._method = service, lane, method
+        self._service, self._method = service, method
         self._target = target[:_PATH_CHARS_MAX]
         self._time_s, self._began_s = time(), monotonic()
         self._attempts: list[LoggedAttempt] = []
@@ -154,7 +153,6 @@ class AccessEntry:
             service=self._service,
             method=_quoted(self._method[:_PATH_CHARS_MAX]),
             path=self._target and _quoted(path_of(self._target)),
-            lane=self._lane,
             status=outcomes[-1] if outcomes else NO_INSTANCE,
             duration_ms=round(duration_s * 1000, 3),
             attempts=self._attempts,

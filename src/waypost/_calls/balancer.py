@@ -203,9 +203,7 @@ class CallRouter(ServiceNames):
         _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        state: dict[str, Any] = {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
-        state.pop("own_lane", None)  # The copy may run in another process.
-        return state
+        return {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -235,9 +233,6 @@ class CallRouter(ServiceNames):
         if tag:
             view["tags"] = (*view["tags"], tag)
         return _shared.route(client.service(name, **view))
-
-    def route_of(self, service: LiveService) -> Route:
-        return _shared.route(service)
 
     def _client(self) -> ConsumerCore:
         registry = self._registry

@@ -40,14 +40,12 @@ from waypost._calls.request import (
     CallRequest,
     HeaderItems,
     KeyFunction,
-    baggage_in,
     key_in,
     text_of,
     values_in,
 )
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall, caller_key
-from waypost._client.settings.lanes import mark_of
 from waypost._net.host_port import join_host_port
 from waypost._os.safe_logging import report_fault
 from waypost._protocol.access.mutual_tls import CHECK_CLOCKS, has_mutual_tls
@@ -66,7 +64,6 @@ from waypost._protocol.reports.statuses import (
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import Instance
-from waypost.model._names import split_lane
 
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
@@ -140,15 +137,7 @@ class BalancedCall(ABC, Generic[_R]):
                 service.name, settings=dict(settings.values), sources=dict(settings.sources)
             )
         if access_log.FORM or 0 < access_log.logger.level <= INFO:
-            self._entry = self._access_entry()
-
-    def _access_entry(self) -> access_log.AccessEntry:
-        service = self.route.service
-        name, lane = split_lane(service.name)
-        if service.is_marked and not lane:  # The service has no instance in the call's lane.
-            mark = mark_of(baggage_in(self.headers()), service.own_lane)
-            lane = mark.lane if mark else ""
-        return access_log.AccessEntry(name, lane, *self.method_and_target())
+            self._entry = access_log.AccessEntry(service.name, *self.method_and_target())
 
     # The methods with which an adapter describes its library
 

@@ -1,12 +1,11 @@
 """A view of a request that is the same for every client library, to compute an affinity key."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from waypost._balance.affinity import AffinityKey
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER
 
 
 class CallRequest(msgspec.Struct, frozen=True):
@@ -29,7 +28,6 @@ class CallRequest(msgspec.Struct, frozen=True):
 
 KeyFunction = Callable[[CallRequest], AffinityKey | None]
 HeaderItems = Iterable[tuple[str | bytes, str | bytes]]
-_BAGGAGE_NAMES: Final = frozenset((BAGGAGE_HEADER, BAGGAGE_HEADER.encode()))
 
 
 def values_in(headers: HeaderItems, name: str) -> list[str]:
@@ -46,21 +44,6 @@ def key_in(headers: HeaderItems, source: str) -> str | None:
     cookies = (each.partition("=") for each in ";".join(values_in(headers, "cookie")).split(";"))
     # Only some libraries put quotes around a value.
     return next((value.strip(' "') for key, _, value in cookies if key.strip() == name), None)
-
-
-def baggage_in(headers: HeaderItems) -> str:
-    """Return the joined values of all ``baggage`` headers, or ""."""
-    baggage = ""
-    for name, value in headers:
-        if len(name) == 7 and name.lower() in _BAGGAGE_NAMES:  # The length is faster to compare.
-            baggage += f",{text_of(value)}"
-    return baggage[1:]
-
-
-def with_baggage(headers: Iterable[tuple[Any, Any]], baggage: str) -> list[tuple[Any, Any]]:
-    """Return the headers with another ``baggage`` header, or without one if it is empty."""
-    others = [(name, value) for name, value in headers if name.lower() not in _BAGGAGE_NAMES]
-    return [*others, (BAGGAGE_HEADER, baggage)] if baggage else others
 
 
 def text_of(value: object) -> str:

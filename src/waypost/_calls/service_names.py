@@ -13,7 +13,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
@@ -21,8 +21,6 @@ from typing import Final
 from waypost._calls import any_loop
 from waypost._calls.route import LOOKUP_LASTS_S, Route, is_machine
 from waypost._client.consumer.consumer_core import ConsumerCore
-from waypost._client.consumer.service import LiveService
-from waypost._client.settings.lanes import Mark, own_lane
 from waypost._os.client_thread import client_loop_of
 from waypost._protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
 from waypost.errors import Unavailable
@@ -79,60 +77,34 @@ class ServiceNames(ABC):
     def route_to(self, name: str, tag: str = "") -> Route: ...
 
     @abstractmethod
-    def route_of(self, service: LiveService) -> Route: ...
-
-    @abstractmethod
     def _client(self) -> ConsumerCore: ...
 
-    @cached_property
-    def own_lane(self) -> str:
-        """The lane of this process. It is read once, because ``os.environ`` is slow."""
-        return own_lane()
-
-    def find(
-        self, host: str, port: int | None = None, scheme: str = "http", mark: Mark | None = None
-    ) -> Route | None:
+    def find(self, host: str, port: int | None = None, scheme: str = "http") -> Route | None:
         """Return the route for the parts of a URL, or None if the URL does not name a service.
 
-        This method blocks until the registry has responded if it is the first call for a host or a
-        lane, or the first after a pause of the process.
+        This method blocks until the registry has responded if it is the first call for a host, or
+        the first after a pause of the process.
         """
         if port is not None or (route := self.routes.get(host)) is None:
-            found = self._find_cached(host, port, scheme, mark.lane if mark else "")
+            found = self._find_cached(host, port, scheme)
             route = found() if callable(found) else found
         if route is not None and route.service.must_catch_up():
             route.service.catch_up_blocking()
-        if route is not None and mark is not None:
-            route, must_look = self._for_lane(route, mark.lane)
-            if must_look:
-                route.look("")
         return route
 
     async def find_async(
-        self, host: str, port: int | None = None, scheme: str = "http", mark: Mark | None = None
+        self, host: str, port: int | None = None, scheme: str = "http"
     ) -> Route | None:
         """Return the route for a URL like ``find``, but without blocking the event loop."""
         if port is not None or (route := self.routes.get(host)) is None:
-            found = self._find_cached(host, port, scheme, mark.lane if mark else "")
+            found = self._find_cached(host, port, scheme)
             route = await any_loop.to_thread(found) if callable(found) else found
         if route is not None and route.service.must_catch_up():
             await route.catch_up()
-        if route is not None and mark is not None:
-            route, must_look = self._for_lane(route, mark.lane)
-            if must_look:
-                await any_loop.to_thread(partial(route.look, ""))
         return route
 
-    def _for_lane(self, route: Route, lane: str) -> tuple[Route, bool]:
-        """Return the route for a marked call, and whether the caller must wait for it to load."""
-        marked = self.route_of(route.service.for_lane(lane))
-        if not route.service.is_ready:  # The caller has already waited in vain.
-            marked.error = route.error
-            return marked, False
-        return marked, not marked.service.is_ready and _must_look(marked)
-
     def _find_cached(
-        self, host: str, port: int | None, scheme: str, lane: str
+        self, host: str, port: int | None, scheme: str
     ) -> Route | Callable[[], Route | None] | None:
         """Return the result of ``find`` if it is known, or else a blocking function to get it."""
         host = host.lower().removesuffix(".")
@@ -149,8 +121,8 @@ class ServiceNames(ABC):
                 return None
             route = self.route_to(*candidates[0])
             if _must_look(route) or (candidates[1:] and not route.service.records):
-                return partial(self._look, host, route, candidates, lane)
-            return self._decide(host, route, lane)
+                return partial(self._look, host, route, candidates)
+            return self._decide(host, route)
         return partial(self._find_at_site, host) if self._may_name_site(host) else None
 
     def candidates(self, host: str) -> list[Candidate]:
@@ -161,13 +133,13 @@ class ServiceNames(ABC):
         """Return True if the host can only be a service name."""
         return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
-    def _look(self, host: str, route: Route, assumed: list[Candidate], lane: str) -> Route | None:
+    def _look(self, host: str, route: Route, assumed: list[Candidate]) -> Route | None:
         if _must_look(route):
             route.look("" if self._is_explicit(host) else host)
         if (actual := self.candidates(host)) != assumed:
-            return self._look(host, self.route_to(*actual[0]), actual, lane)
+            return self._look(host, self.route_to(*actual[0]), actual)
         if route.service.records or route.has_had_instances or not actual[1:]:
-            return self._decide(host, route, lane)
+            return self._decide(host, route)
         readings = [route]
         for candidate in actual[1:]:
             readings.append(tagged := self.route_to(*candidate))
@@ -179,7 +151,7 @@ class ServiceNames(ABC):
         chosen = max((readings[1], *readings), key=_likelihood)
         for each in readings:
             _set_guess(each, is_guess=each is not chosen)
-        return self._decide(host, chosen, lane)
+        return self._decide(host, chosen)
 
     def _find_by_port(self, host: str, port: int) -> Route | None:
         """Return the route for a short name with a port, such as ``search:9200``. This blocks."""
@@ -225,7 +197,7 @@ class ServiceNames(ABC):
             route.look("")
         return self._decide(host, route)
 
-    def _decide(self, host: str, route: Route, lane: str = "") -> Route | None:
+    def _decide(self, host: str, route: Route) -> Route | None:
         if route.service.records or route.has_had_instances:
             route.has_had_instances = True
             _set_guess(route, is_guess=False)
@@ -233,8 +205,7 @@ class ServiceNames(ABC):
             if route.service.is_released:  # The client thread has just released the service.
                 self.routes.pop(host, None)
             return route
-        is_service = self._is_explicit(host) or lane in route.service.lanes
-        return route if is_service or not route.is_host else None
+        return None if route.is_host and not self._is_explicit(host) else route
 
 
 def _likelihood(route: Route) -> tuple[bool, bool]:

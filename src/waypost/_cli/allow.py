@@ -52,7 +52,6 @@ _GRANT_OPTIONS: Final = {
         "SERVICE",
         "Allow registering this service. A pattern such as 'test-*' matches by prefix.",
     ),
-    "lanes": ("SERVICE", "Allow registering this service, but only in a lane."),
     "resolve": (
         "SERVICE",
         "Allow resolving this service. '*' covers the identity's namespace, and '*/*' all.",
@@ -81,7 +80,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
         grants = Grants(
             namespace="" if namespace == NO_NAMESPACE else namespace.lower(), **patterns
         )
-        for field in "calls", "register", "lanes", "resolve", "operate", "agent", "nomad":
+        for field in "calls", "register", "resolve", "operate", "agent", "nomad":
             _refuse_lists(field, patterns[field])
         return command(grants=grants, **options)
 

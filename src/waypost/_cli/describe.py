@@ -17,7 +17,6 @@ from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
 from waypost._client.registry import core_of
-from waypost._net.host_port import join_host_port
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.native.declarations import DeclaredService
@@ -36,7 +35,7 @@ from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare, afte
 from waypost._protocol.routing.rules import Split, shares_text, state_text
 from waypost._serving.settings import OTHER_PORTS_KEY
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
-from waypost.model import Record, is_pickable, lane_name
+from waypost.model import Record, is_pickable
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -57,7 +56,6 @@ _HIDDEN: Final = {
 class _Description(msgspec.Struct, frozen=True):
     details: ServiceDetails
     records: list[Record]
-    lanes: dict[str, list[Record]]
     checks: Sequence[CheckState] | None
     overrides: list[InstanceOverride]
     split: Split | None
@@ -80,8 +78,8 @@ class _Description(msgspec.Struct, frozen=True):
 async def describe(registry: "waypost.Registry", name: str) -> int:
     """Show everything about the service NAME on one screen.
 
-    The command shows the state and its reason, the declaration, instances, lanes, checks, drains,
-    the share of each version, the split, rollout, recent changes and problems, and the traffic by
+    The command shows the state and its reason, the declaration, instances, checks, drains, the
+    share of each version, the split, rollout, recent changes and problems, and the traffic by
     status, route, version, instance and caller. It names the parts that the token may not see.
     When the output is piped, it prints one JSON object with the complete lists.
 
@@ -91,7 +89,7 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
     shown = await _collect(registry, name)
     health = shown.details.health
     if health.state == "absent" and not (
-        shown.details.declared or shown.lanes or shown.changes or shown.split or shown.overrides
+        shown.details.declared or shown.changes or shown.split or shown.overrides
     ):
         raise UnknownService(
             f"The service {health.service!r} has no instances, declaration or history. Check the "
@@ -131,7 +129,6 @@ async def _collect(registry: "waypost.Registry", name: str) -> _Description:
     return _Description(
         details,
         await _records_of(registry, name),
-        {lane: await _records_of(registry, lane_name(name, lane)) for lane in details.health.lanes},
         checks,
         (await registry.overrides(name)).overrides,
         split,
@@ -151,9 +148,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "pickable": health.pickable,
         "declared": shown.details.declared,
         "instances": list(map(instance_view, shown.records)),
-        "lanes": {lane: list(map(instance_view, some)) for lane, some in shown.lanes.items()},
         "mtls": shown.details.mtls,
-        "lane_faults": shown.details.lane_faults,
         "checks": None if checks is None else list(map(output.check_view, checks)),
         "overrides": shown.overrides,
         "versions": shown.details.versions,
@@ -179,7 +174,6 @@ def _print(shown: _Description) -> None:
         "Declared": [_declaration_text(details.declared)],
         "Calls": [calls_text(calls)] if calls else [],
         "Mutual TLS": protection_lines(details.mtls) if details.mtls else [],
-        "Lanes": [_lane_text(lane, records) for lane, records in shown.lanes.items()] or ["none"],
         "Checks": _check_lines(shown.checks),
         "Overrides": [override_text(each) for each in shown.overrides],
         "Versions": list(map(_version_text, details.versions)) or ["none"],
@@ -194,7 +188,6 @@ def _print(shown: _Description) -> None:
             styled(f"{each.kind}: {each.message}", output.problem_color(each))
             for each in details.problems
         ]
-        + [styled(f"Lane {lane}: {why}", "yellow") for lane, why in details.lane_faults.items()]
         + [styled(text, "yellow") for text in _guessed_ports(shown.records)],
     }
     width = max(map(len, facts))
@@ -227,18 +220,11 @@ def _declaration_text(declared: DeclaredService | None) -> str:
     if declared is None:
         return "no"
     parts = [f"at least {output.count_text(declared.min_instances, 'instance')}"]
-    if declared.lanes is not None:
-        parts.append(f"lanes {'on' if declared.lanes else 'off'}")
     if declared.rollout is not None:
         parts.append(f"rollout steps {' '.join(f'{step:g}%' for step in declared.rollout.steps)}")
     if declared.automatic:
         parts.append("automatic rollouts")
     return f"{', '.join(parts)} (source: {declared.source or 'unnamed'})"
-
-
-def _lane_text(lane: str, records: Sequence[Record]) -> str:
-    first = [join_host_port(each.instance.host, each.instance.port) for each in records[:1]]
-    return ", ".join([lane, f"{sum(map(is_pickable, records))} of {len(records)} usable", *first])
 
 
 def _check_lines(checks: Sequence[CheckState] | None) -> list[str]:

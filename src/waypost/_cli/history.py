@@ -57,7 +57,6 @@ async def history(
 
     Each change is listed with its time, reason and actor, oldest first. The registry retains the
     last 100,000 changes. When the output is piped, each change is printed as a line of JSON.
-    The changes in a lane are shown only if NAME is SERVICE~LANE.
 
     The names of actors, and of the witnesses of a rollout's decisions, are shown only to viewers
     and to identities that may operate the service.

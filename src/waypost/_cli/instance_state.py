@@ -4,7 +4,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 import click
-import msgspec
 
 import waypost
 from waypost._cli import exits, output
@@ -15,7 +14,6 @@ from waypost._cli.overrides import UNDO_DRAIN, instance_command
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.native.commands import Deregister
-from waypost._protocol.native.wire import Inspect, ServiceSummary
 from waypost.errors import Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey, is_pickable
 
@@ -156,12 +154,11 @@ def _warn_of_namespace(registry: "waypost.Registry") -> None:
 
 
 async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
-    body = await core_of(registry).inspect(Inspect("lanes"))
-    lanes = msgspec.json.decode(body, type=list[ServiceSummary])
+    listed = await registry.services()
     _warn_of_namespace(registry)
     keys = [
         (each.service, record.instance.id)
-        for each in in_namespace(registry, [*(await registry.services()).services, *lanes])
+        for each in in_namespace(registry, listed.services)
         for record in (await registry.resolve(each.service, health="any")).records
         if record.instance.host == host and not record.site
     ]

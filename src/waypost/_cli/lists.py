@@ -5,7 +5,7 @@ import click
 from waypost._cli.allow import list_identities
 from waypost._cli.overrides import list_overrides
 from waypost._cli.rollout import list_rollouts
-from waypost._cli.services import checks, lanes, services
+from waypost._cli.services import checks, services
 from waypost._cli.split import list_splits
 from waypost._cli.trust import list_rules
 
@@ -16,7 +16,6 @@ def list_group() -> None:
 
 
 list_group.add_command(services)
-list_group.add_command(lanes)
 list_group.add_command(checks)
 list_group.add_command(list_overrides)
 list_group.add_command(list_splits)

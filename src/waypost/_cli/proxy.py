@@ -19,7 +19,6 @@ from waypost._cli.terminal import warn
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     ACCESS_LOG_VARIABLE,
-    LANE_VARIABLE,
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
 )
@@ -114,7 +113,6 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     from waypost._cli.client_log import log_events, log_warnings
     from waypost._cli.output import print_event
     from waypost._cli.systemd import notify_systemd
-    from waypost._client.settings.lanes import own_lane
     from waypost._client.settings.options import connect_options
     from waypost._os import signals
 
@@ -137,9 +135,8 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     os.environ |= access_log_variables(options)
     log_warnings()
     log_events()
-    # These calls only validate the settings.
+    # This call only validates the settings.
     connect_options(options["server"], namespace=options["namespace"])
-    own_lane()
     # An unset shell variable must not select all addresses.
     upstreams = [open_fixed(each, host or LOOPBACK) for each in upstream]
     with serving(upstreams, name, options) as server:
@@ -171,8 +168,6 @@ def serving(
     os.environ["WAYPOST_SERVICE"] = name
     if options["namespace"] is not None:
         os.environ[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
-    if options.get("lane"):
-        os.environ[LANE_VARIABLE] = options["lane"]
     balancer = Balancer(options["server"], near=options.get("zone") or None)
     try:
         with Proxy(upstreams, balancer, options["allow_host"], options["upstream_ca"]) as server:

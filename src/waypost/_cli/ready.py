@@ -14,7 +14,6 @@ from waypost._cli.options import duration
 from waypost._cli.terminal import warn
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
-from waypost._client.settings.lanes import name_in_lane
 from waypost._client.settings.variables import VERSION_VARIABLE
 from waypost._protocol.routing.readiness import ReadyRequest, ReadyState, ReadyStatus
 from waypost.model._names import command_argument
@@ -65,7 +64,7 @@ async def ready(
         raise click.UsageError(
             "The command must know what to wait for. Add --version or --instance."
         )
-    request = ReadyRequest(name_in_lane(name), version, instance)
+    request = ReadyRequest(name, version, instance)
     ends_s, shown = time.monotonic() + timeout, ""
     async with aclosing(follow_readiness(core_of(registry), request)) as states:
         while True:

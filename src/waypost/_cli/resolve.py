@@ -17,8 +17,8 @@ from waypost._os.rng import random
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing.rules import RoutingRule
-from waypost.errors import NoInstance, Unauthenticated, UnknownService, did_you_mean
-from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable, lane_name, validate_lane
+from waypost.errors import NoInstance, Unauthenticated, UnknownService
+from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable
 
 
 @click.command(short_help="Look up the instances of a service.")
@@ -45,17 +45,11 @@ from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable, lane_name, validate
     help="Only show instances with this metadata entry. Can be repeated.",
 )
 @click.option("--version", default="", help="Only show this version, even if it gets no calls.")
-@click.option(
-    "--lane",
-    default="",
-    help="Show the instances in this lane, or the ordinary ones if the lane has none.",
-)
 @client_command("resolve {name!r}")
 async def resolve(
     registry: "waypost.Registry",
     name: str,
     one: bool,
-    lane: str,
     meta: tuple[tuple[str, str], ...],
     **conditions: Any,
 ) -> None:
@@ -68,8 +62,6 @@ async def resolve(
     Exit codes: 0 success, 1 unknown service, 2 no usable instance,
     3 registry unavailable and no cached result, 4 token or request rejected.
     """
-    if lane:
-        name = await _name_for(registry, name, validate_lane(lane))
     result = await registry.resolve(name, meta=dict(meta), **conditions)
     core = core_of(registry)
     is_static = core.cache.is_static(core.namespace.full_name(name))
@@ -104,17 +96,6 @@ async def resolve(
         )
     if not records:
         await _explain_none(registry, name)
-
-
-async def _name_for(registry: "waypost.Registry", name: str, lane: str) -> str:
-    """Return the name of the instances that receive the calls with a lane's mark."""
-    service = core_of(registry).service(name, DEFAULT_POLICY)
-    await service.ready()
-    if lane in (lanes := service.live_view.lanes):
-        return lane_name(name, lane)
-    hint = did_you_mean(lane, lanes)
-    warn(f"The lane {lane!r} has no instance of {name!r}. Showing the ordinary instances.{hint}")
-    return name
 
 
 async def _rule_of(registry: "waypost.Registry", name: str) -> RoutingRule | None:

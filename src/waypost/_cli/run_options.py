@@ -29,7 +29,7 @@ from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, librar
 _LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 HELP_GROUPS: Final = {
-    "The instance": "--port --host --id --version --zone --lane --weight --tag --meta --ttl",
+    "The instance": "--port --host --id --version --zone --weight --tag --meta --ttl",
     "Health": "--check --check-interval --check-timeout --ready-port --load-from",
     "Calls to other services": "--upstream --allow-host --upstream-ca --access-log --no-patch",
     "Mutual TLS": "--mtls --mtls-port --open",
@@ -89,11 +89,6 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
         envvar=VERSION_VARIABLE,
         default="",
         help=f"The version of the service. [env: {VERSION_VARIABLE}]",
-    ),
-    click.option(
-        "--lane",
-        default="",
-        help="Register in this lane, and mark a program's calls with it. [default: $WAYPOST_LANE]",
     ),
     click.option(
         "--ttl",

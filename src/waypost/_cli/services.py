@@ -1,4 +1,4 @@
-"""The lists of services, lanes and checks."""
+"""The lists of services and checks."""
 
 import click
 import msgspec
@@ -15,7 +15,6 @@ from waypost._protocol.native.diagnostics import (
     TrafficSummary,
 )
 from waypost._protocol.native.wire import Inspect, ServiceSummary
-from waypost.model import is_lane, split_lane
 
 
 @click.command(short_help="List the services, with their states and traffic.")
@@ -30,7 +29,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     Any other service that is down, because it has crashed or clients call it, is listed too.
     """
     listed = await registry.services(site)
-    healths = [] if site else await _states(registry, of_lanes=False)
+    healths = [] if site else await _states(registry)
     minimums = {e.service: e.min_instances for e in healths if e.min_instances is not None}
     missing = {each.service for each in healths if each.state == "down" and not each.instances}
     by_name = {name: ServiceSummary(name, 0, 0, 0) for name in (*minimums, *missing)}
@@ -78,10 +77,9 @@ async def services(registry: "waypost.Registry", site: str) -> None:
             warn(f"{health.service} is {health.state}. {health.why}")
 
 
-async def _states(registry: "waypost.Registry", *, of_lanes: bool) -> list[ServiceHealth]:
+async def _states(registry: "waypost.Registry") -> list[ServiceHealth]:
     body = await core_of(registry).inspect(Inspect("states"))
-    found = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
-    return [each for each in found if is_lane(each.service) == of_lanes]
+    return in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
 
 
 async def _traffic(registry: "waypost.Registry") -> dict[str, TrafficSummary]:
@@ -128,30 +126,6 @@ def _traffic_notes(
         if (figures := traffic.get(each.service)) and figures.hang_level
     ]
     return [*hangs, "The traffic covers the last 30 s. A dash means not measured."]
-
-
-@click.command(short_help="List the lanes that have instances.")
-@client_command("list the lanes")
-async def lanes(registry: "waypost.Registry") -> None:
-    """List the lanes that have instances, with one row for each service in a lane."""
-    body = await core_of(registry).inspect(Inspect("lanes"))
-    summaries = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceSummary]))
-    rows = sorted(
-        (lane, service, each.instances, each.pickable)
-        for each in summaries
-        for service, lane in [split_lane(each.service)]
-    )
-    notes = namespace_notes(registry)
-    fields = "lane", "service", "instances", "pickable"
-    output.print_list(
-        {"lanes": [dict(zip(fields, row, strict=True)) for row in rows]},
-        ("LANE", "SERVICE", "INSTANCES", "USABLE"),
-        [tuple(map(str, row)) for row in rows],
-        *notes,
-        if_empty=" ".join(("No lane has an instance.", *notes)),
-    )
-    for health in await _states(registry, of_lanes=True):
-        warn(f"{health.service} is {health.state}. {health.why}")
 
 
 @click.command(short_help="List the health checks of a service.")

@@ -9,7 +9,6 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import NAMESPACE_SOURCES, client_command, shown_server
 from waypost._client.registry import core_of
-from waypost._client.settings.lanes import own_lane
 from waypost._client.settings.namespace import UNKNOWN
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.identities import OPERATOR, Whoami, grants_text
@@ -22,7 +21,7 @@ from waypost.errors import Unavailable
 @click.command(short_help="Show your identity, permissions and namespace.")
 @client_command("get the identity")
 async def whoami(registry: "waypost.Registry") -> int:
-    """Show the identity, permissions, default namespace and lane that apply to this shell.
+    """Show the identity, permissions and default namespace that apply to this shell.
 
     If the registry refuses the token or is unreachable, the command still shows the local settings.
 
@@ -46,7 +45,6 @@ async def whoami(registry: "waypost.Registry") -> int:
         "expires_in_ms": (found and found.token_left_ms) or None,
         "namespace": namespace.name if is_known else None,
         "namespace_source": namespace.source,
-        "lane": own_lane(),
         "registry": shown_server(server),
         "error": error and {"code": error.code, "message": error.message},
     }
@@ -86,4 +84,4 @@ def _rows(facts: dict[str, Any], found: Whoami | None) -> list[tuple[str, str]]:
     shown = "unknown" if namespace is None else namespace or "none"
     if namespace or source != "identity":
         shown += f" (from {NAMESPACE_SOURCES[source]})"
-    return [*rows, ("namespace", shown), ("lane", facts["lane"] or "none")]
+    return [*rows, ("namespace", shown)]

@@ -24,7 +24,6 @@ from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
-from waypost._client.settings.lanes import lane_or
 from waypost._client.settings.options import ConnectOptions
 from waypost._os.client_thread import OnClientLoop, client_loop_of
 from waypost._os.crashes import crash_of
@@ -87,9 +86,6 @@ class BlockingService(_Living[LiveService]):
     Create it with ``BlockingRegistry.service``. The view is updated in the background, and serves
     the last known instances while the registry is unreachable. ``records``, ``instances``, ``pick``
     and ``call`` block until the first data arrives, and can raise the same errors as ``ready``.
-
-    ``pick`` and ``call`` follow the current lane (see ``waypost.lane``), but the caller must send
-    the mark to the instance. ``records`` and ``instances`` list only the ordinary instances.
     """
 
     def _open(self, core: ClientCore) -> LiveService:
@@ -144,7 +140,7 @@ class BlockingService(_Living[LiveService]):
             Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
-        service = self._ready_for_call()
+        service = self._ready()
         return service.pool.pick(service.key_for(key)).instance
 
     def call(self, *, key: AffinityKey | None = None) -> "BlockingCall":
@@ -160,7 +156,7 @@ class BlockingService(_Living[LiveService]):
             A context manager that yields the chosen ``Instance``. Entering it raises ``NoInstance``
             if no instance is available.
         """
-        return BlockingCall(self._ready_for_call, key)
+        return BlockingCall(self._ready, key)
 
     @property
     def revision(self) -> Revision:
@@ -188,11 +184,6 @@ class BlockingService(_Living[LiveService]):
 
     def _ready(self) -> LiveService:
         return self._wrapped().ready_blocking()
-
-    def _ready_for_call(self) -> LiveService:
-        service = self._wrapped().ready_blocking()
-        lane = lane_or(service.own_lane)
-        return service.for_lane(lane).ready_blocking() if lane else service
 
 
 def live_service_of(service: BlockingService) -> LiveService:
@@ -318,7 +309,6 @@ class BlockingRegistry:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
-        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         ports: Mapping[str, int] | None = None,
@@ -345,8 +335,6 @@ class BlockingRegistry:
                 counts as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
-            lane: The lane to register in, so that the instance gets only the calls that are marked
-                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             ports: Additional ports by name, such as ``{"metrics": 9100}``.
@@ -383,7 +371,6 @@ class BlockingRegistry:
             weight=weight,
             zone=zone,
             version=version,
-            lane=lane,
             tags=tags,
             meta=meta,
             ports=ports,

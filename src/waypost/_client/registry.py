@@ -46,7 +46,6 @@ from waypost._client.settings.arguments import (
     validate_tags,
     validate_types,
 )
-from waypost._client.settings.lanes import name_in_lane
 from waypost._client.settings.variables import VERSION_VARIABLE
 from waypost._os.client_thread import (
     client_loop_of,
@@ -176,7 +175,6 @@ class Registry:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
-        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         ports: Mapping[str, int] | None = None,
@@ -205,8 +203,6 @@ class Registry:
                 counts as 1.
             zone: The availability zone of the instance.
             version: The version that the instance runs. Defaults to ``$WAYPOST_VERSION``.
-            lane: The lane to register in, so that the instance gets only the calls that are marked
-                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             ports: Additional ports by name, such as ``{"metrics": 9100}``.
@@ -236,8 +232,6 @@ class Registry:
                 ``wait`` is set or ``ttl`` is 0. The instance is not registered later.
         """
         validate_types(port=port, host=host, id=id, weight=weight, zone=zone, version=version)
-        validate_types(lane=lane)
-        service = name_in_lane(service, lane)
         instance = Instance(
             service,
             id or "to-be-made-up",
@@ -279,7 +273,6 @@ class Registry:
             Unavailable: The registry did not respond in time. After ``TimedOut``, the instance may
                 still be removed.
         """
-        service = self._own_service(service, id)
         validate_instance_id(id)
         desired = self._session.desired_state.find(self._namespace.full_name(service), id)
         if desired is not None:
@@ -315,7 +308,6 @@ class Registry:
             Denied: The token may not drain this instance.
             Unavailable: The registry did not respond in time.
         """
-        service = self._own_service(service, id)
         validate_instance_id(id)
         validate_types(why=why)
         return await self._session.drain(await self._core.full_name(service), id, deadline, why=why)
@@ -337,7 +329,7 @@ class Registry:
             Denied: The token may not change this instance.
             Unavailable: The registry did not respond in time.
         """
-        await self.remove_override(self._own_service(service, id), id, "enabled")
+        await self.remove_override(service, id, "enabled")
 
     @on_client_loop
     async def override(
@@ -674,12 +666,6 @@ class Registry:
         """
         validate_types(version=version)
         return await self._core.rollout(RolloutRequest(service, "promote", version))
-
-    def _own_service(self, service: ServiceName, id: str) -> ServiceName:
-        """Add this process's lane to a name, if the client has registered the instance there."""
-        in_lane = name_in_lane(service)
-        desired = self._session.desired_state.find(self._namespace.full_name(in_lane), id)
-        return service if desired is None else in_lane
 
     async def report_load(self, measure: Callable[[], LoadReport | None]) -> None:
         """Report an instance's load periodically, until canceled or until the client is closed.

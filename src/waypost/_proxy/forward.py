@@ -34,7 +34,7 @@ RETRY_BYTES_MAX: Final = BUFFER_BYTES
 """The largest body that is kept for another attempt. It covers ordinary API requests."""
 TARGET: Final = TARGET_HEADER.encode()
 _NOT_IN_TRAILERS: Final = frozenset((
-    TARGET, b"baggage", b"content-type", b"expect", b"location", b"origin", b"sec-fetch-site",
+    TARGET, b"content-type", b"expect", b"location", b"origin", b"sec-fetch-site",
 ))  # fmt: skip
 """The headers that the proxy checks or writes. Some servers merge trailers into the headers."""
 _H = TypeVar("_H", bound=Head)

@@ -10,13 +10,11 @@ from types import CellType, FunctionType
 from typing import Any, Final, cast
 
 from waypost._client.consumer import consumer_name
-from waypost._os.concealed import reveal
 from waypost._os.threads import refuse_eventlet
-from waypost._protocol.access.static_instances import is_static
 from waypost._serving.load_meter import LoadMeter
 from waypost._serving.settings import InstanceSettings, given, read_variables
 from waypost._serving.target_check import HookedService
-from waypost.model import split_lane, validate_service
+from waypost.model import validate_service
 
 _OBJECTS_MAX: Final = 5_000
 """How many objects to search for hooks. That takes milliseconds, and covers dozens of layers."""
@@ -26,7 +24,7 @@ class Hook:
     """The name, the settings and the meter of one application.
 
     Attributes:
-        name: The name under which the application is registered, which includes its lane.
+        name: The name under which the application is registered.
         on_served: A function that is called when a patched server starts the application.
     """
 
@@ -36,20 +34,16 @@ class Hook:
         validate_service(name)
         self.settings = InstanceSettings(name, given(options), read_variables())
         self.settings.ready_port()  # The owner's thread could only log the error.
-        self.name = self.settings.name_in_lane
+        self.name = name
         self.is_in_code, self.meter = is_in_code, LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
         self._target = self.new_target()  # It applies until a server starts.
-        self.meter.lane = split_lane(self._target.service)[1]
         consumer_name.served.append(self._target.service)
 
     def new_target(self) -> HookedService:
         """Return the record by which one server of the application rejects misdirected calls."""
         setting = self.settings.get
-        target = HookedService(validate_service(self.name), setting("host"), setting("port"))
-        is_listed = is_static(reveal(setting("registry", "")))
-        target.is_registered = setting("registers", True) and not is_listed
-        return target
+        return HookedService(validate_service(self.name), setting("host"), setting("port"))
 
 
 def hooks_in(app: object) -> list[Hook]:

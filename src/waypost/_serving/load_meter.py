@@ -5,8 +5,7 @@ streamed response is timed only until its first chunk, because the length of a s
 request and on the client rather than on the instance.
 
 For the load, a rejection counts as a failure, and a client error is not counted, so that neither
-makes the instance appear fast. The failure of a marked request is not counted either, because a
-lane may have caused it.
+makes the instance appear fast.
 
 Traffic reports count a request as a Python consumer counts an attempt. The latency ends with the
 response headers. A caller that leaves before them has given up, which is a failure, and a caller
@@ -57,8 +56,8 @@ _FAULTS: Final = FAILURES - {CANCELED}
 _Phase = Literal["open", "streaming", "unweighed", "ended"]
 
 
-def _key(kind: RequestKind, status: str, bucket: int) -> AttemptKey:
-    return "", "", "", kind == "marked", status, bucket
+def _key(status: str, bucket: int) -> AttemptKey:
+    return "", "", "", status, bucket
 
 
 class LoadMeter:
@@ -76,8 +75,6 @@ class LoadMeter:
         self.running: set[MeasuredRequest] = set()
         self.websockets: set[MeasuredRequest] = set()
         self.on_request: Callable[[], object] | None = None
-        self.lane = ""
-        """The lane of the instance, which also marks the requests that have no mark."""
         self.completed = self.failed = self.open = self.streams = 0
         self.open_ns = 0
         """The sum of all request end times minus the sum of all request start times."""
@@ -92,12 +89,12 @@ class LoadMeter:
             latencies_ns = self.latencies_ns[:]
             del self.latencies_ns[: len(latencies_ns)]
         for bucket, count in Counter(map(bucket_of, latencies_ns)).items():
-            self.count("call", "", bucket, count)
+            self.count("", bucket, count)
 
-    def count(self, kind: RequestKind, status: str, bucket: int, count: int = 1) -> None:
+    def count(self, status: str, bucket: int, count: int = 1) -> None:
         """Add requests to the next traffic report."""
         if self.tally is not None:
-            self.tally.count(_key(kind, status, bucket), count)
+            self.tally.count(_key(status, bucket), count)
 
     def take_counts(self) -> tuple[dict[AttemptKey, int], dict[RouteKey, int]]:
         """Return the requests since the previous call, for a traffic report."""
@@ -149,7 +146,6 @@ class MeasuredRequest:
 
     __slots__ = (
         "_is_overdue",
-        "_kind",
         "_latency_ns",
         "_meter",
         "_method",
@@ -169,7 +165,6 @@ class MeasuredRequest:
     ) -> None:
         """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
         self._meter, self._method, self._path = meter, method, path
-        self._kind: RequestKind = kind
         self._status = CANCELED
         self._latency_ns: int | None = None
         self._stream_key: AttemptKey | None = None
@@ -226,7 +221,7 @@ class MeasuredRequest:
             self._tally.open_stream(self, key, monotonic_ns())
 
     def _key(self, status: str) -> AttemptKey:
-        return _key(self._kind, status, bucket_for(status, self._latency_ns))
+        return _key(status, bucket_for(status, self._latency_ns))
 
     def _stop_clock(self, status: str) -> None:
         meter, now_ns = self._meter, monotonic_ns()
@@ -235,7 +230,7 @@ class MeasuredRequest:
             meter.open_ns += now_ns
             if not status:
                 meter.completed += 1
-            elif status in _FAULTS and self._kind != "marked":
+            elif status in _FAULTS:
                 meter.failed += 1
 
     def end(self, failure: str = "") -> None:
@@ -252,7 +247,7 @@ class MeasuredRequest:
         elif phase == "streaming":
             with counter_lock:
                 meter.streams -= 1
-                meter.failed += failure in _FAULTS and self._kind != "marked"
+                meter.failed += failure in _FAULTS
         elif phase == "ended":
             return
         if self._tally is None:
@@ -266,10 +261,10 @@ class MeasuredRequest:
             latency_ns = self._latency_ns
             if self.long_poll_until_ns and monotonic_ns() < self.long_poll_until_ns:
                 bucket = bucket_for(status, latency_ns)
-                if (marked := long_poll_status(status, bucket)) != status:
-                    meter.count(self._kind, marked, bucket)
+                if (long_status := long_poll_status(status, bucket)) != status:
+                    meter.count(long_status, bucket)
                     return
-            if not status and self._kind == "call" and latency_ns is not None:
+            if not status and latency_ns is not None:
                 meter.latencies_ns.append(latency_ns)
                 if len(meter.latencies_ns) >= BATCH_SIZE:
                     meter.count_successes()
@@ -277,7 +272,7 @@ class MeasuredRequest:
             if status in FAILURES:
                 self._tally.count_failure(self._key(status), route_of(self._method, self._path))
             else:
-                meter.count(self._kind, status, bucket_for(status, latency_ns))
+                meter.count(status, bucket_for(status, latency_ns))
         except Exception:  # noqa: BLE001
             report_fault("the traffic counts")
 
@@ -286,6 +281,4 @@ class MeasuredRequest:
         is_late = not self.has_response and now_ns - self.began_ns > OVERDUE_S * 1e9
         if is_late and self._tally is not None and not self._is_overdue:
             self._is_overdue = True
-            self._meter.count(
-                self._kind, LONG_POLL if now_ns < self.long_poll_until_ns else "", OVERDUE
-            )
+            self._meter.count(LONG_POLL if now_ns < self.long_poll_until_ns else "", OVERDUE)

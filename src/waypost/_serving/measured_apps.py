@@ -1,7 +1,6 @@
 """ASGI and WSGI middleware that measures requests.
 
-The middleware also rejects calls that were meant for another service, and applies a request's lane
-to the application's calls.
+The middleware also rejects calls that were meant for another service.
 """
 
 import inspect
@@ -12,8 +11,6 @@ from http import HTTPStatus
 from math import inf
 from typing import Any, cast
 
-from waypost._client.settings.lanes import LaneScope, may_inherit_lane
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.calls.call_target import MISDIRECTED, PROBE_HEADER, TARGET_HEADER
 from waypost._protocol.reports.statuses import (
     CANCELED,
@@ -38,10 +35,7 @@ from waypost._serving.target_check import (
 )
 
 _ASGI_TARGET_HEADER = TARGET_HEADER.encode()
-_ASGI_BAGGAGE_HEADER = BAGGAGE_HEADER.encode()
-_ASGI_HEADERS = frozenset(
-    (_ASGI_TARGET_HEADER, _ASGI_BAGGAGE_HEADER, b"user-agent", PROBE_HEADER.encode())
-)
+_ASGI_HEADERS = frozenset((_ASGI_TARGET_HEADER, b"user-agent", PROBE_HEADER.encode()))
 _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
 _CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
@@ -108,16 +102,10 @@ class MeasuredWsgi(_MeasuredApp):
             target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
         ):
             return _reject_wsgi(target, environ, start_response)
-        lane = lane_in(environ.get("HTTP_BAGGAGE")) or self._meter.lane
-        kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)), lane)
+        kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)))
         method, prefix = environ.get("REQUEST_METHOD", ""), environ.get("SCRIPT_NAME", "")
         request = MeasuredRequest(self._meter, kind, method, prefix + path)
-        response = _MeasuredResponse(request, environ, start_response)
-        if not (lane or may_inherit_lane()):
-            return response.run(self._app)
-        with (scope := LaneScope(lane)):
-            body = response.run(self._app)
-        return _ScopedResponse(response, scope) if body is response else body
+        return _MeasuredResponse(request, environ, start_response).run(self._app)
 
 
 @cache
@@ -222,25 +210,6 @@ class _MeasuredResponse:
             close()
 
 
-class _ScopedResponse:
-    """A WSGI response whose body is produced and closed in the lane of its request."""
-
-    def __init__(self, response: _MeasuredResponse, scope: LaneScope) -> None:
-        self._response, self._scope = response, scope
-
-    def __iter__(self) -> Iterator[bytes]:
-        return self._scope.iterate(self._response)
-
-    def close(self) -> None:
-        with self._scope:
-            self._response.close()
-
-
-async def _in_lane(lane: str, request: Awaitable[None]) -> None:
-    with LaneScope(lane):
-        await request
-
-
 async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes) -> None:
     raw = [(name.encode(), value.encode()) for name, value in headers]
     await send({"type": f"{kind}.response.start", "status": status, "headers": raw})
@@ -271,7 +240,7 @@ class MeasuredAsgi(_MeasuredApp):
     def handle(self, scope: Any, receive: Any, send: Any) -> Awaitable[None]:
         """Do the work of calling this object, without the cost of one more coroutine."""
         # This is ``kind_of`` in a single pass, because the fastest servers use ASGI.
-        targets = baggage = b""
+        targets = b""
         kind: RequestKind = "probe" if scope.get("path") in PROBE_PATHS else "call"
         for name, value in scope.get("headers", ()):
             if name not in _ASGI_HEADERS:
@@ -281,21 +250,15 @@ class MeasuredAsgi(_MeasuredApp):
                     kind = "probe"
             elif name == _ASGI_TARGET_HEADER:
                 targets = value
-            elif name == _ASGI_BAGGAGE_HEADER:
-                baggage += b"," + value
             else:
                 kind = "probe"
-        lane = (lane_in(baggage.decode("latin-1")) if baggage else "") or self._meter.lane
-        if lane and kind == "call":
-            kind = "marked"
         if targets and (target := _rejected_asgi_target(self._service, targets, scope)):
             return _reject_asgi(target, scope, receive, send)
         if scope["type"] != "http":
             if scope["type"] == "websocket":
-                return _in_lane(lane, self._websocket(scope, receive, send, kind))
+                return self._websocket(scope, receive, send, kind)
             return cast("Awaitable[None]", self._app(scope, receive, send))
-        request = self._request(scope, receive, send, kind)
-        return _in_lane(lane, request) if lane or may_inherit_lane() else request
+        return self._request(scope, receive, send, kind)
 
     async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
         request = MeasuredRequest(self._meter, kind, scope.get("method", ""), scope.get("path", ""))

@@ -22,7 +22,6 @@ from waypost._serving.messages import Active, Phase, Poll, Report, State, decode
 from waypost._serving.settings import BLOCKED_S, LOOK_S, STARTING, WARN_S, service_of
 from waypost._serving.sockets import Listening, preferred
 from waypost._serving.stop_signal import StopSignal
-from waypost.model import split_lane
 
 if TYPE_CHECKING:
     from waypost._serving.owner import Ownership
@@ -217,7 +216,6 @@ class Observer:
         meter, report = self.hook.meter, Report()
         if poll.instance is not None:
             service, host, port = poll.instance
-            meter.lane = split_lane(service)[1]
             self._target.note_address(host, port)
             if poll.is_name_certain:
                 self._target.note_full_name(self.hook.name, service)

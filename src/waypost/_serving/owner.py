@@ -114,7 +114,7 @@ class Ownership:
     @staticmethod
     def join(member: object, settings: InstanceSettings, listening: Listening) -> "Ownership":
         """Return the object for the address that a server advertises."""
-        name, (host, port) = settings.name_in_lane, settings.advertised(listening)
+        name, (host, port) = settings.name, settings.advertised(listening)
         key = name, settings.get("registry"), host, port, settings.get("id")
         with _lock:
             if key not in _ownerships or not _ownerships[key]._members:

@@ -9,8 +9,8 @@ from typing import Final, Literal
 
 from waypost._protocol.calls.call_target import PROBE_HEADER
 
-RequestKind = Literal["call", "marked", "probe"]
-"""Traffic reports omit probes, and count the calls that are marked with a lane apart."""
+RequestKind = Literal["call", "probe"]
+"""Traffic reports omit probes."""
 
 PROBE_PATHS: Final = frozenset((
     "/health", "/health/", "/healthz", "/healthcheck", "/health/live", "/health/ready",
@@ -26,9 +26,9 @@ PROBE_METHODS: Final = ("/grpc.health.", "/grpc.reflection.", "/grpc.channelz.")
 """The beginnings of the names of gRPC's own methods."""
 
 
-def kind_of(path: str, header: Callable[[str], str | None], lane: str) -> RequestKind:
+def kind_of(path: str, header: Callable[[str], str | None]) -> RequestKind:
     """Classify an HTTP request. ``header`` returns the value for a name in lower case."""
     agent = header("user-agent") or ""
     if path in PROBE_PATHS or header(PROBE_HEADER) or agent.startswith(PROBE_AGENTS):
         return "probe"
-    return "marked" if lane else "call"
+    return "call"

@@ -5,10 +5,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from waypost._client.settings.lanes import name_in_lane
 from waypost._client.settings.variables import (
     HOST_VARIABLE,
-    LANE_VARIABLE,
     NAMESPACE_VARIABLE,
     READY_PORT_VARIABLE,
     REGISTER_VARIABLE,
@@ -20,7 +18,6 @@ from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._os.concealed import conceal, reveal
 from waypost._serving.sockets import Listening
 from waypost.errors import Invalid
-from waypost.model import lane_name, split_lane
 from waypost.model._limits import META_PAIRS_MAX
 
 DRAIN_S: Final = 25.0
@@ -43,7 +40,6 @@ OTHER_PORTS_KEY: Final = "other_ports"
 
 _VARIABLES: Final = {
     "host": HOST_VARIABLE,
-    "lane": LANE_VARIABLE,
     "namespace": NAMESPACE_VARIABLE,
     "ready_port": READY_PORT_VARIABLE,
     "registry": ADDRESS_VARIABLE,
@@ -76,8 +72,8 @@ def _with_absolute_path(registry: str) -> str:
 
 
 def service_of(name: str) -> str:
-    """Return the part of a name by which a hook and its owner find each other."""
-    return split_lane(name)[0].lower()
+    """Return the form of a name by which a hook and its owner find each other."""
+    return name.lower()
 
 
 class InstanceSettings(NamedTuple):
@@ -98,15 +94,7 @@ class InstanceSettings(NamedTuple):
         options = self.options | hook.options | _only(self.options, "port", "ready_port")
         # A program's own $WAYPOST may name a file that ends with one of its workers.
         variables = self.variables | hook.variables | _only(self.variables, "registry")
-        lane = split_lane(hook.name)[1]
-        name = lane_name(service_of(self.name), lane) if lane else self.name
-        return hook._replace(name=name, options=options, variables=variables)
-
-    @property
-    def name_in_lane(self) -> str:
-        """The name to register under. Raises ``Invalid`` if it is malformed."""
-        has_lane = bool(split_lane(self.name)[1])
-        return name_in_lane(self.name, self.options.get("lane") if has_lane else self.get("lane"))
+        return hook._replace(name=self.name, options=options, variables=variables)
 
     def ready_port(self) -> int | None:
         """Return the readiness port, if any. Raise ``Invalid`` if it cannot work."""
@@ -164,13 +152,7 @@ class InstanceSettings(NamedTuple):
             meta[OTHER_PORTS_KEY] = ",".join(map(str, other_ports))
         host, port = self.advertised(listening)
         values = {"version": ""} | self.variables | self.options
-        values |= {
-            "service": self.name_in_lane,
-            "lane": "",
-            "host": host,
-            "port": port,
-            "meta": meta,
-        }
+        values |= {"service": self.name, "host": host, "port": port, "meta": meta}
         values["tags"] = [*self.get("tags", ()), *self.own_tags]
         return {key: value for key, value in values.items() if key not in _LIFECYCLE_KEYS}
 

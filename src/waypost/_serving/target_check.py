@@ -19,7 +19,7 @@ from weakref import WeakSet
 from waypost._protocol.calls.call_target import REJECTED_HEADER
 from waypost._serving.sockets import Listening
 from waypost.errors import Invalid
-from waypost.model import namespace_of, qualified, split_lane, validate_service
+from waypost.model import namespace_of, qualified, validate_service
 
 REJECTION: Final = "The call was meant for another service. Send it to another instance."
 DISCARDED_BYTES_MAX: Final = 64 << 20
@@ -35,15 +35,12 @@ class HookedService:
 
     Attributes:
         socket: The address that the server listens on, once it is known.
-        is_registered: False if only overrides and static lists lead to the server. They name
-            the service without a lane.
     """
 
     def __init__(self, service: str, host: str | None, port: int | None) -> None:
         """Record a hook, with the host and port that the user has set, if any."""
         self.service, self._host, self._port = service, host, port
         self._full_name = ""
-        self.is_registered = True
         self._started_s = self._stopped_s = inf
         self.socket: Listening | None = None
         _hooks.add(self)
@@ -58,8 +55,7 @@ class HookedService:
 
     def has_name(self, service: str) -> bool:
         """Return True if a full name is this hook's, or may turn out to be."""
-        name = self._full_name or qualified(self.service, namespace_of(service))
-        return service == name or (not self.is_registered and service == split_lane(name)[0])
+        return service == (self._full_name or qualified(self.service, namespace_of(service)))
 
     def note_start(self) -> None:
         """Record that the hook has begun to register its server."""

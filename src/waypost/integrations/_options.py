@@ -36,8 +36,6 @@ class ServeOptions(TypedDict, total=False):
         weight: The share of traffic relative to other instances, as in ``Registry.register``.
         zone: The availability zone of the instance. Defaults to ``$WAYPOST_ZONE``.
         version: The version that the instance runs. Defaults to ``$WAYPOST_VERSION``.
-        lane: The lane to register in, which also marks the calls that the requests make. Defaults
-            to ``$WAYPOST_LANE``.
         tags: Labels that consumers can filter by.
         meta: Key-value pairs that consumers can read and filter by.
         ports: Additional ports by name, such as ``{"metrics": 9100}``.
@@ -59,7 +57,6 @@ class ServeOptions(TypedDict, total=False):
     weight: float | None
     zone: str
     version: str
-    lane: str
     tags: Sequence[str]
     meta: Mapping[str, str] | None
     ports: Mapping[str, int] | None

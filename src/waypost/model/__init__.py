@@ -7,8 +7,7 @@ the history, snapshots and responses can share a record without copies or locks.
 An instance is identified by ``(service, id)``. Service names are case-insensitive but are displayed
 as they were registered, so ``Orders`` and ``orders`` are the same service. A name can be any text
 without control characters, but only DNS labels work with every API. A name may have a namespace, as
-in ``team-a/orders``, which can also be written as ``orders.service.team-a.ns``. The instances
-in a lane have a name of their own, such as ``team-a/orders~fix-42``.
+in ``team-a/orders``, which can also be written as ``orders.service.team-a.ns``.
 
 This module performs no I/O and reads no clock. ``validate_instance`` enforces the limits on an
 instance when it enters the registry, and later code relies on that.
@@ -41,14 +40,9 @@ from waypost.model._limits import (
     WEIGHT_MAX,
     WHY_CHARS_MAX,
 )
-from waypost.model._names import LANE_MARK as LANE_MARK
 from waypost.model._names import dotted_name as dotted_name
-from waypost.model._names import is_lane as is_lane
-from waypost.model._names import lane_name as lane_name
 from waypost.model._names import namespace_of as namespace_of
 from waypost.model._names import qualified as qualified
-from waypost.model._names import split_lane as split_lane
-from waypost.model._names import validate_lane as validate_lane
 from waypost.model._names import validate_namespace as validate_namespace
 from waypost.model._names import written_name as written_name
 

@@ -57,7 +57,7 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
 @click.command(short_help="Apply a configuration from TOML files.")
 @_file_options
 def apply(path: Path, server: str, **options: Any) -> int | None:
-    """Declare the services, namespaces, identities and trust rules in a file or a directory.
+    """Declare the services, identities and trust rules in a file or a directory.
 
     Each program in the files gets an identity that may register it and call its dependencies.
     The registry makes all changes or none, and a second run changes nothing. Running rollouts
@@ -85,7 +85,7 @@ def diff(path: Path, server: str, **options: Any) -> int | None:
 @server_option
 @json_option
 def export(namespace: str | None, server: str) -> int | None:
-    """Print the declared services and namespaces, the identities and the trust rules.
+    """Print the declared services, identities and trust rules.
 
     The output has no secrets, and only the entries that you may change or view. With a namespace,
     it has only that namespace's services, and the entries that were applied with it. Applying the

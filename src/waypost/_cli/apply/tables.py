@@ -30,7 +30,6 @@ from waypost._protocol.durations import DURATION_PATTERN, format_duration, parse
 from waypost._protocol.native.configuration import VARIABLE_PATTERN
 from waypost._protocol.native.declarations import (
     WEBHOOKS,
-    DeclaredNamespace,
     DeclaredService,
     Entry,
     EntryKind,
@@ -47,7 +46,6 @@ OPTIONS: Final = options_by_key()
 _JOB_OPTIONS: Final = (
     "version",
     "zone",
-    "lane",
     "allow_host",
     "upstream_ca",
     "access_log",
@@ -291,10 +289,6 @@ class ServiceTable(_Table, frozen=True, kw_only=True):
             maximum=INSTANCES_PER_SERVICE_MAX,
         ),
     ] = DeclaredService().min_instances
-    lanes: Annotated[
-        bool | UnsetType,
-        _about("Whether instances may register in lanes. By default, the namespace decides."),
-    ] = UNSET
     mtls: Annotated[
         MtlsMode | UnsetType,
         _about(
@@ -309,12 +303,6 @@ class ServiceTable(_Table, frozen=True, kw_only=True):
     )
 
 
-class NamespaceTable(_Table, frozen=True, kw_only=True):
-    """The settings for all services of a namespace."""
-
-    lanes: Annotated[bool, _about("Whether instances may register in lanes.")] = False
-
-
 class _GrantsTable(_Table, frozen=True, kw_only=True):
     namespace: Annotated[
         str, _about("The default namespace, which also applies to these services and keys.")
@@ -322,7 +310,6 @@ class _GrantsTable(_Table, frozen=True, kw_only=True):
     register: Annotated[
         _Names, _about("The services that it may register. A final * matches any text.")
     ] = ()
-    lanes: Annotated[_Names, _about("The services that it may register, but only in a lane.")] = ()
     calls: Annotated[_Names, _about("The services that it may call and look up.")] = ()
     resolve: Annotated[_Names, _about("The services that it may look up.")] = ()
     operate: Annotated[
@@ -380,14 +367,12 @@ class ConfigurationFile(_Table, frozen=True):
     ) = UNSET
     services: dict[str, ServiceTable] = {}
     jobs: dict[str, JobTable] = {}
-    namespaces: dict[str, NamespaceTable] = {}
     identities: dict[str, IdentityTable] = {}
     trust: dict[str, TrustTable] = {}
 
 
-Table = ServiceTable | NamespaceTable | IdentityTable | TrustTable
+Table = ServiceTable | IdentityTable | TrustTable
 TABLES: Final[dict[EntryKind, type[Table]]] = {
-    "namespaces": NamespaceTable,
     "services": ServiceTable,
     "identities": IdentityTable,
     "trust": TrustTable,
@@ -406,8 +391,6 @@ def entry_of(name: str, table: Table) -> Entry:
     match table:
         case ServiceTable():
             return _service_of(table)
-        case NamespaceTable():
-            return DeclaredNamespace(lanes=table.lanes)
         case IdentityTable():
             return Grants(**asdict(table))
         case TrustTable():
@@ -429,12 +412,9 @@ def entry_of(name: str, table: Table) -> Entry:
 
 
 def _service_of(table: ServiceTable) -> DeclaredService:
-    lanes = None if table.lanes is UNSET else table.lanes
     calls = None if table.calls is UNSET else _calls_of(table.calls)
     mtls = None if table.mtls is UNSET else table.mtls
-    service = DeclaredService(
-        min_instances=table.min_instances, lanes=lanes, calls=calls, mtls=mtls
-    )
+    service = DeclaredService(min_instances=table.min_instances, calls=calls, mtls=mtls)
     if (rollout := table.rollout) is UNSET:
         return service
     plan = {key: value for key, value in asdict(rollout).items() if hasattr(_PLAN, key)}
@@ -469,18 +449,14 @@ def table_of(entry: Entry) -> Table:
     """Convert an entry to its table, which has no secret URLs."""
     match entry:
         case DeclaredService():
-            lanes = UNSET if entry.lanes is None else entry.lanes
             rollout = _rollout_table(entry.without_secrets)
             calls = UNSET if entry.calls is None else calls_table(entry.calls)
             return ServiceTable(
                 min_instances=entry.min_instances,
-                lanes=lanes,
                 mtls=entry.mtls or UNSET,
                 rollout=rollout,
                 calls=calls,
             )
-        case DeclaredNamespace():
-            return NamespaceTable(lanes=entry.lanes)
         case Grants():
             return IdentityTable(**asdict(entry))
         case TrustRule():

@@ -86,7 +86,7 @@ def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
     # The demo has its own registry, in which every API must find the services under the same names.
-    for name in "WAYPOST_OVERRIDE", "WAYPOST_REGISTER", "WAYPOST_NAMESPACE", "WAYPOST_LANE":
+    for name in "WAYPOST_OVERRIDE", "WAYPOST_REGISTER", "WAYPOST_NAMESPACE":
         os.environ.pop(name, None)
     screen = DemoScreen()
 

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.calls.baggage import lane_in
 from waypost._protocol.reports.attempts import LATENCY_MS_MAX, NAME_CHARS_MAX
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
 from waypost.errors import Invalid
@@ -39,7 +38,6 @@ class LoggedAttempt(NamedTuple):
     status: int | str
     seconds: float | None
     is_retried: bool = False
-    is_marked: bool = False
 
 
 class _Line(msgspec.Struct, gc=False):
@@ -51,12 +49,10 @@ class _Line(msgspec.Struct, gc=False):
     DownstreamStatus: int = 0
     OriginStatus: int | None = None
     OriginDuration: float | None = None
-    traefik_baggage: str = msgspec.field(default="", name="request_Baggage")
 
     msec: _Value = None
     service: str | None = None
     status: _Value = None
-    baggage: str = ""
     upstream_addr: str | None = None
     upstream_status: _Value = None
     upstream_connect_time: _Value = None
@@ -98,8 +94,6 @@ class LogParser:
             raise ValueError("The line has neither Traefik's 'StartUTC' nor nginx's 'msec'.")
         for attempt in attempts:
             _validate(attempt)
-        if lane_in(line.baggage or line.traefik_baggage):
-            attempts = [attempt._replace(is_marked=True) for attempt in attempts]
         return ended_s, attempts
 
     def _traefik(self, line: _Line) -> list[LoggedAttempt]:

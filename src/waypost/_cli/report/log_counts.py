@@ -16,7 +16,7 @@ Old lines would look like a burst of traffic now, and could decide a rollout.
 COUNTERS_MAX: Final = 20_000
 """The number of different results in one period, which is enough for about 1,000 instances."""
 
-_Key = tuple[str, str, int | str, int | None, bool, bool]
+_Key = tuple[str, str, int | str, int | None, bool]
 
 
 class LogCounts:
@@ -53,9 +53,9 @@ class LogCounts:
         if abs(now_s - ended_s) > AGE_S_MAX:
             return "old"
         self._began_s = min(self._began_s, ended_s)
-        for service, address, status, seconds, is_retried, is_marked in attempts:
+        for service, address, status, seconds, is_retried in attempts:
             bucket = None if seconds is None else bucket_of(int(seconds * 1e9))
-            key = service, address, status, bucket, is_retried, is_marked
+            key = service, address, status, bucket, is_retried
             if len(self._attempts) >= COUNTERS_MAX and key not in self._attempts:
                 self._is_partial = True
                 return "dropped"
@@ -65,15 +65,8 @@ class LogCounts:
     def take_reports(self, consumer: str, now_s: float) -> list[AttemptReport]:
         """Return reports of an allowed size for the counted attempts, and reset the counts."""
         attempts = [
-            Attempt(service, status, address, _middle_ms(bucket), count, is_retried, is_marked)
-            for (
-                service,
-                address,
-                status,
-                bucket,
-                is_retried,
-                is_marked,
-            ), count in self._attempts.items()
+            Attempt(service, status, address, _middle_ms(bucket), count, is_retried)
+            for (service, address, status, bucket, is_retried), count in self._attempts.items()
         ]
         # The clock may have been set meanwhile.
         period_ms = round(1000 * min(max(now_s - self._began_s, 0), 2 * AGE_S_MAX))

@@ -27,7 +27,6 @@ from waypost._cli.run_options import HELP_GROUPS, run_options
 from waypost._cli.terminal import warn
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
-    LANE_VARIABLE,
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
     NO_PATCH_VARIABLE,
@@ -48,7 +47,6 @@ from waypost._serving import channel
 from waypost._serving.settings import DRAIN_S, InstanceSettings, service_of
 from waypost._serving.sockets import open_ready_port
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
-from waypost.model import validate_lane
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -61,7 +59,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _Sockets = Iterable[socket.socket]
-_VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
+_VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""
 
 
@@ -243,8 +241,6 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
     upstreams: list[Upstream] = []
     if texts:
         require_proxy()
-        if lane := env.get(LANE_VARIABLE) or os.environ.get(LANE_VARIABLE):
-            validate_lane(lane)
     waiting = list(dict.fromkeys(texts))
     while waiting:
         text, known = waiting.pop(0), os.environ | env

@@ -122,7 +122,7 @@ class ProtectedServer(ProgramServer):
         if self._running is None:
             core = ConsumerCore(options)
             expects = self._expects_enforcement
-            proxy = InboundProxy(core, settings.name_in_lane, expects_enforcement=expects)
+            proxy = InboundProxy(core, settings.name, expects_enforcement=expects)
             self._running = core, proxy
         await self._running[1].settled()
         return self._running

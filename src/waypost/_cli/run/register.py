@@ -88,7 +88,7 @@ def _validate(settings: "InstanceSettings") -> None:
     validate_ttl(round(get("ttl", 0) * 1000))
     address = get("id", "any"), host, get("port", PLACEHOLDER_PORT)
     details = get("weight"), get("zone", ""), get("version", ""), get("tags", ()), meta
-    validate_instance(Instance(settings.name_in_lane, *address, *details))
+    validate_instance(Instance(settings.name, *address, *details))
 
 
 def _checks(

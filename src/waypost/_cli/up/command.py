@@ -54,7 +54,6 @@ _IGNORED_VARIABLES: Final = (
     "WAYPOST_SERVICE",
     "NOTIFY_SOCKET",
     variables.HOST_VARIABLE,
-    variables.LANE_VARIABLE,
     variables.NAMESPACE_VARIABLE,
     variables.READY_PORT_VARIABLE,
     variables.REGISTER_VARIABLE,

@@ -20,7 +20,7 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import Instance, lane_name
+from waypost.model import Instance
 
 DEVELOPER: Final = "waypost-up"
 """The identity for a second terminal. It may also call, so that it can run any program."""
@@ -73,20 +73,17 @@ class LocalRegistry:
         await asyncio.gather(*map(create_token, names))
 
     def find_instance(self, service: str, instance_id: str) -> Instance | str:
-        """Return a usable instance of a service or of its lanes, or else the obstacle."""
+        """Return a usable instance of a service, or else the obstacle."""
 
         async def find() -> Instance | str:
             catalog = self.server.node.catalog
-            lanes = (lane_name(service, each) for each in catalog.services.lanes.get(service, ()))
-            for name in service, *lanes:
-                if (record := catalog.find(name, instance_id)) is None:
-                    continue
-                if record.health in ("passing", "warning"):
-                    return record.instance
-                checks = catalog.checks.own((name, instance_id))
-                outputs = (each.output for each in checks if each.status != "passing")
-                return f"it is {record.health}. {' '.join(outputs).strip() or record.why}"
-            return "it is not registered yet."
+            if (record := catalog.find(service, instance_id)) is None:
+                return "it is not registered yet."
+            if record.health in ("passing", "warning"):
+                return record.instance
+            checks = catalog.checks.own((service, instance_id))
+            outputs = (each.output for each in checks if each.status != "passing")
+            return f"it is {record.health}. {' '.join(outputs).strip() or record.why}"
 
         return self._thread.submit(find()).result()
 

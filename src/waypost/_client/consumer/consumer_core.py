@@ -25,7 +25,6 @@ from waypost._client.consumer.traffic import TrafficReporter
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.arguments import query_of
-from waypost._client.settings.lanes import own_lane
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost._client.settings.options import ConnectOptions
 from waypost._client.settings.variables import ZONE_VARIABLE
@@ -34,7 +33,7 @@ from waypost._os.rng import random
 from waypost._protocol.access.static_instances import parse_static
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 from waypost.errors import Unavailable
-from waypost.model import Query, ServiceName, lane_name, validate_service
+from waypost.model import ServiceName, validate_service
 
 if TYPE_CHECKING:
     from waypost._client.consumer.certificate import CertificateSource
@@ -127,32 +126,12 @@ class ConsumerCore:
         validate_service(name)
         query = query_of("any", tags, zone, version, meta)
         near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
-        return self._service(name, policy, query, near, panic, default_policy, is_marked=False)
-
-    def _service(
-        self,
-        name: ServiceName,
-        policy: PolicyName | PolicyFunction | None,
-        query: Query,
-        near: str,
-        panic: bool,
-        default_policy: PolicyName,
-        *,
-        is_marked: bool,
-    ) -> LiveService:
         filters = query.tags, query.zone, query.version, tuple(sorted(query.meta.items()))
-        key = name.lower(), policy, filters, near, panic, default_policy, is_marked
+        key = name.lower(), policy, filters, near, panic, default_policy
         service = self._services.get(key)
         if service is not None:
             service.idle_s = 0.0
             return service
-
-        lane = own_lane()
-
-        def open_marked(lane: str) -> LiveService:
-            return self._service(
-                lane_name(name, lane), policy, query, near, panic, default_policy, is_marked=True
-            )
 
         def begin() -> LiveService:
             if key in self._services:  # Another thread was faster.
@@ -170,9 +149,6 @@ class ConsumerCore:
                 panic=panic,
                 default_policy=default_policy,
                 traffic=self.traffic,
-                own_lane=lane,
-                is_marked=is_marked,
-                open_marked=open_marked,
                 certificate_source=self.certificate_source,
             )
             return made

@@ -130,9 +130,6 @@ class LiveView:
         """The rules in a view of all services. They change in the same way as ``rule``."""
         self._next_rules: dict[ServiceName, RoutingRule | None] = {}
         self._roles: ViewRoles | None = None
-        self.lanes: tuple[str, ...] = ()
-        """The service's lanes that have instances. They change in the same way as ``rule``."""
-        self._next_lanes: tuple[str, ...] = ()
         self.calls = NO_CALL_SETTINGS
         """The service's call settings. They change in the same way as ``rule``."""
         self._next_calls = NO_CALL_SETTINGS
@@ -291,7 +288,7 @@ class LiveView:
             if self._missing is not None and not (records := self._missing.still_valid(records)):
                 return
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
-            self.rule, self.lanes, self.calls = self._views.cache.routing_of(known)
+            self.rule, self.calls = self._views.cache.routing_of(known)
             self._notify(self.view.load(known.cluster, records, source))
             self.suspects.dropped = dict(known.dropped)
 
@@ -302,7 +299,7 @@ class LiveView:
         if self.is_known:
             removals = self.view.retain([])
             self.view.cluster, self.view.source, self._cached_revision = "", None, 0
-            self.rule, self.lanes, self.calls = None, (), NO_CALL_SETTINGS
+            self.rule, self.calls = None, NO_CALL_SETTINGS
             self._notify(removals)
             self.suspects.stop()
             self.settle(at_any_cost=True)
@@ -332,7 +329,7 @@ class LiveView:
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
-        self._next_rule, self._next_lanes = self.rule if since else None, ()
+        self._next_rule = self.rule if since else None
         self._next_calls = self.calls if since else NO_CALL_SETTINGS
         self._next_rules = {}
         ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
@@ -411,9 +408,6 @@ class LiveView:
             case wire.RULES:
                 self._next_rules |= wire.decode_rules(body)
                 return
-            case wire.LANES:
-                self._next_lanes = wire.decode_lanes(body)
-                return
             case wire.CALLS:
                 self._next_calls = wire.decode_calls(body)
                 return
@@ -422,13 +416,9 @@ class LiveView:
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
-        is_rerouted = (
-            self.rule is not self._next_rule
-            or self.lanes != self._next_lanes
-            or self.calls is not self._next_calls
-        )
+        is_rerouted = self.rule is not self._next_rule or self.calls is not self._next_calls
         if is_rerouted:
-            self.rule, self.lanes, self.calls = self._next_rule, self._next_lanes, self._next_calls
+            self.rule, self.calls = self._next_rule, self._next_calls
             self._saved_at = 0.0
         self.error = self._missing = None
         self.suspects.set_view_current(self._is_current)
@@ -680,7 +670,6 @@ class LiveView:
         return replace(
             known,
             rule=self.rule,
-            lanes=self.lanes,
             calls=self.calls,
             is_rule_known=True,
             dropped=dropped,

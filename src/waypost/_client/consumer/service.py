@@ -3,10 +3,6 @@
 A watch keeps the view up to date, so a pick only reads memory. Calls made through ``call`` are
 counted and timed, and the policy learns from their outcomes.
 
-Marked calls never use the pool of ordinary calls. They use the pool of their lane, or a second pool
-of the ordinary instances. A broken lane further down therefore cannot eject an instance for
-ordinary calls.
-
 The client loop updates the view while other threads use it, so updates to the pool take a lock.
 An uncontended lock costs about 0.1 microseconds.
 """
@@ -33,7 +29,6 @@ from waypost._balance.pool import ServicePool
 from waypost._client.consumer.live_views import LiveView
 from waypost._client.consumer.pauses import QUIET_S, PauseDetector
 from waypost._client.consumer.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
-from waypost._client.settings.lanes import lane_or
 from waypost._os.client_thread import ClientLoop, on_client_loop
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
@@ -73,8 +68,6 @@ EMPTY_IDLE_S: Final = 30.0
 
 The time is shorter than ``IDLE_S``, because an empty view is of no use during an outage.
 """
-LANE_WAIT_S: Final = 1.0
-"""How long ``Service.pick`` may block the event loop to load a lane, which takes one round trip."""
 _CALLER_SEED: Final = os.urandom(16).hex()
 """Distinguishes the processes of different containers, which often have the same pid."""
 _NO_ERRORS: Final = frozenset(("success", "client_error", None))
@@ -89,10 +82,6 @@ class Service:
 
     After the process was frozen or the machine has slept, these three block for up to a second
     until the view is current. To keep the event loop running meanwhile, await ``ready`` first.
-
-    ``pick`` and ``call`` follow the current lane (see ``waypost.lane``), but the caller must send
-    the mark to the instance. The first pick in a lane blocks in the same way. ``records`` and
-    ``instances`` list only the ordinary instances.
     """
 
     def __init__(self, live: "LiveService") -> None:
@@ -116,7 +105,7 @@ class Service:
             Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
-        await self._live.ready_for_call()
+        await self._live.ready()
 
     @property
     def records(self) -> tuple[Record, ...]:
@@ -145,9 +134,6 @@ class Service:
             NoInstance: No instance is available, or the view has not been loaded yet.
         """
         live = self._live.current()
-        if live.lanes and (lane := lane_or(live.own_lane)) in live.lanes:
-            live = live.for_lane(lane)
-            live.load_briefly()
         return live.pool.pick(live.key_for(key)).instance
 
     def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
@@ -213,27 +199,17 @@ class LiveService:
         panic: bool = False,
         default_policy: PolicyName = DEFAULT_POLICY,
         traffic: TrafficReporter | None = None,
-        own_lane: str = "",
-        is_marked: bool = False,
-        open_marked: "Callable[[str], LiveService] | None" = None,
         certificate_source: "Callable[[], CertificateSource] | None" = None,
     ) -> None:
         """Subscribe to a view.
 
         ``query`` must not filter by health, because the pool applies its own health filter.
-        ``open_marked`` returns the service for marked calls to a lane, or to "" for no lane.
         """
         self._client_loop, self.live_view, self.query = client_loop, live_view, query
-        self.own_lane = own_lane
-        """The lane of this process, which marks the calls whose context names no lane."""
-        self.is_marked = is_marked
-        """Whether this object serves marked calls, which say nothing about the service's health."""
-        self._open_marked, self._open_source = open_marked, certificate_source
+        self._open_source = certificate_source
         self._source: CertificateSource | None = None
         self.certificate: Certificate | None = None
         """The latest certificate for mutual TLS, if any instance has needed one."""
-        self.lanes: tuple[str, ...] = ()
-        """The lanes in which the service has instances."""
         self.traffic = self._reporter = traffic
         self._timeout_s = timeout_s
         self._pauses = pauses
@@ -293,32 +269,11 @@ class LiveService:
         elif self.must_catch_up():
             await self.catch_up()
 
-    def for_lane(self, lane: str) -> "LiveService":
-        """Return the service for the calls with a mark, or with "" for none. It may be unloaded."""
-        if not lane or self._open_marked is None:
-            return self
-        self.idle_s = 0.0
-        is_absent = self.is_ready and lane not in self.lanes
-        return self._open_marked("" if is_absent else lane)
-
-    async def ready_for_call(self) -> "LiveService":
-        """Return the service for a call in the current context, once that service is ready."""
-        await self.ready()
-        if not (lane := lane_or(self.own_lane)):
-            return self
-        await (marked := self.for_lane(lane)).ready()
-        return marked
-
     def ready_blocking(self) -> Self:
         """Return this service, after blocking until ``ready`` has returned."""
         if not self.is_ready:
             self._client_loop.wait(self.ready())
         return self.current()
-
-    def load_briefly(self) -> None:
-        """Block for up to ``LANE_WAIT_S`` until the pool has been filled."""
-        if not (self.is_ready or self._client_loop.is_here):
-            self._client_loop.submit(self.ready()).wait(LANE_WAIT_S)
 
     @on_client_loop
     async def _load(self) -> None:
@@ -425,7 +380,7 @@ class LiveService:
         traffic, instance = self.traffic, started.instance
         if traffic is not None and SITE_KEY not in instance.meta:
             bucket = bucket_for("", latency_ns)
-            key = self.name, instance.id, instance.version, self.is_marked, "", bucket
+            key = self.name, instance.id, instance.version, "", bucket
             traffic.tally.open_stream(started, key, monotonic_ns())
             traffic.schedule()
 
@@ -453,13 +408,13 @@ class LiveService:
                 bucket = FAILED
             else:
                 bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-                if outcome is not None and not self.is_marked:
+                if outcome is not None:
                     with counter_lock:
                         tally.calls[name, "answered"] += 1
             if SITE_KEY not in instance.meta:
                 if (status or bucket >= OVERDUE_BUCKET) and started.is_long_poll:
                     status = long_poll_status(status, bucket)
-                key = name, instance.id, instance.version, self.is_marked, status, bucket
+                key = name, instance.id, instance.version, status, bucket
                 route = route_of(*request) if bucket == FAILED and request and request[1] else ""
                 if started in tally.streams:
                     tally.end_stream(started, key, monotonic_ns(), route)
@@ -477,7 +432,7 @@ class LiveService:
     @never_raises
     def count_failed_call(self, result: CallResult = "failed") -> None:
         """Count a call that has failed for good. A finalizer may call this method."""
-        if (traffic := self.traffic) is not None and self.is_ready and not self.is_marked:
+        if (traffic := self.traffic) is not None and self.is_ready:
             with counter_lock:
                 traffic.tally.calls[self.live_view.service, result] += 1
             traffic.schedule()
@@ -614,8 +569,7 @@ class LiveService:
 
     def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
         outcome = endpoint.why or f"ejected because {endpoint.ejection.why}"
-        scope = "For marked calls, instance" if self.is_marked else "Instance"
-        log.warning("%s %s/%s was %s.", scope, self.name, endpoint.id, outcome)
+        log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
 
     def _postpone(self, change: Change) -> bool:
         if self.certificate or self.live_view.calls.mtls or has_mutual_tls(change.record.instance):
@@ -656,11 +610,10 @@ class LiveService:
         candidates = suspects.marked((*records, *select(suspects.lost.values(), self.query)))
         candidates, why_fewer = self._reachable(candidates)
         is_local = not any(record.site for record in records)  # Other sites get no reports.
-        is_counted = is_local and self.traffic is not None and not self.is_marked
-        can_report = is_counted and self.live_view.can_report
+        can_report = is_local and self.traffic is not None and self.live_view.can_report
         excluded = len(registered) - len(records)
         with self._lock:
-            self.lanes, self.pool.service = self.live_view.lanes, self.name
+            self.pool.service = self.name
             self.pool.set_policy(
                 self._own_policy or self.live_view.calls.policy or self._default_policy
             )
@@ -730,7 +683,7 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
         service.note_overdue(self)
         if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
             status = LONG_POLL if self.is_long_poll else ""
-            key = service.name, instance.id, instance.version, service.is_marked, status, OVERDUE
+            key = service.name, instance.id, instance.version, status, OVERDUE
             traffic.tally.count(key)
 
 
@@ -747,8 +700,8 @@ class ServiceCall:
         self._started: StartedCall | None = None
 
     async def __aenter__(self) -> Instance:
-        service = await self._service.ready_for_call()
-        self._started = service.begin(service.pick_for_call(self._key))
+        await self._service.ready()
+        self._started = self._service.begin(self._service.pick_for_call(self._key))
         return self._started.endpoint.instance
 
     async def __aexit__(
@@ -758,4 +711,4 @@ class ServiceCall:
         trace: TracebackType | None,
     ) -> None:
         assert self._started is not None
-        self._started.service.end_block(self._started, error)
+        self._service.end_block(self._started, error)

@@ -4,8 +4,7 @@ The in-memory cache serves this process, and the disk cache serves processes tha
 outage. There is one file per registry and service, which is replaced atomically. A service is
 written as soon as it is first loaded, because the process may exit without closing its client.
 Later changes are written at most once per second. Files are not synced, because losing the cache is
-harmless. Their number and size are limited, and the oldest files are removed first. Lanes come and
-go, so each limit on a number applies to them separately, and they never displace a service.
+harmless. Their number and size are limited, and the oldest files are removed first.
 
 An entry is never replaced by an older one, even if another process wrote it (see ``is_older``).
 
@@ -42,13 +41,12 @@ from waypost.model import (
     Revision,
     ServiceName,
     Source,
-    is_lane,
     is_resolvable,
 )
 
 log = SafeLogger("waypost.client")
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 """The version of the file format. It is part of the file name, so other formats are never read."""
 WRITE_AFTER_S: Final = 1.0
 """How long to wait after a change before writing the cache to disk.
@@ -97,8 +95,7 @@ LOCK_WAIT_S: Final = 0.5
 Writing takes milliseconds. The limit prevents a suspended process from blocking this one.
 """
 _CHECKSUM_BYTES: Final = 4
-_SUFFIXES: Final = (".msgpack", ".lane")
-"""The file suffixes of a service and of a lane."""
+_SUFFIX: Final = ".msgpack"
 
 
 class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -117,8 +114,6 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """False if the records come from a resolve request, whose response lacks the rule."""
     dropped: list[tuple[tuple[str, str, int], int]] = []
     """The items of ``Suspects.dropped``, so that a new process does not call those instances."""
-    lanes: tuple[str, ...] = ()
-    """The lanes that have instances. They are known if the rule is known."""
     calls: CallSettings = NO_CALL_SETTINGS
     """The service's call settings. They are known if the rule is known."""
     checksum: bytes = b""
@@ -188,7 +183,7 @@ def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedServic
     old_sites, new_sites = ({r.site for r in serving(each.records, None)} for each in (old, new))
     if old_sites and new_sites and old_sites != new_sites:
         return new
-    return msgspec.structs.replace(new, rule=old.rule, lanes=old.lanes, dropped=old.dropped)
+    return msgspec.structs.replace(new, rule=old.rule, dropped=old.dropped)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -224,13 +219,12 @@ class ServiceCache:
         self._why_unusable = ""
         has_files = directory is not None and self._is_safe(directory)
         self.names = RememberedNames(self._path("").with_suffix(".names") if has_files else None)
-        self._remembered: tuple[dict[ServiceName, CachedService], ...] = {}, {}
-        """The entries of services and those of lanes, indexed by ``is_lane``."""
+        self._remembered: dict[ServiceName, CachedService] = {}
         self._static: dict[ServiceName, CachedService] = {}
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
-        self._flushed: tuple[set[ServiceName], ...] = set(), set()
+        self._flushed: set[ServiceName] = set()
         self._has_complained = False
 
     def known(
@@ -247,25 +241,23 @@ class ServiceCache:
 
     def remember(self, entry: CachedService) -> None:
         """Store an entry in memory and schedule writing it, unless a newer entry is in memory."""
-        remembered = self._remembered[is_lane(entry.service)]
-        known = _successor(remembered.get(entry.service), entry)
+        known = _successor(self._remembered.get(entry.service), entry)
         if known is None:
             return
-        remembered.pop(known.service, None)
-        remembered[known.service] = known
-        while len(remembered) > REMEMBERED_MAX:
-            del remembered[next(iter(remembered))]
+        self._remembered.pop(known.service, None)
+        self._remembered[known.service] = known
+        while len(self._remembered) > REMEMBERED_MAX:
+            del self._remembered[next(iter(self._remembered))]
         self.write_later(known.service, lambda: known)
 
     def forget_revisions(self) -> None:
         """Order the entries in memory by time, because the registry has lost their revisions."""
-        for remembered in self._remembered:
-            for service, known in remembered.items():
-                remembered[service] = msgspec.structs.replace(known, revision=0)
+        for service, known in self._remembered.items():
+            self._remembered[service] = msgspec.structs.replace(known, revision=0)
 
     def remembers(self, service: ServiceName) -> bool:
         """Return True if the service has an entry in memory."""
-        return service in self._remembered[is_lane(service)]
+        return service in self._remembered
 
     def preload(self, instances: Iterable[Instance]) -> None:
         """Replace the static instances, which are healthy, and are never written to disk."""
@@ -288,17 +280,15 @@ class ServiceCache:
 
     def recall(self, service: ServiceName) -> tuple[CachedService, Source] | None:
         """Return the cached entry of a service and its source, or None if there is no entry."""
-        if known := self._static.get(service) or self._remembered[is_lane(service)].get(service):
+        if known := self._static.get(service) or self._remembered.get(service):
             return known, "cache"
         known = self._read(service)
         return None if known is None else (known, "disk")
 
-    def routing_of(
-        self, known: CachedService
-    ) -> tuple[RoutingRule | None, tuple[str, ...], CallSettings]:
-        """Return a recalled entry's rule, lanes and call settings, which may be only on disk."""
+    def routing_of(self, known: CachedService) -> tuple[RoutingRule | None, CallSettings]:
+        """Return a recalled entry's rule and call settings, which may be only on disk."""
         known = _with_rule_of(None if known.is_rule_known else self._read(known.service), known)
-        return known.rule, known.lanes, known.calls
+        return known.rule, known.calls
 
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
         """Schedule writing a service's cache entry to disk.
@@ -314,7 +304,7 @@ class ServiceCache:
 
     async def flush_once(self, service: ServiceName) -> None:
         """Write a service's first entry now, and wait up to ``FLUSH_S`` for the write."""
-        flushed = self._flushed[is_lane(service)]
+        flushed = self._flushed
         if service in flushed or service not in self._due or len(flushed) >= FLUSHED_MAX:
             return
         flushed.add(service)
@@ -358,7 +348,7 @@ class ServiceCache:
         assert self._directory is not None
         key = f"{FORMAT}\n{self._registry}\n{service}"
         name = blake2b(key.encode(), digest_size=16).hexdigest()
-        return self._directory / (name + _SUFFIXES[is_lane(service)])
+        return self._directory / (name + _SUFFIX)
 
     def private_path(self, key: str, suffix: str) -> Path | None:
         """Return the path for other data of this registry, or None if there is no disk cache."""
@@ -409,7 +399,7 @@ class ServiceCache:
                 self.names.write()
                 for known in entries:
                     self._write_one(known)
-            for suffix in *_SUFFIXES, ".names":
+            for suffix in _SUFFIX, ".names":
                 self._prune(suffix)
         except OSError as error:
             self._complain(f"Cannot write the service cache to {self._directory}: {error}")

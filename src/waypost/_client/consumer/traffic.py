@@ -35,7 +35,6 @@ from waypost._protocol.reports.traffic import (
     TrafficSource,
 )
 from waypost.model import ServiceName
-from waypost.model._names import split_lane
 
 log = SafeLogger("waypost.client")
 
@@ -79,7 +78,7 @@ class TrafficReporter:
         self._is_closed = False
         self.source: TrafficSource = "python"
         self.proxied: dict[ServiceName, TrafficSource] = {}
-        """The source for each service that a proxy calls, which also applies to its lanes."""
+        """The source for each service that a proxy calls."""
 
     def schedule(self) -> None:
         """Make sure that a report will follow. Any thread may call this method."""
@@ -157,7 +156,7 @@ class TrafficReporter:
         for report in reports:
             parts = dict[TrafficSource, TrafficReport]()
             for name in report.services.keys() | report.calls.keys():
-                source = self.proxied.get(split_lane(name)[0], "proxy")
+                source = self.proxied.get(name, "proxy")
                 empty = replace(report, services={}, calls={}, source=source)
                 part = parts.setdefault(source, empty)
                 if name in report.services:

@@ -93,7 +93,7 @@ _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset(
     (
         *(wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH),
-        *(wire.RULE, wire.RULES, wire.LANES, wire.CALLS, wire.CONFIRM),
+        *(wire.RULE, wire.RULES, wire.CALLS, wire.CONFIRM),
     )
 )
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))

@@ -28,7 +28,6 @@ _TYPES: Final[dict[str, tuple[tuple[type, ...], str, str]]] = {
     "why": ((str,), "a string", "'new disk'"),
     "zone": ((str,), "a string", "'eu-1'"),
     "version": ((str,), "a string", "'2'"),
-    "lane": ((NoneType, str), "a string", "'fix-42'"),
     "ttl": (_NUMBER, "a number of seconds", "10"),
     "grace": (_NUMBER, "a number of seconds", "2"),
     "wait": ((NoneType, *_NUMBER), "a number of seconds", "10"),

@@ -13,7 +13,6 @@ NOT_REGISTERED: Final = f"is not registered, because ${REGISTER_VARIABLE} is off
 HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 READY_PORT_VARIABLE: Final = "WAYPOST_READY_PORT"
 NO_PATCH_VARIABLE: Final = "WAYPOST_NO_PATCH"
-LANE_VARIABLE: Final = "WAYPOST_LANE"
 NAMESPACE_VARIABLE: Final = "WAYPOST_NAMESPACE"
 NO_NAMESPACE: Final = "/"
 """The value that selects no namespace where an empty text means "not set"."""
@@ -27,7 +26,6 @@ VARIABLES: Final = (
     HOST_VARIABLE,
     READY_PORT_VARIABLE,
     NO_PATCH_VARIABLE,
-    LANE_VARIABLE,
     NAMESPACE_VARIABLE,
 )
 

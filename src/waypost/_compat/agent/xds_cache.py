@@ -27,12 +27,11 @@ from waypost._compat.xds.server import SERVICE
 from waypost._compat.xds.stream import Response
 from waypost._compat.xds.tunnel import Opening, Status, Tunnel
 from waypost._protocol.native.change_counters import counter_of, stamp_of
-from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
 from waypost._server.indexes import add_count
 from waypost._server.runtime.chunking import cooperatively
 
-RESOURCES_MAX: Final = 4 + 2 * LANES_PER_SERVICE_MAX
-"""The number of resources in an entry. A service has four, and two per lane."""
+RESOURCES_MAX: Final = 64
+"""The number of resources in an entry. A service has four, and more for other spellings."""
 FOLLOWED_MAX: Final = 256
 """The number of entries for which a stream saves refreshes. Few programs call more services."""
 PUSHED_S: Final = 3.0

@@ -319,13 +319,13 @@ class Call(msgspec.Struct):
         topic. If ``may_be_missing`` is true, the response to an empty list is 404.
         """
         state = self.state
-        lane = state.audience, self.namespace, self.request.path
+        queue = state.audience, self.namespace, self.request.path
 
         def version() -> Version:
             revision = self.reads.revision if topic is None else topic.index()
             return Version(revision, state.servers())
 
-        parts = await self._shared((lane, self.query.selection), version, build, lane)
+        parts = await self._shared((queue, self.query.selection), version, build, queue)
         if may_be_missing and parts[0].rstrip() == b"[]":
             return BufferedResponse.of(b"", 404, b"", self.headers(index))
         return response_of(parts, JSON, self.headers(index))
@@ -346,13 +346,13 @@ class Call(msgspec.Struct):
                 return self.state.service_version(name)
             return Version(0, [(site.datacenter, site.service_version(name)) for site in sites])
 
-        # Filtered queries have their own lanes, so that they cannot delay the usual query.
-        lane = name, query.is_narrowed and self.state.audience
-        parts = await self._shared((endpoint, selection, *seen), version, build, lane)
+        # Filtered queries have their own queues, so that they cannot delay the usual query.
+        queue = name, query.is_narrowed and self.state.audience
+        parts = await self._shared((endpoint, selection, *seen), version, build, queue)
         return response_of(parts, JSON, self.headers(index))
 
     async def _shared(
-        self, key: Hashable, version: Callable[[], Version], build: Build, lane: Hashable
+        self, key: Hashable, version: Callable[[], Version], build: Build, queue: Hashable
     ) -> list[bytes]:
         request = self.request
 
@@ -360,7 +360,7 @@ class Call(msgspec.Struct):
             parts = self.formatted(await build())
             return parts, sum(map(len, parts)) + len(request.path) + len(request.query_string)
 
-        return await self.state.responses.get(key, version, sized, lane)
+        return await self.state.responses.get(key, version, sized, queue)
 
     def formatted(self, parts: list[bytes]) -> list[bytes]:
         """Join the parts of a JSON body, and indent it if the client asked for that.

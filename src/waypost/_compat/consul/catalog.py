@@ -172,7 +172,7 @@ async def _on_node(
     """Return the requested node, or None if it is unknown, and its matching services by id."""
     call.require_rest("node name")
     name, view = call.rest, call.view()
-    records = await call.state.listed_on(name)
+    records = await call.state.on_node(name)
     if not records and not call.state.has_node(name):
         return None, ()
     own = [each["Service"] for each in view.server_entries() if each["Node"]["Node"] == name]

@@ -59,7 +59,7 @@ async def node(call: Call) -> Response:
 
     async def build() -> list[bytes]:
         view, name = call.view(), call.rest
-        records = await call.state.listed_on(name)
+        records = await call.state.on_node(name)
         if not records and not call.state.has_node(name):
             return [b"[]"]
         own: list[_Encoded] = []

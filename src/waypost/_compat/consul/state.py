@@ -25,7 +25,7 @@ from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively, sorted_cooperatively
 from waypost._server.runtime.key_locks import KeyLocks
-from waypost.model import AT_SITE, Record, Revision, ServiceName, is_lane, is_pickable
+from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
 
 class ConsulState:
@@ -117,11 +117,6 @@ class ConsulState:
             found = [*await self.named_on(name), *nameless]
         ordered = await sorted_cooperatively(found, partial(precedence, catalog))
         return await list_cooperatively(ordered)
-
-    async def listed_on(self, name: NodeName) -> list[Record]:
-        """Return the instances on a node that consumers may call, which excludes the lanes."""
-        records = cooperatively(await self.on_node(name))
-        return [record async for record in records if not is_lane(record.instance.service)]
 
     async def named_on(self, name: NodeName) -> list[Record]:
         """Return the instances that name a node, sorted by service and id."""

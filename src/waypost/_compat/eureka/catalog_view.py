@@ -75,7 +75,6 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
-    is_lane,
     written_name,
 )
 
@@ -292,7 +291,7 @@ class CatalogView:
             return Version(self._reads.catalog.revision)
 
         key = self._audience, what, form, gzip
-        return await self._cache.responses.get(key, version, build, lane=key)
+        return await self._cache.responses.get(key, version, build, key)
 
     async def _all(self, form: Form) -> list[bytes]:
         revision, counts, parts = (
@@ -499,7 +498,6 @@ async def _latest(
     last: dict[tuple[ServiceName, InstanceId], tuple[ChangeKind, Row]] = {
         key_of(change.record): (change.kind, pack_row(change.record))
         async for change in cooperatively(changes)
-        if not is_lane(change.record.instance.service)
     }
     encoded: list[_Change] = [
         (*key, _ACTIONS[kind], row) async for key, (kind, row) in cooperatively(last.items())

@@ -3,13 +3,12 @@
 Nacos identifies a service by a case-sensitive namespace, group and name. A DNS-compatible name in
 the default group has a *plain* form, such as ``orders``, or ``dev/orders`` in a namespace. Every
 name also has a *hashed* form, such as ``providers-hello-3f9a2c71``. The hashed form is used if
-there is no plain form or if another Nacos name already uses it. A lane follows either form.
+there is no plain form or if another Nacos name already uses it.
 
 Each instance stores its Nacos name in its metadata, so no mapping table is needed.
 """
 
 import re
-from functools import partial
 from hashlib import sha256
 from typing import Final
 
@@ -23,9 +22,6 @@ from waypost.model import (
     NACOS_NAME_KEY,
     Instance,
     ServiceName,
-    is_lane,
-    lane_name,
-    split_lane,
     validate_service,
 )
 
@@ -122,11 +118,6 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
         group = read_part("groupName", group, 128)
     name = read_part("serviceName", name, 512)
     digest = _digest(f"{namespace}\n{group}\n{name}")
-    service, lane = split_lane(name)
-    if lane and not is_lane(service):
-        own, in_lane = read_name(namespace, group, service), partial(lane_name, lane=lane.lower())
-        plain, services = own.plain and in_lane(own.plain), tuple(map(in_lane, own.services))
-        return NacosName(namespace, group, name, digest, plain, in_lane(own.hashed), services)
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
     hashed = f"{waypost_namespace(namespace)}/{_stem(name)}-{digest}".removeprefix("/")
     if group != DEFAULT_GROUP:

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
-from waypost._compat.xds.names import MARKED_SUFFIX, ROUTE_PREFIX
+from waypost._compat.xds.names import ROUTE_PREFIX
 from waypost._compat.xds.report_reader import (
     CHARS_PER_ENTRY,
     STEP_COST,
@@ -41,7 +41,7 @@ from waypost._protocol.reports.statuses import (
 from waypost._protocol.reports.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
 from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.runtime.chunking import Steps
-from waypost.model import InstanceId, ServiceName, is_lane
+from waypost.model import InstanceId, ServiceName
 
 _DOWNSTREAM_END, _UPSTREAM_PERIODIC, _UPSTREAM_END = 6, 8, 9
 """The values of ``AccessLogType`` for a call, an open attempt and a finished attempt."""
@@ -79,8 +79,8 @@ _BUFFERED_MS: Final = 2_000
 """The age that an entry can have on arrival. By default, Envoy sends its buffer every second."""
 
 _T = TypeVar("_T")
-_Target = tuple[ServiceName, InstanceId, str, bool]
-"""A service, an instance, its version, and whether the call was marked with a lane."""
+_Target = tuple[ServiceName, InstanceId, str]
+"""A service, an instance and its version."""
 
 
 class AccessLogs(ReportReader):
@@ -107,11 +107,10 @@ class AccessLogs(ReportReader):
         message = parse("envoy.service.accesslog.v3.StreamAccessLogsMessage", data)
         self._identify(message.identifier)
         cost = 0
-        targets: dict[tuple[str, bytes, bool], _Target | None] = {}
+        targets: dict[tuple[str, bytes], _Target | None] = {}
         for entry in message.http_logs.log_entry:
             common = entry.common_properties
-            is_marked = common.route_name.endswith(MARKED_SUFFIX)
-            key = common.upstream_cluster, common.upstream_remote_address, is_marked
+            key = common.upstream_cluster, common.upstream_remote_address
             if key not in targets:
                 targets[key] = yield from _uncharged(self._find(*key))
                 cost += _LOOKUP_COST + len(key[0]) // CHARS_PER_ENTRY
@@ -132,7 +131,7 @@ class AccessLogs(ReportReader):
                 cost = 0
         yield cost
 
-    def _find(self, cluster: str, encoded_address: bytes, is_marked: bool) -> Steps[_Target | None]:
+    def _find(self, cluster: str, encoded_address: bytes) -> Steps[_Target | None]:
         """Return None if the cluster is not a service. The id is "" for an unknown address."""
         service = self._service_of(cluster)
         steps = self._addresses_of(service) if service else None
@@ -141,7 +140,7 @@ class AccessLogs(ReportReader):
         address = parse("envoy.config.core.v3.Address", encoded_address).socket_address
         found = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
         instance_id, version = found or ("", "")
-        return service, instance_id, version, is_marked or is_lane(service)
+        return service, instance_id, version
 
     def _count_attempt(self, target: _Target, common: Any, response: Any) -> None:
         cause = _cause_of(common)
@@ -186,26 +185,23 @@ class AccessLogs(ReportReader):
     def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
         cause, calls = _cause_of(common), self.tally.calls
         if target is None:
-            # Envoy logs no cluster for a call that has found no instance. The name of a route for
-            # marked calls is not the name of a cluster.
+            # Envoy logs no cluster for a call that has found no instance.
             route = common.route_name if cause == _NO_INSTANCE else ""
             cluster = route.removeprefix(ROUTE_PREFIX)
-            if cluster != route and (service := self._service_of(cluster)) and not is_lane(service):
+            if cluster != route and (service := self._service_of(cluster)):
                 calls[service, "no_instance"] += 1
             return
-        service, _, _, is_marked = target
+        service, instance_id, _ = target
         is_websocket = response.response_code.value == _UPGRADED
         if cause and _is_old(common, response):
             cause = ""
         elif cause == RESET and is_websocket:
             if response.response_body_bytes:
                 cause = ""
-            elif target[1]:
+            elif instance_id:
                 self.tally.revise(target, RESET)
         elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
             self._timeouts[target] += 1
-        if is_marked:
-            return
         status = _status_of(response)
         if cause == _NO_INSTANCE:
             calls[service, "no_instance"] += 1

@@ -3,7 +3,7 @@
 A client reports the successes and errors of each locality, whose name contains the version. Every
 attempt counts, so a retry hides nothing, but each attempt also counts as a call. The reports have
 no instance, latency or status, and every status other than OK is an error. They omit the calls that
-found no connected instance. A marked call is recognized only if it goes to its lane.
+found no connected instance.
 
 See "LRS" in gRFC A27, and Envoy's ``lrs.proto`` and ``load_report.proto``.
 """
@@ -16,7 +16,7 @@ from waypost._compat.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, Report
 from waypost._compat.xds.schema import duration, encode, parse
 from waypost._protocol.reports.statuses import UNKNOWN
 from waypost.errors import Invalid
-from waypost.model import ServiceName, is_lane
+from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
 
 _AGE_S_MAX: Final = 3600
@@ -48,13 +48,13 @@ class LoadReports(ReportReader):
         for cluster in message.cluster_stats:
             name = cluster.cluster_name
             if service := self._service_of(name):
-                interval, is_marked = cluster.load_report_interval, is_lane(service)
+                interval = cluster.load_report_interval
                 age_s = min(interval.seconds + interval.nanos / 1e9, _AGE_S_MAX)
                 self.age_s = max(self.age_s, age_s)
-                if cluster.total_dropped_requests and not is_marked:
+                if cluster.total_dropped_requests:
                     self.tally.calls[service, "failed"] += cluster.total_dropped_requests
                 for stats in cluster.upstream_locality_stats:
-                    self._count(service, stats, is_marked)
+                    self._count(service, stats)
                     if (cost := cost + _ITEM_COST) >= STEP_COST:
                         yield cost
                         cost = 0
@@ -63,13 +63,13 @@ class LoadReports(ReportReader):
                 cost = 0
         yield cost
 
-    def _count(self, service: ServiceName, stats: Any, is_marked: bool) -> None:
+    def _count(self, service: ServiceName, stats: Any) -> None:
         tally, sub_zone = self.tally, stats.locality.sub_zone
         # The figures of a site cover only its own instances.
         is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
         counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
         for status, count in counts.items():
             if count and is_local:
-                tally.add(service, "", version_in(sub_zone), status, None, count, is_marked)
-            if count and not is_marked:
+                tally.add(service, "", version_in(sub_zone), status, None, count)
+            if count:
                 tally.calls[service, "failed" if status else "answered"] += count

@@ -6,9 +6,6 @@ and is ignored here. A namespace is written as ``orders.service.team-a.ns`` or `
 Characters other than letters, digits and ``-._~/`` are percent-encoded, such as ``%3A`` for a
 colon.
 
-The cluster ``orders~fix-42`` receives the calls that are marked with a lane. It is one of the
-resources of the service ``orders``, so it is updated in step with that service's routes.
-
 Each cluster has three variants, because Envoy has one protocol per cluster, and gRPC rejects some
 of Envoy's fields. Envoy uses ``orders`` for HTTP/1.1 and ``orders:h2`` for HTTP/2. The listener
 leads a proxyless gRPC client to the routes and the cluster ``orders:grpc``.
@@ -27,7 +24,7 @@ from urllib.parse import quote, unquote
 from waypost._net.name_caches import name_cache
 from waypost._server.registry.namespaces import full_name, short_name
 from waypost.errors import Invalid
-from waypost.model import ServiceName, dotted_name, is_lane, lane_name, split_lane, validate_service
+from waypost.model import ServiceName, dotted_name, validate_service
 from waypost.model._limits import STRING_CHARS_MAX
 
 Variant = Literal["", "h2", "grpc"]
@@ -37,24 +34,12 @@ GRPC: Final = "grpc"
 
 ROUTE_PREFIX: Final = "waypost:"
 """The text before the cluster in a route's name, which distinguishes it from Envoy's own routes."""
-MARKED_SUFFIX: Final = ":marked"
-"""The end of the name of a route that leads marked calls to ordinary instances."""
 _CACHED: Final = 512
 """The number of parsed names to cache. One step of a stream parses each of its names many times."""
 
 
 def service_of(name: str) -> ServiceName:
     """Return the service that a resource name refers to, or "" if the name is invalid."""
-    return split_lane(catalog_name_of(name))[0]
-
-
-def lane_of(name: str) -> str:
-    """Return the lane that a resource name selects, or "" for the ordinary instances."""
-    return split_lane(catalog_name_of(name))[1]
-
-
-def catalog_name_of(name: str) -> ServiceName:
-    """Return the service and the lane in a resource name, or "" if the name is invalid."""
     return _parse_cached(name) if len(name) <= STRING_CHARS_MAX else _parse(name)
 
 
@@ -64,10 +49,9 @@ def _parse(name: str) -> ServiceName:
     if not (port.isdecimal() or port in (HTTP1, HTTP2, GRPC)) or bare == "*":
         return ""
     try:
-        found = validate_service(unquote(bare))
+        return validate_service(unquote(bare))
     except Invalid:
         return ""
-    return "" if is_lane(split_lane(found)[0]) else found
 
 
 _parse_cached: Final = name_cache(_CACHED)(_parse)
@@ -82,12 +66,12 @@ def variant_of(name: str) -> Variant:
 def is_canonical(name: str) -> bool:
     """Return True if ``name_of`` returns this spelling for one of Envoy's clusters."""
     variant = variant_of(name)
-    return variant != GRPC and name == name_of(service_of(name), lane_of(name), variant)
+    return variant != GRPC and name == name_of(service_of(name), variant)
 
 
-def name_of(service: ServiceName, lane: str = "", variant: Variant = HTTP1) -> str:
+def name_of(service: ServiceName, variant: Variant = HTTP1) -> str:
     """Return a service's canonical resource name, as used in wildcard results and references."""
-    name = quote(dotted_name(lane_name(service, lane)), safe="/")
+    name = quote(dotted_name(service), safe="/")
     return f"{name}:{variant}" if variant else name
 
 
@@ -102,7 +86,7 @@ def short_resource(name: str, namespace: str) -> str:
 
 
 def _renamed(name: str, convert: Callable[[str, str], str], namespace: str) -> str:
-    if not namespace or not (found := catalog_name_of(name)):
+    if not namespace or not (found := service_of(name)):
         return name
     _, colon, suffix = name.partition(":")
     return name_of(convert(found, namespace)) + colon + suffix

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Final
 
 from waypost._compat.xds.messages import client_of, namespace_in
-from waypost._compat.xds.names import catalog_name_of, full_resource
+from waypost._compat.xds.names import full_resource, service_of
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import TrafficReport, TrafficSource
 from waypost._server.features.traffic.addresses import ServiceAddresses
@@ -52,10 +52,10 @@ class ReportReader(ABC):
             self._namespace = selected
 
     def _service_of(self, cluster: str) -> ServiceName:
-        """Return the service and the lane of a cluster, or "" if its name is invalid."""
+        """Return the service of a cluster, or "" if its name is invalid."""
         if len(cluster) > STRING_CHARS_MAX:
             return ""
-        return catalog_name_of(full_resource(cluster, self._namespace))
+        return service_of(full_resource(cluster, self._namespace))
 
     @abstractmethod
     def read(self, data: bytes) -> Iterator[int]:

@@ -1,9 +1,9 @@
 """Encode and cache the listener, route, cluster and endpoint resources of a service.
 
 The listener depends only on the service name, the routes and clusters also on the call settings,
-and the endpoints on the instances and the split. Each lane also has routes and clusters. Each
-resource is encoded once for all streams and cached until its service changes. Its version is a hash
-of its content, so it is the same on every node.
+and the endpoints on the instances and the split. Each resource is encoded once for all streams and
+cached until its service changes. Its version is a hash of its content, so it is the same on every
+node.
 
 Some fields look redundant but are required. For example, gRPC rejects a listener without the router
 filter and skips a locality without a weight.
@@ -36,11 +36,9 @@ from waypost._compat.xds.names import (
     GRPC,
     HTTP1,
     HTTP2,
-    MARKED_SUFFIX,
     ROUTE_PREFIX,
     full_resource,
     is_canonical,
-    lane_of,
     name_of,
     service_of,
     short_resource,
@@ -49,14 +47,11 @@ from waypost._compat.xds.names import (
 from waypost._compat.xds.route_policy import envoy_routes, grpc_hash_policy, grpc_routes
 from waypost._compat.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
 from waypost._net.name_caches import name_cache
-from waypost._protocol.calls import lane_patterns
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
-from waypost.model import Record, Revision, ServiceName, lane_name, split_lane
+from waypost.model import Record, Revision, ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
 
 Kind = str
@@ -90,11 +85,11 @@ _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
 _SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
 _SAME_SERVER.self.SetInParent()  # The constructors of pure-Python protobuf reject this name.
 log = logging.getLogger("waypost.api.xds")
-_NAMES_PER_SERVICE_MAX: Final = 48 + 6 * LANES_PER_SERVICE_MAX
+_NAMES_PER_SERVICE_MAX: Final = 48
 """The maximum number of cached resources per service.
 
 A client can append any port to a service name, so one service can have a very large number of
-resource names. The limit also covers the clusters and endpoints of each lane, in three variants.
+resource names.
 """
 _WARNED_MAX: Final = 1_000
 """The maximum number of services for which ``_warn_unreachable`` logs a warning.
@@ -121,11 +116,9 @@ class Assignments(msgspec.Struct, frozen=True):
     """The data from the catalog that a resource depends on."""
 
     localities: tuple[bytes, ...] = ()
-    """The encoded localities of a service or a lane."""
+    """The encoded localities of a service."""
     has_peers: bool = False
     """Whether the localities have several endpoints."""
-    lanes: tuple[str, ...] = ()
-    """The lanes that the routes refer to."""
     grpc_localities: tuple[bytes, ...] = ()
     """The localities for gRPC calls, if an instance has another port for them."""
     ring_localities: tuple[bytes, ...] = ()
@@ -149,7 +142,7 @@ def encode_resource(
 def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
     manager = {
         "rds": {
-            "route_config_name": name_of(service, lane_of(name), GRPC),
+            "route_config_name": name_of(service, GRPC),
             "config_source": _BY_ADS,
         },
         "http_filters": [{"name": "router", "typed_config": pack(_ROUTER, {})}],
@@ -158,33 +151,21 @@ def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
 
 
 def _routes(name: str, service: ServiceName, assignments: Assignments) -> Message:
-    is_grpc, default = variant_of(name) == GRPC, lane_of(name)
-    targets = [(lane_patterns.pattern_of(lane), lane, "") for lane in assignments.lanes]
-    if not (is_grpc or default):
-        # A broken lane further down can fail these calls, so Envoy's log must identify them. gRPC
-        # reports by cluster, and a second cluster would double its connections.
-        targets.append((lane_patterns.ANY_LANE, "", MARKED_SUFFIX))
-    routes_of = grpc_routes if is_grpc else envoy_routes
-    ordinary = routes_of(assignments.calls)
-    # A route for each glob in each lane could make thousands of routes.
-    in_lane = routes_of(replace(assignments.calls, idempotent=())) if assignments.lanes else []
+    routes_of = grpc_routes if variant_of(name) == GRPC else envoy_routes
     routes: list[Message] = []
-    for pattern, lane, suffix in (*targets, ("", default, "")):
-        mark = {"name": BAGGAGE_HEADER, "string_match": {"safe_regex": {"regex": pattern}}}
-        for path, headers, variant, action in ordinary if lane == default else in_lane:
-            cluster = name_of(service, lane, variant)
-            match = {**path, "headers": [mark, *headers] if pattern else headers}
-            route = {"cluster": cluster, **action}
-            # Only the route's name shows for which cluster Envoy has found no instance.
-            routes.append({"name": ROUTE_PREFIX + cluster + suffix, "match": match, "route": route})
+    for path, headers, variant, action in routes_of(assignments.calls):
+        cluster = name_of(service, variant)
+        match, route = {**path, "headers": headers}, {"cluster": cluster, **action}
+        # Only the route's name shows for which cluster Envoy has found no instance.
+        routes.append({"name": ROUTE_PREFIX + cluster, "match": match, "route": route})
     everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
     return {"name": name, "virtual_hosts": [everything]}
 
 
 def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Message:
-    lane, variant = lane_of(name), variant_of(name)
+    variant = variant_of(name)
     # If two clusters shared their endpoints, Envoy would wait for them to be sent again.
-    endpoints = name_of(service, lane, variant)
+    endpoints = name_of(service, variant)
     if variant == GRPC:
         fields: Message = {
             "lrs_server": _SAME_SERVER,  # Makes gRPC send load reports.
@@ -211,7 +192,7 @@ def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
 def assignments_of(
     records: Iterable[Record], rule: RoutingRule | None, calls: CallSettings = NO_CALL_SETTINGS
 ) -> Steps[Assignments]:
-    """Encode the localities of a service or a lane."""
+    """Encode the localities of a service."""
     usable = yield from localities_of(records, rule)
     has_peers = sum(len(each.endpoints) for each in usable) > 1
     for_grpc: tuple[bytes, ...] = ()
@@ -287,12 +268,6 @@ def _uses_instances(kind: Kind, name: str) -> bool:
     return kind == EDS or (kind == CDS and variant_of(name) == GRPC)
 
 
-def _names_in(catalog: CatalogReader) -> Iterable[str]:
-    """Return the resource names of the services that have instances, even if only in a lane."""
-    with_lanes = (split_lane(name)[0] for name in catalog.lane_names())
-    return map(name_of, dict.fromkeys([*catalog.service_names(), *with_lanes]))
-
-
 _BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
 
 
@@ -324,39 +299,28 @@ class ResourceCache:
         key = kind, requested, _spelling_of(kind, requested, namespace)
         if not self._is_known(service) or key in self._cache.get(service, ()):
             return
-        if _uses_instances(kind, name) and is_large(self._catalog().rows(self._source_of(name))):
-            source = self._source_of(name)
-            before = self._prepared.get(source)
+        if _uses_instances(kind, name) and is_large(self._catalog().rows(service)):
+            before = self._prepared.get(service)
             async with self._preparing:
                 catalog = self._catalog()
                 # If another stream has prepared the service meanwhile, that is recent enough.
                 is_needed = not before or self.is_outdated(kind, name)
-                if self._prepared.get(source) is before and is_needed:
-                    revision = catalog.service_revision(source)
-                    rule, calls = catalog.routing(source), catalog.call_settings(source)
-                    steps = assignments_of(catalog.records(source), rule, calls)
-                    self._prepared[source] = revision, await in_slices(steps)
+                if self._prepared.get(service) is before and is_needed:
+                    revision = catalog.service_revision(service)
+                    rule, calls = catalog.routing(service), catalog.call_settings(service)
+                    steps = assignments_of(catalog.records(service), rule, calls)
+                    self._prepared[service] = revision, await in_slices(steps)
         self.find(kind, requested, namespace)
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
-        prepared = self._prepared.get(source := self._source_of(name))
+        prepared = self._prepared.get(service := service_of(name))
         if prepared is None or not _uses_instances(kind, name):
             return False
-        return prepared[0] != self._catalog().service_revision(source)
+        return prepared[0] != self._catalog().service_revision(service)
 
     def _is_known(self, service: ServiceName) -> bool:
-        catalog = self._catalog()
-        return catalog.service(service) is not None or bool(catalog.lanes(service))
-
-    def _source_of(self, name: str) -> ServiceName:
-        """Return the name in the catalog whose instances a cluster has.
-
-        A client uses a lane's cluster until it receives the routes without that lane. The cluster
-        has the ordinary instances meanwhile, so that no call fails.
-        """
-        service, lane = service_of(name), lane_of(name)
-        return lane_name(service, lane) if lane in self._catalog().lanes(service) else service
+        return self._catalog().service(service) is not None
 
     def find(self, kind: Kind, requested: str, namespace: str = "") -> Resource | None:
         """Return the resource with this name, or None if the name is not a valid service name.
@@ -395,9 +359,7 @@ class ResourceCache:
         return bool(service and self._missing_sites(service))
 
     def _assignments(self, kind: Kind, name: str) -> Assignments:
-        catalog, service = self._catalog(), self._source_of(name)
-        if kind == RDS and not lane_of(name):
-            return Assignments(lanes=catalog.lanes(service))
+        catalog, service = self._catalog(), service_of(name)
         if catalog.service(service) is None or not _uses_instances(kind, name):
             return _EMPTY
         if service in self._prepared and is_large(catalog.rows(service)):
@@ -412,28 +374,21 @@ class ResourceCache:
 
     def further_clusters(self, service: ServiceName) -> list[str]:
         """Return the names of Envoy's clusters for a service, except for the plain name."""
-        if not self.lists(name_of(service)):
-            return []
-        lanes = "", *self._catalog().lanes(service)
-        names = [name_of(service, each, variant) for each in lanes for variant in (HTTP1, HTTP2)]
-        return names[1:]
+        return [name_of(service, HTTP2)] if self.lists(name_of(service)) else []
 
     def lists(self, name: str) -> bool:
         """Return True if the name is the canonical name of a cluster that has instances."""
-        service, lane = service_of(name), lane_of(name)
-        catalog = self._catalog()
+        service, catalog = service_of(name), self._catalog()
         # Envoy would request the endpoints of an overlong name, which would end its stream.
         is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
         is_known = is_valid and self._is_known(service)
-        if lane and lane not in catalog.lanes(service):
-            return False
         # Exclude names such as 'orders.SITE'. Such a name selects one site of a service and is not
         # a separate service.
         return is_known and service in catalog.granted_as(service)
 
     def names(self) -> Iterable[str]:
         """Return the resource names of all services, for wildcard subscriptions."""
-        return _names_in(self._catalog())
+        return map(name_of, self._catalog().service_names())
 
     def forget(self, services: Iterable[ServiceName]) -> None:
         for service in services:
@@ -505,4 +460,4 @@ class FilteredResources:
 
     def names(self) -> Iterable[str]:
         """Return the resource names of all visible services."""
-        return _names_in(self._catalog())
+        return map(name_of, self._catalog().service_names())

@@ -16,7 +16,6 @@ from waypost._compat.xds.names import (
     GRPC,
     full_resource,
     is_canonical,
-    lane_of,
     name_of,
     service_of,
     short_resource,
@@ -379,7 +378,7 @@ class Subscription(Generic[_Sent]):
             service = self.names[name] = service_of(full_resource(name, source.namespace))
             self._by_service.setdefault(service, {})[name] = None
             self._note_service(service, is_subscribed=True)
-        if self.lists_all and ":" not in name and not lane_of(name):
+        if self.lists_all and ":" not in name:
             self._list_further(source, service_of(full_resource(name, source.namespace)))
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)

@@ -30,7 +30,7 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.problems import listed
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Overloaded, Unavailable
-from waypost.model import ServiceName, split_lane
+from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.api.xds")
 
@@ -134,7 +134,6 @@ class XdsStreams:
         # The first call may return the result of one that began before the change.
         for _ in range(2):
             await self.cache.prepare(EDS, name_of(service))
-        service = split_lane(service)[0]
         receipts, confirmations = list[Receipt](), asyncio.Semaphore(0)
         try:
             async for each in cooperatively(list(self._open)):
@@ -210,9 +209,8 @@ class XdsStreams:
         self._touch([*batch.rerouted, *(each.record.instance.service for each in batch.changes)])
 
     def _touch(self, names: Iterable[ServiceName]) -> None:
-        changed = set(names)
-        services = dict.fromkeys(split_lane(name)[0] for name in changed)
-        self.cache.forget(changed.union(services))
+        services = dict.fromkeys(names)
+        self.cache.forget(services)
         self._changed.update(services)
         self._is_touched = True
         self._begin_round()

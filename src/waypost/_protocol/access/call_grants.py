@@ -4,13 +4,13 @@ from waypost._protocol.access.identities import OPERATOR
 from waypost._protocol.access.mutual_tls import SeenCaller
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.durations import format_time_left
-from waypost.model import ServiceName, split_lane
+from waypost.model import ServiceName
 from waypost.model._names import command_argument
 
 
 def how_to_grant(identity: str, service: ServiceName) -> str:
     """Return an instruction, without a period, that lets an identity call a service."""
-    option = f"--calls {command_argument(split_lane(service)[0])}"
+    option = f"--calls {command_argument(service)}"
     if rule := rule_name_of(identity):
         return f"add {option} to the trust rule {rule}"
     if identity == OPERATOR:

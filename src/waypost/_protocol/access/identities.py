@@ -28,10 +28,8 @@ from waypost._protocol.access.credentials import (
 from waypost._protocol.access.key_names import full_key
 from waypost.errors import Invalid, shortened
 from waypost.model import (
-    is_lane,
     namespace_of,
     qualified,
-    split_lane,
     validate_namespace,
     validate_service,
 )
@@ -78,8 +76,6 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the identity may read everything except keys and backups."""
     nomad: tuple[str, ...] = ()
     """The machines on which the identity may remove the services of Nomad's jobs."""
-    lanes: tuple[str, ...] = ()
-    """The services whose instances the identity may register, but only in a lane."""
     namespace: str = ""
     """The default namespace, which also applies to the services and keys in these grants."""
     calls: tuple[str, ...] = ()
@@ -174,7 +170,7 @@ def covers(patterns: Collection[str], name: str) -> bool:
 
 
 def covers_service(patterns: Collection[str], name: str) -> bool:
-    """Return True if any of the patterns matches a service. A service includes its lanes.
+    """Return True if any of the patterns matches a service.
 
     The empty name stands for the services of all namespaces.
     """
@@ -191,7 +187,7 @@ def covers_service(patterns: Collection[str], name: str) -> bool:
         if pattern.endswith("*"):
             if name.startswith(pattern[:-1]):
                 return True
-        elif pattern in (name, split_lane(name)[0]):
+        elif pattern == name:
             return True
     return False
 
@@ -213,10 +209,8 @@ def key_patterns(patterns: Collection[str], own_namespace: str, key: str) -> lis
 
 
 def may_register(grants: Grants, name: str) -> bool:
-    """Return True if the grants allow registering under a name, which may have a lane."""
-    return covers_service(grants.register, name) or (
-        is_lane(name) and covers_service(grants.lanes, name)
-    )
+    """Return True if the grants allow registering under a name."""
+    return covers_service(grants.register, name)
 
 
 def covers_all(patterns: Collection[str], beginning: str) -> bool:
@@ -231,7 +225,6 @@ def grants_text(grants: Grants) -> str:
     """Describe grants as a phrase that completes the sentence "The identity may ..."."""
     by_permission = {
         "register": grants.register,
-        "register lanes of": grants.lanes,
         "call": grants.calls,
         "resolve": grants.resolve,
         "operate": grants.operate,
@@ -280,7 +273,7 @@ def validate_grants(grants: Grants) -> Grants:
         Invalid: There are too many patterns, or a pattern is malformed.
     """
     names = (grants.register, grants.lookups, grants.operate, grants.keys, grants.keys_read)
-    if sum(map(len, (*names, grants.agent, grants.nomad, grants.lanes))) > PATTERNS_MAX:
+    if sum(map(len, (*names, grants.agent, grants.nomad))) > PATTERNS_MAX:
         raise Invalid(
             f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
             "prefix, and grant that prefix followed by '*'.",
@@ -297,7 +290,6 @@ def validate_grants(grants: Grants) -> Grants:
         grants,
         namespace=namespace,
         register=_canonical(grants.register, of_service),
-        lanes=_canonical(grants.lanes, of_service),
         resolve=_canonical(grants.resolve, of_service),
         calls=_canonical(grants.calls, of_service),
         operate=_canonical(grants.operate, of_service),

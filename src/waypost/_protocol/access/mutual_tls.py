@@ -144,7 +144,7 @@ class ProtectionRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Protection(msgspec.Struct, frozen=True, gc=False):
-    """The state of mutual TLS for a service and its lanes."""
+    """The state of mutual TLS for a service."""
 
     service: ServiceName
     setting: Literal["enforced", "optional"]
@@ -187,7 +187,7 @@ def validate_callers(callers: Sequence[ReportedCaller]) -> None:
 
 
 def server_name_of(service: ServiceName) -> str:
-    """Return the DNS name in a provider's certificate, for a full name with its lane.
+    """Return the DNS name in a provider's certificate, for a service's full name.
 
     The name is a hash, because not every service name is a DNS name, and because Python and gRPC
     cannot match a URI during the handshake.

@@ -197,7 +197,7 @@ def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
 
 def _name_pattern(rule: TrustRule) -> str:
     grants = rule.grants
-    services = (*grants.register, *grants.lanes, *grants.lookups, *grants.operate)
+    services = (*grants.register, *grants.lookups, *grants.operate)
     pattern = _SERVICE_NAME if NAME in "".join(services) else _HOST_NAME
     if NAME in grants.namespace:
         pattern = _NAMESPACE

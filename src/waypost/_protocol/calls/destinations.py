@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from waypost._protocol.schemes import SCHEMES, TLS_SCHEMES, declares_tls, scheme_of
-from waypost.model import Instance, dotted_name, split_lane
+from waypost.model import Instance, dotted_name
 
 _DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
 
@@ -132,4 +132,4 @@ def host_of(service: str) -> str:
 
 def full_host_of(service: str) -> str:
     """Return a service's host under ".waypost", which is the name in its certificate."""
-    return dotted_name(split_lane(service.lower())[0]).removeprefix("/") + ".waypost"
+    return dotted_name(service.lower()).removeprefix("/") + ".waypost"

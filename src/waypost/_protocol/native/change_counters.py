@@ -9,8 +9,6 @@ from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
-from waypost.model import LANE_MARK
-
 EPOCH_BYTES: Final = 8
 """The size of the epoch, which differs between nodes and changes if access may have been lost."""
 COUNTERS: Final = 512
@@ -20,10 +18,9 @@ COUNTERS: Final = 512
 def counter_of(name: str) -> int:
     """Return the position of a service's counter in the summary.
 
-    The position ignores namespaces, sites and lanes, so ``team/orders``, ``orders.b`` and
-    ``orders~fix`` share it.
+    The position ignores namespaces and sites, so ``team/orders`` and ``orders.b`` share it.
     """
-    label = name.rpartition("/")[2].partition(".")[0].partition(LANE_MARK)[0].lower()
+    label = name.rpartition("/")[2].partition(".")[0].lower()
     return EPOCH_BYTES + crc32(label.encode(errors="replace")) % COUNTERS
 
 

@@ -22,7 +22,6 @@ from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.generated_ids import is_generated
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.native.declarations import (
-    DeclaredNamespace,
     DeclaredService,
     Entry,
     EntryKey,
@@ -698,7 +697,6 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
 
     source: str
     services: dict[ServiceName, DeclaredService] = {}
-    namespaces: dict[str, DeclaredNamespace] = {}
     prunes: bool = False
     """Whether to delete the source's earlier entries that the command omits."""
     identities: dict[str, Grants] = {}
@@ -711,16 +709,16 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     @property
     def count(self) -> int:
         """The number of entries."""
-        return len(self.services) + len(self.namespaces) + len(self.identities) + len(self.trust)
+        return len(self.services) + len(self.identities) + len(self.trust)
 
     def entries(self) -> dict[EntryKey, Entry]:
         """Return the entries of all kinds."""
-        kinds: tuple[EntryKind, ...] = "namespaces", "services", "identities", "trust"
+        kinds: tuple[EntryKind, ...] = "services", "identities", "trust"
         return {(kind, name): each for kind in kinds for name, each in getattr(self, kind).items()}
 
     def with_entries(self, entries: dict[EntryKey, Entry]) -> "Apply":
         """Return the command with other entries."""
-        tables: dict[str, Any] = {"services": {}, "namespaces": {}, "identities": {}, "trust": {}}
+        tables: dict[str, Any] = {"services": {}, "identities": {}, "trust": {}}
         for (kind, name), entry in entries.items():
             tables[kind][name] = entry
         return msgspec.structs.replace(self, **tables)

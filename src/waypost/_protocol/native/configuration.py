@@ -17,14 +17,13 @@ from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.declarations import (
     WEBHOOKS,
-    DeclaredNamespace,
     DeclaredService,
     Entry,
     EntryChange,
 )
 from waypost._protocol.routing.rollout_plan import RolloutPlan, validate_plan
 from waypost.errors import Invalid
-from waypost.model import is_lane, validate_namespace, validate_service
+from waypost.model import validate_namespace, validate_service
 from waypost.model._limits import (
     ENTRIES_MAX,
     INSTANCES_PER_SERVICE_MAX,
@@ -89,8 +88,6 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
     match entry:
         case DeclaredService():
             name, entry = _validate_name(name), _validate_service(entry)
-        case DeclaredNamespace():
-            name = validate_namespace(name)
         case Grants():
             entry = validate_identity(name, entry)
         case TrustRule():
@@ -104,8 +101,6 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
 def _validate_name(name: str) -> str:
     if len(service := validate_service(name)) > SERVICE_CHARS_MAX:
         problem = f"is longer than {SERVICE_CHARS_MAX} characters. Shorten it."
-    elif is_lane(service):
-        problem = "includes a lane. Declare the service, and set 'lanes = true'."
     elif "*" in service:
         problem = "is a pattern. Declare each service by its name."
     else:

@@ -14,7 +14,7 @@ from waypost._protocol.routing.rollout_plan import RolloutPlan
 WEBHOOKS: Final = ("check_url", "notify_url")
 """The fields of a rollout plan that hold a URL."""
 
-EntryKind = Literal["services", "namespaces", "identities", "trust"]
+EntryKind = Literal["services", "identities", "trust"]
 """A table of the configuration file."""
 MtlsMode = Literal["enforced", "optional"]
 EntryKey = tuple[EntryKind, str]
@@ -30,8 +30,6 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
 
     min_instances: int = 1
     """The number of usable instances below which the service is degraded."""
-    lanes: bool | None = None
-    """Whether instances may register in lanes, or None to follow the namespace."""
     rollout: RolloutPlan | None = None
     """The plan for the service's rollouts, or None for the default plan."""
     automatic: bool = False
@@ -64,14 +62,7 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, rollout=rollout, variables={}, origin="")
 
 
-class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings for all services of a namespace."""
-
-    lanes: bool = False
-    """Whether instances may register in lanes."""
-
-
-Entry = DeclaredService | DeclaredNamespace | Grants | TrustRule
+Entry = DeclaredService | Grants | TrustRule
 
 
 class EntrySource(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -303,8 +303,6 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """
     min_instances: int | None = None
     """The declared minimum of usable instances, or None if the service is not declared."""
-    lanes: tuple[str, ...] = ()
-    """The lanes that have instances. Those instances count toward no other field."""
     versions: dict[str, int] = {}
     """The number of instances of each of the five most common versions."""
     unmeasured: tuple[str, ...] = ()
@@ -328,8 +326,6 @@ class ServiceDetails(msgspec.Struct, frozen=True):
     """Whether the client may see who calls the service, and who has changed it."""
     versions: list[VersionShare]
     """The running versions, each with its share of the calls."""
-    lane_faults: dict[str, str]
-    """An explanation for each lane whose usable instances do not serve their calls."""
     mtls: Protection | None = None
     """The state of mutual TLS, or None if the service does not use it."""
 

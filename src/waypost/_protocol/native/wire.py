@@ -184,11 +184,6 @@ RULE: Final = 53
 
 The rule takes effect together with the watch's next snapshot, changes or bookmark.
 """
-LANES: Final = 56
-"""The frame kind with which a node sends the lanes of a watched service.
-
-A watch starts without lanes. They take effect together with the watch's next event, like a rule.
-"""
 CONFIRM: Final = 57
 """The frame kind with which a node requests a ``SEEN`` frame, because a drain is waiting.
 
@@ -437,7 +432,6 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "routes",
         "whoami",
         "states",
-        "lanes",
         "service",
         "bundle",
     ]
@@ -612,6 +606,5 @@ decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
 decode_calls = msgspec.msgpack.Decoder(CallSettings).decode
-decode_lanes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_rules = msgspec.msgpack.Decoder(dict[ServiceName, RoutingRule | None]).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode

@@ -47,8 +47,6 @@ class Attempt(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     """The number of such attempts."""
     is_retried: bool = False
     """Whether another attempt of the same call followed."""
-    is_marked: bool = False
-    """Whether the request was marked with a lane. Rollouts and alerts ignore such requests."""
 
 
 class AttemptReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

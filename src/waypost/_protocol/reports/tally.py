@@ -44,9 +44,9 @@ _RETRACTED_REPORTS: Final = 12
 OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
 
 CallResult = Literal["answered", "failed", "no_instance"]
-_Row = tuple[ServiceName, InstanceId, str, bool]
-AttemptKey = tuple[ServiceName, InstanceId, str, bool, str, int]
-RouteKey = tuple[ServiceName, InstanceId, str, bool, str, str]
+_Row = tuple[ServiceName, InstanceId, str]
+AttemptKey = tuple[ServiceName, InstanceId, str, str, int]
+RouteKey = tuple[ServiceName, InstanceId, str, str, str]
 
 
 def bucket_for(status: str, latency_ns: int | None) -> int:
@@ -74,7 +74,7 @@ class Tally:
 
     def __init__(self) -> None:
         self.attempts = defaultdict[AttemptKey, int](int)
-        """The attempts by service, instance, version, lane mark, status and latency bucket."""
+        """The attempts by service, instance, version, status and latency bucket."""
         self.routes = RouteCounts[RouteKey]()
         """Some of the failed attempts, with their route in the place of the bucket."""
         self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)
@@ -95,8 +95,8 @@ class Tally:
         with counter_lock:
             self.attempts[key] += 1
             # A failed connection, or the end of a long poll, says nothing about a route.
-            if route and key[4] not in (CONNECT, LONG_POLL + CANCELED):
-                self.routes.add((*key[:5], route), 1)
+            if route and key[3] not in (CONNECT, LONG_POLL + CANCELED):
+                self.routes.add((*key[:4], route), 1)
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
@@ -125,7 +125,7 @@ class Tally:
             with counter_lock:
                 self.count_failure(key, route)
                 if success is None:
-                    self.count((*key[:4], "", RETRACTED))
+                    self.count((*key[:3], "", RETRACTED))
         elif success is not None:
             self.count(key if is_young else success)
 
@@ -143,11 +143,10 @@ class Tally:
         status: str,
         latency_ns: int | None,
         count: int = 1,
-        is_marked: bool = False,
     ) -> None:
         """Count attempts. ``status`` is one of ``STATUSES``, or "" for a success."""
         bucket = bucket_for(status, latency_ns)
-        self.count((service, instance_id, version, is_marked, status, bucket), count)
+        self.count((service, instance_id, version, status, bucket), count)
 
     def take_reports(
         self, source: TrafficSource, consumer: str, period_ms: int
@@ -157,15 +156,15 @@ class Tally:
         rows, calls = list(self._rows_of(attempts).items()), list(self._take_calls().items())
         by_row = defaultdict[_Row, list[tuple[str, str, int]]](list)
         for each, count in routes.items():
-            by_row[each[:4]].append((each[5], each[4], count))
+            by_row[each[:3]].append((each[4], each[3], count))
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
             part = slice(start, start + ROWS_PER_REPORT_MAX)
             report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
             for (key, is_long_poll), counts in rows[part]:
-                service, instance_id, version, is_marked = key
+                service, instance_id, version = key
                 failed = [] if is_long_poll else by_row.get(key, [])
-                row = InstanceCounts(instance_id, version, counts, is_marked, failed, is_long_poll)
+                row = InstanceCounts(instance_id, version, counts, failed, is_long_poll)
                 report.services.setdefault(service, []).append(row)
             reports.append(report)
         return reports
@@ -179,7 +178,7 @@ class Tally:
 
     def add_all(
         self,
-        row: tuple[ServiceName, InstanceId, str],
+        row: _Row,
         attempts: Iterable[tuple[AttemptKey, int]],
         routes: Iterable[tuple[RouteKey, int]],
     ) -> None:
@@ -193,8 +192,8 @@ class Tally:
     def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[tuple[_Row, bool], Counts]:
         rows = defaultdict[tuple[_Row, bool], Counts](Counts)
         for key, count in self._without_retracted(attempts).items():
-            status, bucket = key[4].removeprefix(LONG_POLL), key[5]
-            counts = rows[key[:4], status != key[4]]
+            status, bucket = key[3].removeprefix(LONG_POLL), key[4]
+            counts = rows[key[:3], status != key[3]]
             if bucket == OVERDUE:
                 counts.overdue += count
                 continue
@@ -212,12 +211,12 @@ class Tally:
     def _without_retracted(self, attempts: dict[AttemptKey, int]) -> dict[AttemptKey, int]:
         owed = self._retracted
         for key in [key for key in attempts if key[-1] == RETRACTED]:
-            owed[key[:4]] = owed.get(key[:4], (0, 0))[0] + attempts.pop(key), _RETRACTED_REPORTS
+            owed[key[:3]] = owed.get(key[:3], (0, 0))[0] + attempts.pop(key), _RETRACTED_REPORTS
         for key in list(attempts) if owed else ():
-            if key[:4] in owed and not key[4] and key[5] not in (FAILED, OVERDUE):
-                count, reports = owed[key[:4]]
+            if key[:3] in owed and not key[3] and key[4] not in (FAILED, OVERDUE):
+                count, reports = owed[key[:3]]
                 left = attempts.pop(key) - count
-                owed[key[:4]] = max(0, -left), reports
+                owed[key[:3]] = max(0, -left), reports
                 if left > 0:
                     attempts[key] = left
         self._retracted = {row: (n, left - 1) for row, (n, left) in owed.items() if n and left}

@@ -138,8 +138,6 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     id: str
     version: str
     counts: Counts
-    is_marked: bool = False
-    """Whether the calls were marked with a lane, whose instances can make any call fail."""
     routes: list[tuple[str, str, int]] = []
     """The route, status and number of some of the errors. See ``routes``."""
     is_long_poll: bool = False
@@ -147,7 +145,7 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
 
 
 class CallCounts(msgspec.Struct, array_like=True, gc=False):
-    """The calls to one service in one period, without those that were marked with a lane."""
+    """The calls to one service in one period."""
 
     answered: int = 0
     """The calls that ended with a success or a client error."""

@@ -36,7 +36,7 @@ class InboundProxy:
     def __init__(
         self, core: ConsumerCore, service: ServiceName, *, expects_enforcement: bool
     ) -> None:
-        """Start to request the certificate and the admission for a name with its lane."""
+        """Start to request the certificate and the admission for a service."""
         self._source = core.certificate_source(service)
         self.authorizer = Authorizer(
             core, service, self._on_admission, expects_enforcement=expects_enforcement

@@ -4,9 +4,7 @@ from typing import Final
 
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.route import Route
-from waypost._client.settings.lanes import Mark, mark_of
 from waypost._net.http import connect, grpc
-from waypost._net.http.stream import Request
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.forward import Forwarder
 from waypost._proxy.outbound.grpc_call import GrpcCall
@@ -39,15 +37,14 @@ class HttpHandler:
         except ProxyError as error:
             forwarder.refuse(error)
             return
-        mark = self._mark(request) if port.lane or b"baggage" in request.by_name else None
-        if (route := port.known_route(mark)) is None:
-            forwarder.run_task(self._look_up(forwarder, names_proxy, mark))
+        if (route := port.known_route()) is None:
+            forwarder.run_task(self._look_up(forwarder, names_proxy))
         else:
             self._call(route, forwarder, names_proxy)
 
-    async def _look_up(self, forwarder: Forwarder, names_proxy: bool, mark: Mark | None) -> None:
+    async def _look_up(self, forwarder: Forwarder, names_proxy: bool) -> None:
         try:
-            route = await self._port.route(self._port.router, mark)
+            route = await self._port.route(self._port.router)
         except ProxyError as error:
             forwarder.refuse(error)
         else:
@@ -73,10 +70,3 @@ class HttpHandler:
             if connect.TIMEOUT in fields and not is_rpc:
                 call.note_deadline(connect.timeout_of(request))
             call.start()
-
-    def _mark(self, request: Request) -> Mark | None:
-        """Return the request's lane, and make its ``baggage`` header carry that lane."""
-        mark = mark_of(request.by_name.get(b"baggage", b"").decode("latin-1"), self._port.lane)
-        if mark is not None:
-            request.set(b"baggage", mark.baggage.encode("latin-1"))
-        return mark

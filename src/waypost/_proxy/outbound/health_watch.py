@@ -47,7 +47,7 @@ async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> N
     sent: _Result | None = None
     served_s = monotonic()
     while True:
-        route = await port.route(port.router, None) if route.service.is_released else route
+        route = await port.route(port.router) if route.service.is_released else route
         result = await _poll(port, route, forwarder)
         if is_usable := _is_usable(result):
             served_s = monotonic() + POLL_S

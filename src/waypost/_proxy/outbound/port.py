@@ -4,7 +4,6 @@ import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import product
 from time import monotonic, monotonic_ns
 from typing import Final, TypeVar
 from weakref import WeakSet
@@ -16,7 +15,6 @@ from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.route import Route
 from waypost._client.consumer.service import LiveService, StartedCall
-from waypost._client.settings.lanes import Mark, mark_of
 from waypost._net.connection import Connections
 from waypost._net.host_port import join_host_port
 from waypost._net.keepalive import SILENCE_S, UNACKNOWLEDGED_S, is_unacknowledged
@@ -40,7 +38,6 @@ from waypost._proxy.outbound.upstreams import Upstream
 from waypost._proxy.tunnel import CallTunnel
 from waypost.errors import WaypostError
 from waypost.model import Instance
-from waypost.model._names import split_lane
 
 log = SafeLogger("waypost.client")
 
@@ -63,7 +60,7 @@ class LocalPort:
         allowed_hosts: Sequence[str],
         tls_context: Callable[[], ssl.SSLContext],
     ) -> None:
-        self.upstream, self.router, self.lane = upstream, router, router.own_lane
+        self.upstream, self.router = upstream, router
         # The usual default would prefer an instance that refuses logins and so looks idle.
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
@@ -86,15 +83,15 @@ class LocalPort:
         """The tunnels and the responses that may still be open."""
         self._log_limit = LogLimit(1, LOG_EVERY_S)
 
-    def known_route(self, mark: Mark | None) -> Route | None:
+    def known_route(self) -> Route | None:
         """Return the result of ``route`` in the usual case, without the cost of coroutines."""
         route = self.router.routes.get(self.upstream.host)
-        return None if mark or route is None or route.service.must_catch_up() else route
+        return None if route is None or route.service.must_catch_up() else route
 
-    async def route(self, router: CallRouter, mark: Mark | None) -> Route:
+    async def route(self, router: CallRouter) -> Route:
         """Return the route for a call from one of the two routers, or raise ``ProxyError``."""
         try:
-            route = await router.find_async(self.upstream.host, mark=mark)
+            route = await router.find_async(self.upstream.host)
         except WaypostError as error:
             raise ProxyError("destination_unavailable", str(error)) from None
         assert route is not None, "A host under .waypost is always a service."
@@ -109,7 +106,7 @@ class LocalPort:
 
     def _name_source(self, route: Route) -> None:
         if (traffic := route.service.traffic) is not None:
-            name = split_lane(route.service.live_view.service)[0]
+            name = route.service.live_view.service
             if self._sees_calls:
                 traffic.proxied[name] = "proxy"
             else:
@@ -120,8 +117,8 @@ class LocalPort:
         routers = [] if self.upstream.is_http else [self.tcp_router]
         routers += [] if self.upstream.scheme == "tcp" else [self.router]
         try:
-            for router, mark in product(routers, (None, mark_of("", self.lane))):
-                (route := await self.route(router, mark)).service.holders.add(self)
+            for router in routers:
+                (route := await self.route(router)).service.holders.add(self)
                 if route.error is not None:
                     raise ProxyError("destination_unavailable", str(route.error))
         except ProxyError as error:

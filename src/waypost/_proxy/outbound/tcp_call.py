@@ -19,7 +19,6 @@ from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
-from waypost._client.settings.lanes import mark_of
 from waypost._net.http.stream import HTTP2_PREFACE, HTTP2_SETTINGS
 from waypost._net.tls_hello import is_tls_hello
 from waypost._net.tunnel import TunnelEnd
@@ -95,7 +94,7 @@ class TcpCaller(TunnelEnd):
     async def _connect(self) -> None:
         port = self._port
         try:
-            route = await port.route(port.tcp_router, mark_of("", port.lane))
+            route = await port.route(port.tcp_router)
             if not route.service.pool.serving:
                 await self._wait_for_preface()
             await _TcpCall(port, route, self).run()

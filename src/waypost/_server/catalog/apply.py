@@ -26,7 +26,6 @@ from waypost._server.catalog import (
     draft,
     enforcement,
     events,
-    lanes,
     leases,
     lock_sessions,
     nodes,
@@ -82,14 +81,11 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
     # Bind the catalog with MethodType, which is faster to call than functools.partial.
     run_part = MethodType(_run_part, catalog)
-    had_lanes = bool(catalog.services.lanes)
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if catalog.checks.timed_out:
         timeouts.review(catalog)
     if catalog.routing_rules:
         routing.review_canaries(catalog)
-    if had_lanes or catalog.services.lanes:
-        lanes.announce_changed_lanes(catalog)
     if catalog.crashes:
         crashes.review(catalog)
     if entry.changes:

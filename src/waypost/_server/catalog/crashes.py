@@ -2,7 +2,7 @@
 
 An instance has crashed if it was removed without a request to remove it: its lease expired, its
 check or its agent stayed dead, or its provider reported a crash. A drained instance was already
-being stopped, and an instance in a lane is an experiment, so neither counts.
+being stopped, so it does not count.
 
 A crash is forgotten when the service has a usable instance again, when an instance of the emptied
 service is deregistered, or after ``CRASH_MS``.
@@ -15,7 +15,7 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog, Crash
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.tenants import in_turns
-from waypost.model import InstanceKey, Record, is_drained, is_lane, is_pickable
+from waypost.model import InstanceKey, Record, is_drained, is_pickable
 
 CRASH_MS: Final = 24 * 3_600_000
 """How long a crash is reported. A day outlasts a night, and retired services still disappear."""
@@ -29,7 +29,7 @@ def note_removal(catalog: Catalog, last: Record) -> None:
     is_last = name not in catalog.services.by_name
     if is_last:
         catalog.crashes.pop(name, None)
-    if last.cause != "removed" and not (is_drained(last) or is_lane(name)):
+    if last.cause != "removed" and not is_drained(last):
         catalog.applied.crashed.append(last)
         if is_last:
             owner = catalog.owners.owner_of(key_of(last))

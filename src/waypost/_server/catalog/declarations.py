@@ -7,7 +7,6 @@ Only they can change or prune it. An admin may act for any identity, and take en
 that already has the wanted value keeps its source, so applying an export changes nothing.
 """
 
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -24,7 +23,6 @@ from waypost._protocol.access.identities import (
 from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
 from waypost._protocol.native.commands import Apply, Outcome, PurgeRevoked, Refused, SetMutualTls
 from waypost._protocol.native.declarations import (
-    DeclaredNamespace,
     DeclaredService,
     Entry,
     EntryAction,
@@ -34,16 +32,14 @@ from waypost._protocol.native.declarations import (
     key_text,
 )
 from waypost._server.catalog import enforcement, identities, trust_rules
-from waypost._server.catalog.lanes import announce, announcing_call_settings
 from waypost._server.catalog.permissions import may_declare
-from waypost._server.catalog.routing import note_declared
+from waypost._server.catalog.routing import announce, note_declared, recording_call_settings
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Share
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import namespace_of
 
 DECLARATIONS_MAX: Final = 4_096
-"""The maximum number of services and namespaces in an open registry, which has no quotas."""
+"""The maximum number of declared services in an open registry, which has no quotas."""
 _DECLARATION_BYTES: Final = 8 << 10
 """The bytes that a declaration counts toward a quota, in addition to its own size.
 
@@ -88,7 +84,6 @@ def stored_keys(catalog: Catalog) -> list[EntryKey]:
     """Return the key of every entry. The trust rules are in the order of their priority."""
     table, access = catalog.declarations, catalog.identities
     keys: list[EntryKey] = [("services", name) for name in table.services]
-    keys.extend(("namespaces", name) for name in table.namespaces)
     keys.extend(("identities", name) for name in access.by_name if not rule_name_of(name))
     keys.extend(("trust", rule.name) for rule in oldest_first(access.rules.values()))
     return keys
@@ -107,8 +102,6 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
                 mtls = "enforced" if name in catalog.enforced else "optional"
                 service = replace(service, mtls=mtls)
             return service and service.as_written
-        case "namespaces":
-            return catalog.declarations.namespaces.get(name)
         case "identities":
             identity = catalog.identities.by_name.get(name)
             return None if identity is None else identity.grants
@@ -155,8 +148,7 @@ def _needed_grant(key: EntryKey) -> str:
             "Only an admin may add or change an identity, its grants or a trust rule. Let an admin "
             "apply this change."
         )
-    pattern = name if kind == "services" else f"{name}/*"
-    return f"The entry needs the grant 'operate' for {pattern!r}. Ask an admin for that grant."
+    return f"The entry needs the grant 'operate' for {name!r}. Ask an admin for that grant."
 
 
 def _conflict(command: Apply, source: EntrySource, applicant: Applicant) -> Refused:
@@ -176,7 +168,7 @@ def _refusal_of_result(
 ) -> Refused | None:
     """Return a refusal if the state after all changes would break a rule of the catalog."""
     table, access = catalog.declarations, catalog.identities
-    count, identity_count = len(table.services) + len(table.namespaces), len(access.by_name)
+    count, identity_count = len(table.services), len(access.by_name)
     rules, demoted = access.rules | command.trust, list[str]()
     removed_first = sorted(changes, key=lambda change: change.action != "remove")
     for change in removed_first:
@@ -220,7 +212,7 @@ def charges(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share
     changes, wanted = plan(catalog, command, applicant_of(catalog, name)), command.entries()
     shares = dict[Resource, Share]()
     for change in [] if isinstance(changes, Refused) else changes:
-        if change.is_write and change.kind in ("services", "namespaces"):
+        if change.is_write and change.kind == "services":
             entry = wanted.get(change.key)
             size = 0 if entry is None else _DECLARATION_BYTES + len(msgspec.msgpack.encode(entry))
             shares[_resource(change.key)] = Share(name, bytes=size)
@@ -254,10 +246,10 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
         trust_rules.purge_revoked(catalog, PurgeRevoked())
     if kinds & {"identities", "trust"}:
         identities.access_changed(catalog)
-    for change in changes:
-        if change.kind == "services":
-            note_declared(catalog, change.name)
-    for service in sorted(set(_affected_services(catalog, changes))):
+    services = [change.name for change in changes if change.kind == "services"]
+    for service in services:
+        note_declared(catalog, service)
+    for service in sorted(services):
         announce(catalog, service)
     return len(changes)
 
@@ -266,12 +258,10 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
     name, table = change.name, catalog.declarations
     match entry:
         case DeclaredService():
-            with announcing_call_settings(catalog, name):
+            with recording_call_settings(catalog, name):
                 table.services[name] = replace(entry, source=source.name, mtls=None)
             if entry.mtls is not None:
                 enforcement.set_mutual_tls(catalog, SetMutualTls(name, entry.mtls == "enforced"))
-        case DeclaredNamespace():
-            table.namespaces[name] = entry
         case Grants() if change.action != "take":
             _set_grants(catalog, name, entry)
         case TrustRule() if change.action != "take":
@@ -293,19 +283,11 @@ def _remove(catalog: Catalog, key: EntryKey) -> None:
     kind, name = key
     match kind:
         case "services":
-            with announcing_call_settings(catalog, name):
+            with recording_call_settings(catalog, name):
                 del catalog.declarations.services[name]
-        case "namespaces":
-            del catalog.declarations.namespaces[name]
         case "identities" if name in IMPLIED:  # Deleting it would restore its default grants.
             _set_grants(catalog, name, Grants())
         case "identities":
             identities.remove_identity(catalog, name)
         case "trust":
             trust_rules.remove_rule(catalog, name)
-
-
-def _affected_services(catalog: Catalog, changes: list[EntryChange]) -> Iterator[str]:
-    yield from (change.name for change in changes if change.kind == "services")
-    if namespaces := {change.name for change in changes if change.kind == "namespaces"}:
-        yield from (name for name in catalog.services.lanes if namespace_of(name) in namespaces)

@@ -7,10 +7,10 @@ from typing import Final
 
 from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost._protocol.native.commands import Outcome, Refused, SetMutualTls
-from waypost._server.catalog.lanes import announce, announcing_call_settings
+from waypost._server.catalog.routing import announce, recording_call_settings
 from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid, Rejected
-from waypost.model import Instance, split_lane
+from waypost.model import Instance
 
 ENFORCED_MAX: Final = 16_000
 """The maximum number of enforced services, which equals that of identities."""
@@ -27,7 +27,7 @@ def set_mutual_tls(catalog: Catalog, command: SetMutualTls) -> Outcome:
         return 0
     if command.is_enforced and len(enforced) >= ENFORCED_MAX:
         return TOO_MANY
-    with announcing_call_settings(catalog, service):
+    with recording_call_settings(catalog, service):
         if command.is_enforced:
             enforced[service] = catalog.revision
         else:
@@ -38,7 +38,7 @@ def set_mutual_tls(catalog: Catalog, command: SetMutualTls) -> Outcome:
 
 def refusal_of_plaintext(catalog: Catalog, instance: Instance) -> Refused | None:
     """Return a refusal if an instance without an inbound proxy belongs to an enforced service."""
-    service = split_lane(instance.service)[0]
+    service = instance.service
     if service not in catalog.enforced or has_mutual_tls(instance):
         return None
     return Refused(

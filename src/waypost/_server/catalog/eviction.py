@@ -27,7 +27,7 @@ import msgspec
 
 from waypost._protocol.routing.preference import tier_of
 from waypost._protocol.routing.rules import RoutingRule
-from waypost.model import Record, Silence, is_lane, is_resolvable
+from waypost.model import Record, Silence, is_resolvable
 
 HOLD_MS: Final = 3_600_000
 """The default hold time. An hour is enough to be paged and to repair a firewall or an issuer."""
@@ -110,11 +110,7 @@ TABLE: Final = (
         _EVICT,
         lambda c: c.silence.source == "ttl" and c.service.size == 1 and is_resolvable(c.record),
     ),
-    TableRow(
-        "It is starting, draining, critical or in a lane",
-        _EVICT,
-        lambda c: not is_resolvable(c.record) or is_lane(c.record.instance.service),
-    ),
+    TableRow("It is starting, draining or critical", _EVICT, lambda c: not is_resolvable(c.record)),
     # Providers renew at different times, so those that lose the registry together fall silent up to
     # one lease apart.
     TableRow(

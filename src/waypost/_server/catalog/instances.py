@@ -31,7 +31,6 @@ from waypost._server.catalog.checks import (
     set_checked,
 )
 from waypost._server.catalog.enforcement import refusal_of_plaintext
-from waypost._server.catalog.lanes import refusal_of_lane
 from waypost._server.catalog.routing import note_version
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
@@ -40,7 +39,7 @@ from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import ServiceEntry, not_registered
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
-from waypost.model import LANE_MARK, Cause, InstanceId, Record, SessionId
+from waypost.model import Cause, InstanceId, Record, SessionId
 from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 
 INCARNATION_MAX = 2**53 - 1
@@ -66,8 +65,6 @@ def register(catalog: Catalog, command: Register) -> Outcome:
 
 def _register(catalog: Catalog, command: Register) -> Outcome:
     given = command.instance
-    if LANE_MARK in given.service and (refused := refusal_of_lane(catalog, given.service)):
-        return refused
     if catalog.enforced and (refused := refusal_of_plaintext(catalog, given)):
         return refused
     service = catalog.services.by_name.get(given.service)

@@ -72,9 +72,7 @@ from waypost.model import (
     NACOS_ALIAS_KEY,
     Instance,
     ServiceName,
-    lane_name,
     namespace_of,
-    split_lane,
     written_name,
 )
 
@@ -195,12 +193,11 @@ def denied(identity: Identity, what: str, option: str = "") -> OperationDenied:
 def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
     """Build the error for a forbidden lookup or watch. An empty name means all services."""
     what = f"resolve {service!r}" if service else "resolve all services"
-    name = split_lane(service)[0]
     # The client chooses the name, which must not become a wildcard or code in an admin's shell.
-    if not re.fullmatch(r"\w[\w./-]*", name):
+    if not re.fullmatch(r"\w[\w./-]*", service):
         return denied(identity, what)
-    is_outside = identity.grants.namespace and "/" not in name
-    argument = f"/{name}" if is_outside else name
+    is_outside = identity.grants.namespace and "/" not in service
+    argument = f"/{service}" if is_outside else service
     error = denied(identity, what, f"--resolve {argument}")
     if identity.name in WITHOUT_TOKEN:
         return error
@@ -209,20 +206,7 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
 
 def denied_command(identity: Identity, command: Command) -> OperationDenied:
     """Build the error for a forbidden command."""
-    what, grants, service = what_it_does(command), identity.grants, ""
-    if isinstance(command, RegisterChecked):
-        service = command.register.instance.service
-    elif isinstance(command, Register):
-        service = command.instance.service
-    elif isinstance(command, Attach):
-        service = _leased(command.session)
-    if service and covers_service(grants.lanes, service) and not may_register(grants, service):
-        # The developer has forgotten the lane. A wider grant would send it the ordinary calls.
-        return OperationDenied(
-            what,
-            f"The identity {identity.name!r} may register {service!r} only in a lane. Set "
-            "$WAYPOST_LANE, or register under the name SERVICE~LANE.",
-        )
+    what, grants = what_it_does(command), identity.grants
     wider = replace(grants, operate=(EVERYTHING,))
     if "*" in grants.operate and may(replace(identity, grants=wider), command):
         what += f", which needs a grant for other namespaces, such as --operate '{EVERYTHING}'"
@@ -268,7 +252,7 @@ def may_see_namespace(grants: Grants, namespace: str) -> bool:
 
 def sees_one_namespace(grants: Grants) -> bool:
     """Return True if the grants show every service of their own namespace, and no other."""
-    patterns = grants.lookups + grants.register + grants.operate + grants.lanes
+    patterns = grants.lookups + grants.register + grants.operate
     return (
         not (grants.admin or grants.viewer)
         and may_see_namespace(grants, grants.namespace)
@@ -287,20 +271,14 @@ def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
 
 def _may_register(identity: Identity, command: Register) -> bool:
     grants, instance = identity.grants, command.instance
-    # No API publishes a lane under an alias, but its provider sends its usual aliases.
-    lane = split_lane(instance.service)[1]
     return (
         may_register(grants, instance.service)
         and (
             _ALIASES.isdisjoint(instance.meta)
-            or all(may_register(grants, _in_lane(alias, lane)) for alias in _aliases(instance))
+            or all(may_register(grants, alias) for alias in _aliases(instance))
         )
         and (not command.session or _may_use_session(identity, command.session))
     )
-
-
-def _in_lane(name: ServiceName, lane: str) -> ServiceName:
-    return lane_name(split_lane(name)[0], lane) if lane else name
 
 
 def _may_change_service(identity: Identity, command: ServiceCommand) -> bool:
@@ -325,11 +303,7 @@ def _may_override(identity: Identity, command: Override) -> bool:
 def may_declare(grants: Grants, key: EntryKey) -> bool:
     """Return True if the grants allow changing or pruning an entry of a configuration."""
     kind, name = key
-    return (
-        grants.admin
-        or (kind == "services" and covers_service(grants.operate, name))
-        or (kind == "namespaces" and covers_namespace(grants.operate, name))
-    )
+    return grants.admin or (kind == "services" and covers_service(grants.operate, name))
 
 
 def _may_apply(identity: Identity, command: Apply) -> bool:
@@ -356,10 +330,7 @@ def _may_use_session(identity: Identity, session: str) -> bool:
     if session.startswith(_LOCK_SESSION):
         return _may_use_lock_session(identity, session.removeprefix(_LOCK_SESSION))
     is_own = session.startswith(session_of(identity.name, ""))
-    return is_own and (
-        identity.name not in WITHOUT_TOKEN
-        or bool(identity.grants.register or identity.grants.lanes)
-    )
+    return is_own and (identity.name not in WITHOUT_TOKEN or bool(identity.grants.register))
 
 
 def _leased(session: str) -> ServiceName:

@@ -29,7 +29,7 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
         return 0
     catalog.restored_as, catalog.restored_ms = command.cluster, catalog.now_ms
     count = 0
-    for name in (*catalog.service_names(), *catalog.lane_names()):
+    for name in catalog.service_names():
         service = catalog.services.by_name[name]
         for record in service.values():
             if is_resolvable(record) and (record.suspect or _can_be_confirmed(catalog, record)):

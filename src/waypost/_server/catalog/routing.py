@@ -1,4 +1,4 @@
-"""Store and remove routing rules.
+"""Store and remove routing rules, and announce changes of rules and call settings.
 
 A rule is independent of its service's instances, so it may precede and outlive them. It also
 outlives the identity that wrote it, because a revocation must not move traffic.
@@ -7,6 +7,8 @@ Invariant: A service with automatic rollouts has a rule, which remembers its ver
 """
 
 from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Final
 
 from msgspec.structs import replace
@@ -147,8 +149,7 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
         catalog.owners.release((ROUTING, service))
     else:
         rule = rules[service] = replace(rule, revision=catalog.revision)
-    catalog.services.touch(service, catalog.revision)
-    applied.rerouted.append(service)
+    announce(catalog, service)
     after = (rule or RoutingRule()).for_history()
     if by.is_node and replace(before, revision=after.revision) == after:
         return  # Only the bookkeeping has changed, which moves no calls.
@@ -158,3 +159,20 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
     catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, rule and after))
     if by.is_node:
         applied.attributed.append((_THE_NODE, [SetRouting(service, rule and after)], [1]))
+
+
+@contextmanager
+def recording_call_settings(catalog: Catalog, service: ServiceName) -> Generator[None]:
+    """Add any change of the call settings in the ``with`` block to the history."""
+    before = catalog.call_settings(service)
+    yield
+    if (calls := catalog.call_settings(service)) == before:
+        return
+    time_ms, author = catalog.applied.entry.wall_ms or catalog.now_ms, catalog.services.author
+    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, None, calls))
+
+
+def announce(catalog: Catalog, service: ServiceName) -> None:
+    """Make the watchers of a service read its rule and settings again."""
+    catalog.services.touch(service, catalog.revision)
+    catalog.applied.rerouted.append(service)

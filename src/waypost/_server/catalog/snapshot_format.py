@@ -70,7 +70,6 @@ from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.native.commands import Outcome
 from waypost._protocol.native.declarations import (
-    DeclaredNamespace,
     DeclaredService,
     EntryKey,
     EntrySource,
@@ -229,10 +228,6 @@ class _Declared(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
     rows: list[tuple[ServiceName, DeclaredService]]
 
 
-class _Namespaces(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
-    rows: list[tuple[str, DeclaredNamespace]]
-
-
 class _Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
     rows: list[tuple[EntryKey, EntrySource]]
 
@@ -321,7 +316,6 @@ _TableFrame = (
     | _Gone
     | _Rules
     | _Declared
-    | _Namespaces
     | _Sources
     | _Crashes
     | _Enforced
@@ -334,7 +328,6 @@ _PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any,
     _Gone: (lambda catalog: catalog.overrides.gone, _ROWS_PER_FRAME),
     _Rules: (lambda catalog: catalog.routing_rules, _CHECKED_PER_FRAME),
     _Declared: (lambda catalog: catalog.declarations.services, _CHECKED_PER_FRAME),
-    _Namespaces: (lambda catalog: catalog.declarations.namespaces, _ROWS_PER_FRAME),
     _Sources: (lambda catalog: catalog.declarations.sources, _ROWS_PER_FRAME),
     _Crashes: (lambda catalog: catalog.crashes, _ROWS_PER_FRAME),
     _Enforced: (lambda catalog: catalog.enforced, _ROWS_PER_FRAME),

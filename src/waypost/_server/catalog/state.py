@@ -1,7 +1,6 @@
 """The catalog's data and read methods. All modifications go through the ``apply`` module."""
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import filterfalse
 
 import msgspec
 
@@ -38,9 +37,6 @@ from waypost.model import (
     Revision,
     ServiceName,
     SessionId,
-    is_lane,
-    lane_name,
-    split_lane,
 )
 
 
@@ -71,7 +67,7 @@ class Applied(msgspec.Struct):
     changed: dict[ServiceName, None] = {}
     """The services whose instances or routing rules changed."""
     rerouted: list[ServiceName] = []
-    """The services whose routing rules, lanes or declarations changed."""
+    """The services whose routing rules or declarations changed."""
     repeated: dict[int, Revision] = {}
     """A map from each duplicate write's position in the batch to its original revision."""
     touched: Touched | None = None
@@ -234,10 +230,9 @@ class Catalog:
         return self.routing_rules.get(name)
 
     def call_settings(self, name: ServiceName) -> CallSettings:
-        """Return the call settings of a service, which also apply to its lanes."""
-        service = split_lane(name)[0]
-        calls = self.declarations.of(service).calls or NO_CALL_SETTINGS
-        return msgspec.structs.replace(calls, mtls=True) if service in self.enforced else calls
+        """Return the call settings of a service."""
+        calls = self.declarations.of(name).calls or NO_CALL_SETTINGS
+        return msgspec.structs.replace(calls, mtls=True) if name in self.enforced else calls
 
     def rule_of(self, name: ServiceName) -> RoutingRule:
         """Return a service's routing rule, or an empty rule with revision 0 if it has none."""
@@ -250,19 +245,8 @@ class Catalog:
         return history.changes[-1].revision if history.changes else history.floor
 
     def service_names(self) -> list[ServiceName]:
-        """Return the sorted names of all services that have instances, without their lanes."""
-        names = self.services.by_name
-        return sorted(filterfalse(is_lane, names) if self.services.lanes else names)
-
-    def lanes(self, name: ServiceName) -> tuple[str, ...]:
-        """Return the sorted lanes of a service that have instances, if lanes are enabled."""
-        lanes = self.services.lanes.get(name, ())
-        return lanes if lanes and self.declarations.allows_lanes(name) else ()
-
-    def lane_names(self) -> list[ServiceName]:
-        """Return the sorted names of all lanes that have instances, such as ``orders~fix-42``."""
-        by_service = self.services.lanes.items()
-        return sorted(lane_name(service, lane) for service, lanes in by_service for lane in lanes)
+        """Return the sorted names of all services that have instances."""
+        return sorted(self.services.by_name)
 
     def records(self, name: ServiceName) -> Iterator[Record]:
         """Iterate over a service's current records. Later changes do not affect the iterator."""

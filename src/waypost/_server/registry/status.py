@@ -41,7 +41,7 @@ def status_of(
         durable=engine.durable,
         writable=not unready_reason,
         uptime_s=round((node.clock() - node.startup.started_ns) / 1e9, 3),
-        services=len(node.catalog.services) - sum(map(len, node.catalog.services.lanes.values())),
+        services=len(node.catalog.services),
         instances=node.catalog.services.instance_count,
         sessions=len(node.sessions),
         connections=node.clients.connections,

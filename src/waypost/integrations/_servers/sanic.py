@@ -6,8 +6,6 @@ from typing import Any, Final
 
 from sanic import HTTPResponse
 
-from waypost._client.settings.lanes import LaneScope
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.calls.call_target import MISDIRECTED, TARGET_HEADER
 from waypost._protocol.reports.statuses import EXCEPTION, status_of_http
 from waypost._serving.hook import Hook
@@ -132,8 +130,7 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
         if target := rejected_target(hook.name, targets, port):
             await _reject(request, target)
             return
-        lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or hook.meter.lane
-        kind = kind_of(request.path, request.headers.get, lane)
+        kind = kind_of(request.path, request.headers.get)
         measured = _running[hook, id(request)] = MeasuredRequest(
             hook.meter, kind, request.method, request.path
         )
@@ -141,8 +138,7 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
             measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
             measured.note_upgrade()
         try:
-            with LaneScope(lane):
-                await base.handle_request(app, request)
+            await base.handle_request(app, request)
             if (response := request.stream.response) is not None:
                 measured.respond(status_of_http(response.status))
         finally:

@@ -7,7 +7,6 @@ so a truncated body counts as a failure but is not retried.
 import copy
 import socket
 from collections.abc import Callable
-from contextlib import nullcontext
 from functools import partial
 from http.client import HTTPException, HTTPResponse, InvalidURL
 from math import inf
@@ -22,10 +21,9 @@ from waypost._calls.call import shorter
 from waypost._calls.loops import SyncCall
 from waypost._calls.mutual_tls import secured
 from waypost._calls.open_body import OpenBody
-from waypost._calls.request import HeaderItems, baggage_in, with_baggage
+from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.settings.lanes import mark_of
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import Destination, destination_of
 from waypost.integrations._urllib.responses import begin_response
@@ -39,14 +37,11 @@ It must create the connection with ``request.waypost_connect(http_class, host, *
 
 def open_by_name(router: CallRouter, request: Any, send: Open) -> Any:
     """Send a ``Request`` whose host is known to name a service, and return its response."""
-    url, headers = urlsplit(f"//{request.host}"), request.header_items()
-    host, mark = url.hostname or "", mark_of(baggage_in(headers), router.own_lane)
-    route = router.find(host, url.port, request.type, mark)
+    url, headers = urlsplit(f"//{request.host}"), dict(request.header_items())
+    host = url.hostname or ""
+    route = router.find(host, url.port, request.type)
     assert route is not None
-    if mark is not None:
-        headers = with_baggage(headers, mark.baggage)
-    with mark or nullcontext():
-        return _UrllibCall(router, route, request, (host, url.port), dict(headers), send).run()
+    return _UrllibCall(router, route, request, (host, url.port), headers, send).run()
 
 
 def _followed(name: str) -> Any:

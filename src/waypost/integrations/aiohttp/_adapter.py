@@ -28,8 +28,6 @@ from waypost._calls.open_websocket import is_websocket
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.settings.lanes import mark_of
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER
 from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
@@ -72,10 +70,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         url = request.url
         host, port = url.raw_host or "", url.explicit_port
-        mark = mark_of(",".join(request.headers.getall(BAGGAGE_HEADER, ())), router.own_lane)
-        route = router.routes.get(host) if port is None and mark is None else None
+        route = router.routes.get(host) if port is None else None
         if route is None:
-            if (route := await router.find_async(host, port, url.scheme, mark)) is None:
+            if (route := await router.find_async(host, port, url.scheme)) is None:
                 return await handler(request)
         elif route.service.must_catch_up():
             # A silent registry must leave time for the call. A request's own timeout is not known.
@@ -87,15 +84,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             _failed.set(None)
             if request is not failed[0] and call_identity(request) is call_identity(failed[0]):
                 raise failed[1]
-        if mark is not None:  # A redirect gets a new request, which does not have this header.
-            request.headers.popall(BAGGAGE_HEADER, None)
-            request.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
         call = _AiohttpCall(router, route, request, handler)
         try:
-            if mark is None:
-                return await call.run()
-            with mark:
-                return await call.run()
+            return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             if request.method in IDEMPOTENT_METHODS and call.tried:
                 if call_identity(request) is None:  # aiohttp never repeats after the base class.

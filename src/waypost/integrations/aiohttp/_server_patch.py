@@ -5,8 +5,6 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from waypost._client.settings.lanes import context_lane
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.calls.call_target import MISDIRECTED, TARGET_HEADER
 from waypost._protocol.reports.statuses import EXCEPTION, status_of_http
 from waypost._serving.hook import Hook
@@ -75,10 +73,7 @@ def measure(app: web.Application, hook: Hook) -> None:
             port = Listening.at(request.get_extra_info("sockname") or "").port
             if target := rejected_target(hook.name, targets[-1], port):
                 return await _reject(request, target)
-        lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or hook.meter.lane
-        # The lane lasts as long as the request's task, which writes the body after this function.
-        context_lane.set(lane)
-        kind = kind_of(request.path, request.headers.get, lane)
+        kind = kind_of(request.path, request.headers.get)
         measured = running[id(request.writer)] = MeasuredRequest(
             hook.meter, kind, request.method, request.path
         )

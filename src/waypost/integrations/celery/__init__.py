@@ -1,4 +1,4 @@
-"""Registration of Celery workers, and lanes for their tasks.
+"""Registration of Celery workers.
 
 Example::
 
@@ -9,12 +9,10 @@ from typing import TYPE_CHECKING
 
 from waypost.integrations._lazy_names import lazy_names
 
-__all__ = ["HookOptions", "registered", "sends_to"]
+__all__ = ["HookOptions", "registered"]
 
 if TYPE_CHECKING:
     from waypost.integrations._options import HookOptions
-    from waypost.integrations.celery._hook import registered, sends_to
+    from waypost.integrations.celery._hook import registered
 else:
-    __getattr__ = lazy_names(
-        __name__, registered="._hook", sends_to="._hook", HookOptions=".._options"
-    )
+    __getattr__ = lazy_names(__name__, registered="._hook", HookOptions=".._options")

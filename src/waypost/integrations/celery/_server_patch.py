@@ -11,7 +11,6 @@ from waypost._serving.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.integrations._patches import automatic, warn
 from waypost.integrations._servers.hooking import wrap
-from waypost.model import split_lane
 
 
 def install(module: Any) -> None:
@@ -34,18 +33,8 @@ def _hooked_services(app: Any) -> set[str]:
 
 
 def add_hook(app: Any, hook: Hook) -> None:
-    """Observe each worker of an application, and give its tasks their lanes."""
-    from waypost._calls.balancer import Balancer, router_of
-    from waypost.integrations.celery._lanes import mark_published_tasks, serve_in_lane
-
-    service, lane = split_lane(hook.name)
-    _hooked_services(app).add(service_of(service))
-    mark_published_tasks(app, service, router_of(Balancer(hook.settings.options.get("registry"))))
-    serve_in_lane(app, lane.lower())
-    _observe(app, hook)
-
-
-def _observe(app: Any, hook: Hook) -> None:
+    """Observe each worker of an application."""
+    _hooked_services(app).add(service_of(hook.name))
     signals, observers = import_module("celery.signals"), list[Observer]()
 
     def starting(instance: Any, **_: object) -> None:

@@ -14,8 +14,6 @@ from typing import Any, Final
 
 import grpc
 
-from waypost._client.settings.lanes import LaneScope
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import EXCEPTION
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE
@@ -76,23 +74,21 @@ class CallMeter(LoadMeter):
         is_unary = kind == "unary_unary"
 
         async def generate_async(request: Any, context: Any) -> AsyncIterator[Any]:
-            with self._measure(name, context, is_unary) as scope, scope:
+            with self._measure(name, context, is_unary):
                 async with aclosing(method(request, context)) as responses:
                     async for response in responses:
                         yield response
 
         async def call_async(request: Any, context: Any) -> Any:
-            with self._measure(name, context, is_unary) as scope, scope:
+            with self._measure(name, context, is_unary):
                 return await method(request, context)
 
         def generate(request: Any, context: Any) -> Iterator[Any]:
-            with self._measure(name, context := _readable(context), is_unary) as scope:
-                with scope:
-                    responses = method(request, context)
-                yield from scope.iterate(responses)
+            with self._measure(name, context := _readable(context), is_unary):
+                yield from method(request, context)
 
         def call(request: Any, context: Any) -> Any:
-            with self._measure(name, context := _readable(context), is_unary) as scope, scope:
+            with self._measure(name, context := _readable(context), is_unary):
                 return method(request, context)
 
         if inspect.isasyncgenfunction(method):
@@ -102,18 +98,15 @@ class CallMeter(LoadMeter):
         return generate if kind.endswith("stream") else call
 
     @contextmanager
-    def _measure(self, name: str, context: Any, is_unary: bool) -> Generator[LaneScope]:
-        metadata = context.invocation_metadata() or ()
-        lane = lane_in(",".join([value for key, value in metadata if key == BAGGAGE_HEADER]))
-        lane = lane or self.lane
-        request = MeasuredRequest(self, "marked" if lane else "call", GRPC, name, is_load=is_unary)
+    def _measure(self, name: str, context: Any, is_unary: bool) -> Generator[None]:
+        request = MeasuredRequest(self, "call", GRPC, name, is_load=is_unary)
         if not is_unary:
             request.respond("", is_timed=False)
         elif (left_s := context.time_remaining()) is not None and left_s < _DEADLINE_S_MAX:
             request.long_poll_until_ns = request.began_ns + int(LONG_POLL_SHARE * left_s * 1e9)
         status: str | None = None  # An asyncio server cancels the method when its caller leaves.
         try:
-            yield LaneScope(lane)
+            yield
             status = ""
         except Exception as error:
             # An asyncio server fails a write to a caller that has just left.

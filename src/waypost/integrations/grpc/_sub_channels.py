@@ -18,15 +18,10 @@ from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
 from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.request import (
-    HeaderItems,
-    baggage_in,
-    with_baggage,
-)
+from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._calls.service_names import LITERAL, SUFFIX, candidates_of
 from waypost._client.consumer.service import LiveService, StartedCall
-from waypost._client.settings.lanes import Mark, lane_or, mark_of
 from waypost._net.host_port import join_host_port
 from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import Destination, GrpcPort
@@ -131,18 +126,9 @@ class NamedChannel:
         """Return the connectivity state, which is ``READY`` if an instance can be picked."""
         if self.is_closed:
             return grpc.ChannelConnectivity.SHUTDOWN
-        service = self._service()
-        if service.pool.endpoints or lane_or(service.own_lane) in service.lanes:
+        if self._service().pool.endpoints:
             return grpc.ChannelConnectivity.READY
         return grpc.ChannelConnectivity.TRANSIENT_FAILURE
-
-    def mark(self, options: dict[str, Any]) -> Mark | None:
-        """Return the mark of a call, and add it to the metadata in the call's options."""
-        metadata = options.get("metadata")
-        mark = mark_of(baggage_in(metadata) if metadata else "", self.router.own_lane)
-        if mark is not None:
-            options["metadata"] = tuple(with_baggage(metadata or (), mark.baggage))
-        return mark
 
     def _method(self, kind: str, path: str, codecs: tuple[Any, ...], more: dict[str, Any]) -> Any:
         return self.method_classes[kind](self, kind, path, codecs, more)

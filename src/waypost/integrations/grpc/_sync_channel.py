@@ -235,14 +235,11 @@ class _SyncMethod(NamedMethod):
             options.update(zip(_MORE_OPTIONS[: len(more)], more, strict=True))
         if metadata is not None:
             options["metadata"] = metadata
-        mark = channel.mark(options)
-        route = channel.router.find(channel.host, mark=mark)
+        route = channel.router.find(channel.host)
         assert route is not None
         call = _SyncGrpcCall(self, route, request, timeout, options)
         while options and call.waits_for_instance:
             time.sleep(STATE_POLL_S)
-            if mark is not None:  # The lane may have appeared or disappeared.
-                call.route = channel.router.find(channel.host, mark=mark) or route
             call.limit_to_time_left()
         return call
 

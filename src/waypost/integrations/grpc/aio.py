@@ -15,7 +15,6 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
 from waypost._calls.loops import AsyncCall
-from waypost._client.settings.lanes import Mark
 from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
 from waypost.integrations.grpc._internals import CONNECTING, expose_interceptors
@@ -102,12 +101,10 @@ async def _run(
     request: Any,
     ends_s: float | None,
     options: dict[str, Any],
-    mark: Mark | None,
     make: Callable[[_AioGrpcCall], Awaitable[Any]],
 ) -> Any:
     router, host = method.channel.router, method.channel.host
-    route = router.routes.get(host) if mark is None else None
-    route = route or await router.find_async(host, mark=mark)
+    route = router.routes.get(host) or await router.find_async(host)
     assert route is not None
     for sub in method.channel.subs.take_unused():
         await sub.channel.close()
@@ -117,13 +114,8 @@ async def _run(
     call = _AioGrpcCall(method, route, request, timeout_s, options)
     while options and call.waits_for_instance:
         await asyncio.sleep(STATE_POLL_S)
-        if mark is not None:  # The lane may have appeared or disappeared.
-            call.route = await router.find_async(host, mark=mark) or route
         call.limit_to_time_left()
-    if mark is None:
-        return await make(call)
-    with mark:
-        return await make(call)
+    return await make(call)
 
 
 async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
@@ -188,8 +180,7 @@ class _DeferredCall:
     ) -> None:
         self._ends_s = None if timeout_s is None else monotonic() + timeout_s
         loop = asyncio.get_running_loop()
-        mark = method.channel.mark(options)
-        self._work = _run(method, request, self._ends_s, options, mark, self._maker())
+        self._work = _run(method, request, self._ends_s, options, self._maker())
         self._runner: asyncio.Task[Any] | None = None
         self._outcome: asyncio.Future[Any] = loop.create_future()
         self._start = loop.call_soon(self._run_apart)

@@ -27,14 +27,9 @@ from waypost._calls.instance_pools import InstancePools
 from waypost._calls.loops import AsyncCall, SyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.open_websocket import OpenWebSocket, is_websocket
-from waypost._calls.request import (
-    HeaderItems,
-    baggage_in,
-    with_baggage,
-)
+from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.settings.lanes import Mark, mark_of
 from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.calls.http_methods import SAFE_METHODS
@@ -234,14 +229,6 @@ class _AnyTransport:
             "from httpx or httpx2."
         )
 
-    def _marked(self, request: Any, mark: Mark) -> Any:
-        """Return a marked copy of a request, so that no redirect takes the mark to another host."""
-        marked: Any = object.__new__(request.__class__)
-        marked.__dict__.update(request.__dict__)
-        headers = with_baggage(request.headers.raw, mark.baggage)
-        marked.headers = self._library.module.Headers(headers)
-        return marked
-
     def _twins_of(self, kind: "type[_AnyTransport]") -> list[Any]:
         return [twin for twin in self._twins.values() if isinstance(twin, kind)]
 
@@ -440,17 +427,12 @@ class SyncHttpxTransport(_AnyTransport):
         if not isinstance(request, self._library.module.Request):
             return self._twin(SyncHttpxTransport, request).handle_request(request)
         url, scheme = request.url, request.url.scheme
-        mark = mark_of(baggage_in(request.headers.raw), self._router.own_lane)
-        route = self._router.find(url.host, url.port, scheme, mark)
+        route = self._router.find(url.host, url.port, scheme)
         if route is None:
             return self._for_other_host(url).handle_request(request)
         for pool in self._pools.take_unused():
             pool.close()
-        if mark is None:
-            response = _SyncHttpxCall(self._state, route, request).run()
-        else:
-            with mark:
-                response = _SyncHttpxCall(self._state, route, self._marked(request, mark)).run()
+        response = _SyncHttpxCall(self._state, route, request).run()
         return _keep_tls(url, response) if scheme == "https" else response
 
     def close(self) -> None:
@@ -500,18 +482,12 @@ class AsyncHttpxTransport(_AnyTransport):
         if not isinstance(request, self._library.module.Request):
             return await self._twin(AsyncHttpxTransport, request).handle_async_request(request)
         url, scheme = request.url, request.url.scheme
-        mark = mark_of(baggage_in(request.headers.raw), self._router.own_lane)
-        route = await self._router.find_async(url.host, url.port, scheme, mark)
+        route = await self._router.find_async(url.host, url.port, scheme)
         if route is None:
             return await self._for_other_host(url).handle_async_request(request)
         for pool in self._pools.take_unused():
             await pool.aclose()
-        if mark is None:
-            response = await _AsyncHttpxCall(self._state, route, request).run()
-        else:
-            with mark:
-                marked = self._marked(request, mark)
-                response = await _AsyncHttpxCall(self._state, route, marked).run()
+        response = await _AsyncHttpxCall(self._state, route, request).run()
         return _keep_tls(url, response) if scheme == "https" else response
 
     async def aclose(self) -> None:

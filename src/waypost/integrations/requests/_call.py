@@ -1,7 +1,6 @@
 """Sends a request of the requests library to the instances of a service."""
 
 from collections.abc import Mapping
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
@@ -13,11 +12,8 @@ from urllib3 import exceptions
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.request import text_of
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.settings.lanes import mark_of
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.urllib3._call import Urllib3Call
 from waypost.integrations.urllib3._connections import InstanceManager
@@ -34,26 +30,20 @@ def send_by_name(
     """Send a request with the retries of ``adapter``. Return None if it is not for a service."""
     url = urlsplit(request.url or "")
     host, port = url.hostname or "", url.port
-    mark = mark_of(text_of(request.headers.get(BAGGAGE_HEADER, "")), router.own_lane)
-    route = router.find(host, port, url.scheme, mark)
+    route = router.find(host, port, url.scheme)
     if route is None:
         return None
     for pool in pools.take_unused():
         pool.manager.disconnect()
     sent = request
-    if mark is not None:  # Don't let a redirect or another thread see the mark.
-        sent = request.copy()
-        sent.headers.pop(BAGGAGE_HEADER, None)
-        sent.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
     if "Proxy-Authorization" in sent.headers:  # A redirect adds the credentials for a proxy.
         sent = sent.copy()
         del sent.headers["Proxy-Authorization"]
     target, called = f"{url.path}?{url.query}", (host, port, url.scheme == "https")
     new_call = partial(_RequestsCall, router, pools, route, sent, target, called, options)
-    with mark or nullcontext():
-        response = run_with_retry(
-            new_call, adapter.max_retries, request.method or "", url.path, request.body
-        )
+    response = run_with_retry(
+        new_call, adapter.max_retries, request.method or "", url.path, request.body
+    )
     # Digest authentication resends requests through ``response.connection``. Point the
     # attribute at the adapter so that those requests are load balanced too.
     response.connection, response.request = adapter, request

@@ -10,7 +10,6 @@ from urllib3.poolmanager import PoolKey
 
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
-from waypost._client.settings.lanes import mark_of
 from waypost.integrations._options import check_options
 from waypost.integrations.urllib3._connections import InstanceManager
 from waypost.integrations.urllib3._pool import NamedPool
@@ -103,8 +102,7 @@ class PoolManager(urllib3.PoolManager):
         Returns:
             A load-balancing pool for a service, and a regular pool for any other host.
         """
-        mark = mark_of("", self._router.own_lane)
-        route = self._router.find(host, port, scheme or "http", mark) if host else None
+        route = self._router.find(host, port, scheme or "http") if host else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
         for manager in self._instance_pools.take_unused():

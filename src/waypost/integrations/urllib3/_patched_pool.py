@@ -17,7 +17,6 @@ from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import text_of
 from waypost._calls.service_names import host_header
-from waypost._client.settings.lanes import mark_of
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations._client_patches import POOLS
 from waypost.integrations.urllib3._connections import InstanceConnection
@@ -72,7 +71,7 @@ def _named(pool: Any, balancer: Balancer, urlopen: Any) -> NamedPool:
     for unused in pools.take_unused():
         unused.disconnect()
     router = router_of(balancer)
-    route = router.find(pool.host, pool.port, pool.scheme, mark_of("", router.own_lane))
+    route = router.find(pool.host, pool.port, pool.scheme)
     assert route is not None
     return NamedPool({}, {}, router, pools, route, pool.scheme, pool.host, pool.port)
 

@@ -1,7 +1,6 @@
 """The urllib3 connection pool for a whole service."""
 
 from collections.abc import Mapping
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -11,11 +10,9 @@ from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.request import baggage_in, text_of, with_baggage
 from waypost._calls.route import Route
 from waypost._calls.service_names import host_header
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.settings.lanes import mark_of
 from waypost.integrations.urllib3._call import Urllib3Call
 from waypost.integrations.urllib3._retry import run_with_retry
 
@@ -46,22 +43,10 @@ class NamedPool(HTTPConnectionPool):
     def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
         defaults = self.defaults
         retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
-        headers: Any = options.get("headers") or {}
-        options["headers"] = headers
+        options["headers"] = options.get("headers") or {}
         timeout = options.pop("timeout", defaults.get("timeout"))
-        route, router = self.route, self.router
-        mark = mark_of(baggage_in(headers.items()), router.own_lane)
-        if mark is not None or route.service.is_marked:  # The pool may belong to another lane.
-            found = router.find(self.host, self.port, self.scheme or "http", mark)
-            route = found or router.route_to(self.host)
-        if mark is not None:
-            options["headers"] = urllib3.HTTPHeaderDict(
-                (text_of(name), text_of(value))
-                for name, value in with_baggage(headers.items(), mark.baggage)
-            )
-        new_call = partial(_PoolCall, self, route, method, url, timeout, options)
-        with mark or nullcontext():
-            response = run_with_retry(new_call, retries, method, url, options.get("body"))
+        new_call = partial(_PoolCall, self, method, url, timeout, options)
+        response = run_with_retry(new_call, retries, method, url, options.get("body"))
         if self.scheme == "https" and (location := response.get_redirect_location()):
             response.headers["location"] = with_scheme(location, self.host, "https")
         return response
@@ -71,18 +56,12 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
     status_field = "status"
 
     def __init__(
-        self,
-        pool: NamedPool,
-        route: Route,
-        method: str,
-        url: str,
-        timeout: object,
-        options: dict[str, Any],
+        self, pool: NamedPool, method: str, url: str, timeout: object, options: dict[str, Any]
     ) -> None:
         self._pool, self._options = pool, options
         self.needs_tls = pool.scheme == "https"
         super().__init__(
-            pool.router, route, method, url, options["headers"], options.get("body"), timeout
+            pool.router, pool.route, method, url, options["headers"], options.get("body"), timeout
         )
 
     def send(self, endpoint: TrackedEndpoint) -> BaseHTTPResponse:

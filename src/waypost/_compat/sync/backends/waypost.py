@@ -42,7 +42,6 @@ from waypost.model import (
     Query,
     Record,
     ServiceName,
-    is_lane,
     validate_instance,
 )
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
@@ -202,8 +201,7 @@ class WaypostBackend(Backend):
         ]
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
-        if is_lane(validate_instance(copy.instance).service):
-            raise Invalid("The name refers to a lane, and lanes are not synced.")
+        validate_instance(copy.instance)
         return copy
 
     async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:

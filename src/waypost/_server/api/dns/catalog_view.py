@@ -17,7 +17,7 @@ from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, ow
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Record, is_lane, is_resolvable
+from waypost.model import Record, is_resolvable
 
 INDEXED_MAX: Final = 50_000
 """The maximum number of instances for which the reverse lookup index is built.
@@ -125,8 +125,7 @@ class CatalogView:
             if node.lower() == name
         ]
         nodes = _seen(reads, scope).nodes
-        keys = (key for key in nodes.each_on(written) if not is_lane(key[0]))
-        ranks = {key: nodes.rank(written, key[0]) for key in keys}
+        ranks = {key: nodes.rank(written, key[0]) for key in nodes.each_on(written)}
         best = min(ranks.values(), default=0)
         return own or sorted(
             {reads.record(*key).instance.host for key in ranks if ranks[key] == best}

@@ -34,8 +34,6 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(await diagnostics.history(request))
         case "services":
             return msgspec.json.encode(await reads.at_site(request.site).list_from())
-        case "lanes":
-            return msgspec.json.encode(await _lanes(reads))
         case "keys":
             return msgspec.json.encode(await _texts_under(request.prefix, features, reads))
         case "overrides":
@@ -61,14 +59,6 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
         case "service":
             await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
             return msgspec.json.encode(await diagnostics.details(validate_service(request.service)))
-
-
-async def _lanes(reads: ReadView) -> list[wire.ServiceSummary]:
-    return [
-        await reads.summarize(name)
-        async for name in cooperatively(reads.catalog.lane_names())
-        if reads.catalog.service(name)  # A lane may end between two time slices.
-    ]
 
 
 def _whoami(node: Node) -> Whoami:

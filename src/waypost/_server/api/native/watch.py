@@ -34,7 +34,7 @@ from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, Wa
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
-from waypost.model import ServiceName, is_lane, validate_service
+from waypost.model import ServiceName, validate_service
 
 SNAPSHOT_PART_BYTES: Final = 1 << 20
 """The size at which a snapshot frame ends, even if it has room for more records.
@@ -57,8 +57,6 @@ class NativeWatch:
         "_catch_up_soon",
         "_connection",
         "_id",
-        "_is_lane",
-        "_lanes",
         "_rule",
         "_ruled",
         "_unsent",
@@ -91,11 +89,8 @@ class NativeWatch:
         self._ruled = ruled
         self._rule: RoutingRule | msgspec.UnsetType | None = msgspec.UNSET
         """The rule that was sent last."""
-        self._lanes: tuple[str, ...] = ()
-        """The lanes that were sent last."""
         self._calls = None if is_resumed else NO_CALL_SETTINGS
         """The call settings that the client has, or None if they are unknown."""
-        self._is_lane = is_lane(ruled or "")
         self.reads = reads
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
@@ -174,8 +169,7 @@ class NativeWatch:
         if not batch.changes:
             self.send_bookmark(batch.revision)
             return
-        # The catalog cannot announce new call settings to a lane while it has no instances.
-        if batch.rerouted or self._rule is msgspec.UNSET or self._is_lane:
+        if batch.rerouted or self._rule is msgspec.UNSET:
             self._send_rule(batch.revision)
         body = batch.encoded.get("native")
         if body is None:
@@ -188,7 +182,7 @@ class NativeWatch:
         self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
 
     def _send_rule(self, revision: int) -> None:
-        """Send any new rule, lanes and call settings ahead of the event for ``revision``.
+        """Send any new rule and call settings ahead of the event for ``revision``.
 
         A client that is ahead of this node keeps its own rule and settings, which may be newer.
         """
@@ -196,9 +190,6 @@ class NativeWatch:
             return
         catalog = self.reads.catalog
         is_shown = catalog.shows(self._ruled)
-        if (lanes := catalog.lanes(self._ruled) if is_shown else ()) != self._lanes:
-            self._lanes = lanes
-            self._connection.send(wire.LANES, self._id, wire.encode(lanes))
         if revision <= self.reads.revision:
             rule = catalog.routing(self._ruled) if is_shown else None
             if rule != self._rule:

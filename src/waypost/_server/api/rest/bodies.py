@@ -48,10 +48,8 @@ from waypost.model import (
     Revision,
     ServiceName,
     Source,
-    lane_name,
     validate_instance,
     validate_instance_id,
-    validate_lane,
     validate_service,
     validate_ttl,
     validate_why,
@@ -78,7 +76,6 @@ from waypost.model._limits import (
     WEIGHT_MAX,
     WHY_CHARS_MAX,
 )
-from waypost.model._names import LANE_PATTERN
 
 CHECK_ID_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$"
 _HEADER_NAME: Final = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"
@@ -461,14 +458,6 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             maxItems=CHECKS_PER_OWNER_MAX,
         ),
     ] = None
-    lane: Annotated[
-        str,
-        _documented(
-            "The lane to register in. Later requests about the instance use the service name "
-            "`SERVICE~LANE`.",
-            pattern=LANE_PATTERN,
-        ),
-    ] = ""
 
     def own_checks(self) -> tuple[Check, ...] | None:
         """Return the validated checks, or None if the registration does not specify any."""
@@ -495,7 +484,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             Invalid: A field that only this API has is invalid.
         """
         instance = Instance(
-            lane_name(service, validate_lane(self.lane)) if self.lane else service,
+            service,
             instance_id,
             self.host,
             self.port,

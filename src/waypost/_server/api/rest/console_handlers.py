@@ -32,7 +32,7 @@ from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.errors import Invalid, Rejected
-from waypost.model import Query, Revision, lane_name, validate_namespace
+from waypost.model import Query, Revision, validate_namespace
 from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
@@ -44,8 +44,6 @@ VALUE_BYTES_SHOWN: Final = 16_384
 
 With this limit, a full listing contains at most about 3 MiB of values.
 """
-LANE_INSTANCES_MAX: Final = 5
-"""The number of instances that are listed for each lane. A lane usually has one."""
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 _HEADERS: Final = {
     "content-security-policy": "default-src 'none'; connect-src 'self'; img-src data:; "
@@ -59,16 +57,6 @@ _LIBRARY_HEADERS: Final = _HEADERS | {
 }
 
 
-class LaneView(msgspec.Struct, frozen=True):
-    """A lane of a service."""
-
-    lane: str
-    count: int
-    """The number of instances in the lane."""
-    instances: list[InstanceView]
-    """The first five instances. To get all of them, request the service ``SERVICE~LANE``."""
-
-
 class PastInstances(msgspec.Struct, frozen=True):
     """The instances that a service had at a past time."""
 
@@ -78,8 +66,6 @@ class PastInstances(msgspec.Struct, frozen=True):
     """The ids of the instances for which only a later state is known."""
     failures: list[Failure]
     """The reasons why instances are unhealthy. The list is empty for a past time."""
-    lanes: list[LaneView]
-    """The service's lanes. The list is empty for a past time."""
     details: ServiceDetails
     """The service's current state and declaration, even for a past time."""
 
@@ -227,29 +213,17 @@ async def service_at(call: Call) -> Response:
     rows = await select_in_slices(map(pack, past.records), query, past.rule)
     views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
     failures: list[Failure] = []
-    lanes: list[LaneView] = []
     if at_ms == NOW_MS:
-        lanes = await _lanes_of(call)
         failures = [each async for each in failures_of(call.reads.catalog, call.service)]
-    middle = b'],"uncertain":%b,"details":%b,"lanes":[' % (
+    middle = b'],"uncertain":%b,"details":%b,"failures":[' % (
         msgspec.json.encode(past.uncertain),
         msgspec.json.encode(await call.features.diagnostics.details(call.service)),
     )
     chunks = [
         *await json_array(views, b'{"instances":[', middle),
-        *await json_array(map(msgspec.json.encode, lanes), b"", b'],"failures":['),
         *await json_array(map(msgspec.json.encode, failures), b"", b"]}"),
     ]
     return response_of(chunks, b"application/json", [])
-
-
-async def _lanes_of(call: Call) -> list[LaneView]:
-    catalog, lanes = call.reads.catalog, list[LaneView]()
-    async for lane in cooperatively(catalog.lanes(call.service)):
-        if records := catalog.service(lane_name(call.service, lane)):
-            first = islice(records.values(), LANE_INSTANCES_MAX)
-            lanes.append(LaneView(lane, len(records), list(map(instance_view, first))))
-    return lanes
 
 
 async def releases(call: Call) -> Response:

@@ -65,8 +65,6 @@ from waypost.model import (
     Query,
     Revision,
     Source,
-    lane_name,
-    validate_lane,
     validate_query,
 )
 
@@ -231,10 +229,6 @@ async def resolve(call: Call) -> Response:
     site = query.one("site")
     reads = call.reads.at_site(site) if site else call.reads.across_sites()
     consistency: Consistency = query.choice("consistency", CONSISTENCIES, "default")
-    if lane := query.one("lane"):
-        await reads.make_fresh(Resolve(call.service, consistency=consistency))
-        if (lane := validate_lane(lane)) in reads.catalog.lanes(call.service):
-            call.service = lane_name(call.service, lane)
     resolved = await reads.resolve(
         Resolve(call.service, conditions, consistency, query.duration_ms("max_stale", -1))
     )

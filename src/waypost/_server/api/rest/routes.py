@@ -50,7 +50,7 @@ from waypost._server.features.diagnostics.operations import (
 )
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.features.diagnostics.releases import Releases
-from waypost.model._names import LANE_PATTERN, NAMESPACE_PATTERN
+from waypost.model._names import NAMESPACE_PATTERN
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
@@ -173,7 +173,7 @@ _CONSOLE_OPERATIONS: Final = (
         "List the changes to instances and splits, newest first",
         Access.FILTERED,
         PastChanges,
-        Parameter("service", "Only include changes to this service, or to `SERVICE~LANE`."),
+        Parameter("service", "Only include changes to this service."),
         Parameter("id", "Only include changes to this instance."),
         _IN_NAMESPACE,
         Parameter("since", _TIME_FORMAT),
@@ -413,11 +413,6 @@ _SERVICE_OPERATIONS: Final = (
                 {"type": "string", "enum": list(handlers.HEALTH_FILTERS), "default": "resolvable"},
             ),
             _SITE,
-            Parameter(
-                "lane",
-                "Return the instances in this lane, or the ordinary ones if it has none.",
-                {"type": "string", "pattern": LANE_PATTERN},
-            ),
             *_CONDITIONS,
             Parameter(
                 "consistency",
@@ -643,13 +638,6 @@ _GATEWAY_OPERATIONS: Final = (
             {"type": "string", "pattern": f"^{traefik.NAME.pattern}$"},
             is_repeatable=True,
             is_required=True,
-        ),
-        Parameter(
-            "parent",
-            "A router of yours, such as `orders@file`, that gets a child router for the service "
-            "and for each of its lanes. Give one for each `service`, in the same order, or none.",
-            {"type": "string", "pattern": f"^{traefik.ROUTER.pattern}$"},
-            is_repeatable=True,
         ),
         description="The weights of the servers follow the split. An agent also serves this path.",
     ),

@@ -4,9 +4,6 @@ The operator writes the routers, so a tenant cannot expose an instance or take o
 registering it. Each service is one weighted list of servers, whose name in Traefik's access log is
 therefore the name that the request has used for the service.
 
-Only a router can match a header. For lanes, the operator names a parent router, whose children are
-defined here. They see only the requests that the parent has matched, after its middlewares.
-
 Traefik keeps its previous configuration unless the status is 200. A node that cannot resolve one of
 the services therefore responds with an error, and never with a part of the configuration.
 
@@ -20,9 +17,7 @@ from typing import Final
 import msgspec
 
 from waypost._net.host_port import join_host_port
-from waypost._protocol.calls.baggage import BAGGAGE_HEADER
 from waypost._protocol.calls.destinations import destination_of
-from waypost._protocol.calls.lane_patterns import pattern_of
 from waypost._protocol.native.wire import Resolve
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.schemes import scheme_of
@@ -34,12 +29,10 @@ from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
 from waypost.errors import Invalid
-from waypost.model import Instance, ServiceName, lane_name, validate_service
+from waypost.model import Instance, ServiceName, validate_service
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]*")
 """The names that need no escaping in JSON, and lack the "@" that precedes Traefik's provider."""
-ROUTER: Final = re.compile(rf"{NAME.pattern}@[a-z]+")
-"""The name of a router, with its provider."""
 
 
 async def traefik_configuration(call: Call) -> Response:
@@ -52,38 +45,11 @@ async def traefik_configuration(call: Call) -> Response:
         )
     reads = call.reads.across_sites()
     await reads.make_fresh(Resolve(""))
-    parts = [b'{"http":{']
-    if routers := await _child_routers(call, reads):
-        names = sorted({*names, *routers})
-        parts.append(b'"routers":%b,' % msgspec.json.encode(routers))
-    parts.append(b'"services":{')
+    parts = [b'{"http":{"services":{']
     async for name in cooperatively(names):
         parts.append(b'%b"%b":{"loadBalancer":{' % (b"," * (name != names[0]), name.encode()))
         parts += [*await _cached_servers(call, reads, call.service_of(name)), b"}}"]
     return response_of(compacted([*parts, b"}}}"]), b"application/json", [])
-
-
-async def _child_routers(call: Call, reads: ReadView) -> dict[ServiceName, object]:
-    """Return a router for each service and each of its lanes, if the request names parents."""
-    services, parents = call.query.all("service"), call.query.all("parent")
-    if len(parents) not in (0, len(services)) or not all(map(ROUTER.fullmatch, parents)):
-        raise Invalid(
-            "The parent routers do not match the services. Add one '&parent=ROUTER@PROVIDER' for "
-            "each service, in the same order.",
-            field="parent",
-        )
-    by_service: dict[ServiceName, list[str]] = {}
-    for service, parent in zip(services, parents, strict=False):
-        by_service.setdefault(validate_service(service), []).append(parent)
-    routers: dict[ServiceName, object] = {}
-    async for service, refs in cooperatively(by_service.items()):
-        for lane in ("", *reads.catalog.lanes(call.service_of(service))):
-            mark = f"HeaderRegexp(`{BAGGAGE_HEADER}`, `^{pattern_of(lane)}$`)"
-            rule = mark if lane else "PathRegexp(`.*`)"
-            name = lane_name(service, lane)
-            # Traefik tries the longest rule first.
-            routers[name] = {"rule": rule, "service": name, "parentRefs": refs}
-    return routers
 
 
 async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> list[bytes]:

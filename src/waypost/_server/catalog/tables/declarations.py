@@ -1,15 +1,14 @@
-"""Store the declared services and namespaces."""
+"""Store the declared services."""
 
 from typing import Final
 
 from waypost._protocol.native.declarations import (
-    DeclaredNamespace,
     DeclaredService,
     EntryKey,
     EntrySource,
 )
 from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost.model import ServiceName, namespace_of
+from waypost.model import ServiceName
 
 _UNDECLARED: Final = DeclaredService()
 
@@ -17,11 +16,10 @@ _UNDECLARED: Final = DeclaredService()
 class DeclarationTable:
     """The declarations by name. They are independent of instances and identities."""
 
-    __slots__ = ("namespaces", "services", "sources")
+    __slots__ = ("services", "sources")
 
     def __init__(self) -> None:
         self.services: dict[ServiceName, DeclaredService] = {}
-        self.namespaces: dict[str, DeclaredNamespace] = {}
         self.sources: dict[EntryKey, EntrySource] = {}
         """The source of each declaration, and of the identities and trust rules that have one.
 
@@ -35,10 +33,3 @@ class DeclarationTable:
     def plan_of(self, name: ServiceName) -> RolloutPlan:
         """Return the declared plan of a service, or else the default plan."""
         return self.of(name).rollout or RolloutPlan()
-
-    def allows_lanes(self, name: ServiceName) -> bool:
-        """Return True if a service, or otherwise its namespace, enables lanes."""
-        if (lanes := self.of(name).lanes) is not None:
-            return lanes
-        namespace = self.namespaces.get(namespace_of(name))
-        return namespace is not None and namespace.lanes

@@ -138,11 +138,6 @@ class IdentityTable:
         """Return the identity of a valid or expired token, or None if the token is unknown."""
         return self.by_token_hash.get(sha256) or self.by_expired_hash.get(sha256)
 
-    def is_lane_user(self, name: str) -> bool:
-        """Return True if an identity can register only in lanes, so that it serves no consumer."""
-        holder = self.by_name.get(name) or self.rules.get(rule_name_of(name))
-        return holder is not None and bool(holder.grants.lanes) and not holder.grants.register
-
     def _count(self, identity: Identity, sign: int) -> None:
         self._with_namespace += sign * bool(identity.grants.namespace)
         if rule := rule_name_of(identity.name):

@@ -16,7 +16,6 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
-    split_lane,
 )
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
@@ -78,7 +77,6 @@ class ServiceTable:
         "changed",
         "changes",
         "instance_count",
-        "lanes",
         "silent",
     )
 
@@ -87,10 +85,6 @@ class ServiceTable:
         self.silent: dict[InstanceKey, None] = {}
         """An index of the suspect instances."""
         self.instance_count = sum(map(len, by_name.values()))
-        self.lanes: dict[ServiceName, tuple[str, ...]] = {}
-        """The sorted lanes that have instances, for each service that has such a lane."""
-        for name in by_name:
-            self._index_lane(name)
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         self.changes = EntryChanges().changes
         """The changes made so far by the log entry being applied."""
@@ -102,7 +96,6 @@ class ServiceTable:
     def overlaid(self) -> "ServiceTable":
         copy = ServiceTable()
         copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
-        copy.lanes = overlay(self.lanes)
         return copy
 
     def __len__(self) -> int:
@@ -125,7 +118,6 @@ class ServiceTable:
             kind = "up"
             if not service.rows:
                 self.by_name[service.name] = service
-                self._index_lane(service.name)
             self.instance_count += 1
         if record.suspect:
             self.silent[service.name, instance_id] = None
@@ -165,7 +157,6 @@ class ServiceTable:
         self.instance_count -= 1
         if not service.rows:
             del self.by_name[service.name]
-            self._index_lane(service.name)
         self.changes.append((service.name, "down", self.author, pack(last)))
 
     def touch(self, name: ServiceName, revision: Revision) -> None:
@@ -188,16 +179,6 @@ class ServiceTable:
         """
         for capture in self.captures:
             capture.keep(service.name)
-
-    def _index_lane(self, name: ServiceName) -> None:
-        """Update ``lanes`` after a name has been added to the table or removed from it."""
-        service, lane = split_lane(name)
-        if lane:
-            others = [each for each in self.lanes.get(service, ()) if each != lane]
-            if lanes := ([*others, lane] if name in self.by_name else others):
-                self.lanes[service] = tuple(sorted(lanes))
-            else:
-                del self.lanes[service]
 
 
 def key_of(record: Record) -> InstanceKey:

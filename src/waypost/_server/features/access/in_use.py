@@ -10,7 +10,6 @@ The result names the clients of all tenants. Only admins and viewers may receive
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from copy import copy
 from functools import cache, partial
 from typing import Final
 
@@ -52,7 +51,6 @@ from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected, Unavailable
-from waypost.model import split_lane
 
 RECONNECT_S: Final = 10
 """How long the check waits after a node has restarted or failed.
@@ -100,12 +98,10 @@ class InUseCheck:
 
     async def refusal_of(self, command: Apply, changes: list[EntryChange]) -> str:
         """Return the message that lists the clients that a configuration would cut off, or ""."""
-        writes = [change for change in changes if change.is_write]
-        lines = first_lines(_ended_lanes(self._node.catalog, command, writes))
         # Only an admin or a reviewing viewer can have such changes, and may see all clients.
-        if any(change.kind in ("identities", "trust") for change in writes):
-            lines += await self.cut_off_by(command)
-        return _refusal(lines)
+        if any(change.is_write and change.kind in ("identities", "trust") for change in changes):
+            return _refusal(await self.cut_off_by(command))
+        return ""
 
     async def cut_off_by(self, command: Command, *, may_wait: bool = True) -> list[str]:
         """Describe the clients that a command would cut off, other than the current one."""
@@ -199,7 +195,7 @@ class InUseCheck:
 
     def _lost_call(self, used: list[Need], before: Grants, after: Grants | None) -> str:
         """Describe an enforced service that a client looks up, and could no longer call."""
-        for service in (split_lane(name)[0] for action, name in used if action == needs.RESOLVE):
+        for service in (name for action, name in used if action == needs.RESOLVE):
             had, has = (covers_service(each.calls, service) for each in (before, after or Grants()))
             if had and not has and service in self._node.catalog.enforced:
                 return f"could no longer call {service!r}"
@@ -252,20 +248,6 @@ def _refusal(lines: list[str]) -> str:
     return f"This change would cut off clients: {'; '.join(lines)}. {fix}" if lines else ""
 
 
-def _ended_lanes(catalog: Catalog, command: Apply, writes: list[EntryChange]) -> Iterator[str]:
-    before, after = catalog.declarations, copy(catalog.declarations)
-    keys = {change.key for change in writes}
-    after.services = command.services | {
-        name: each for name, each in before.services.items() if ("services", name) not in keys
-    }
-    after.namespaces = command.namespaces | {
-        name: each for name, each in before.namespaces.items() if ("namespaces", name) not in keys
-    }
-    for service in catalog.services.lanes:
-        if before.allows_lanes(service) and not after.allows_lanes(service):
-            yield f"{service} has instances in lanes and would no longer allow lanes"
-
-
 def _effect(
     identity: str, used: list[Need], loss: Loss, is_lost: Callable[[str, Need], bool]
 ) -> str:
@@ -307,7 +289,6 @@ def loss_of(before: Catalog, command: Command) -> Loss:
     after.identities = before.identities.copy()
     after.declarations.sources = dict(before.declarations.sources)
     after.declarations.services = dict(before.declarations.services)
-    after.declarations.namespaces = dict(before.declarations.namespaces)
     after.enforced = dict(before.enforced)
     after.services.author = Author("", OPERATOR, "")
     if isinstance(COMMANDS[type(command)](after, command), Refused):

@@ -25,8 +25,6 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
-    lane_name,
-    split_lane,
 )
 
 RELAY_NS: Final = 5_000_000_000
@@ -62,7 +60,7 @@ class Reported(NamedTuple):
 
 
 class InboundReports:
-    """The reports of all services. A service includes its lanes."""
+    """The reports of all services."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -93,14 +91,12 @@ class InboundReports:
     def instances_of(self, service: ServiceName) -> Iterator[Reported]:
         """Yield the registered instances of a service, and then the lost ones."""
         catalog, reports = self._node.catalog, dict(self._reports.get(service, {}))
-        lanes = [lane_name(service, each) for each in catalog.services.lanes.get(service, ())]
         addresses = set[tuple[str, int]]()
-        for name in service, *lanes:
-            for instance in (each.instance for each in catalog.records(name)):
-                addresses.add((instance.host, instance.port))
-                received = reports.pop((name, instance.id), None)
-                is_own = received and received.report.incarnation == instance.incarnation
-                yield Reported(instance, received if is_own and has_mutual_tls(instance) else None)
+        for instance in (each.instance for each in catalog.records(service)):
+            addresses.add((instance.host, instance.port))
+            received = reports.pop((service, instance.id), None)
+            is_own = received and received.report.incarnation == instance.incarnation
+            yield Reported(instance, received if is_own and has_mutual_tls(instance) else None)
         for key, (instance, _) in list(self._lost.get(service, {}).items()):
             if (instance.host, instance.port) not in addresses:
                 yield Reported(instance, reports.get(key), is_lost=True)
@@ -117,7 +113,7 @@ class InboundReports:
             yield
 
     def _find(self, key: InstanceKey) -> Received | None:
-        return self._reports.get(split_lane(key[0])[0], {}).get(key)
+        return self._reports.get(key[0], {}).get(key)
 
     def _store(self, report: InboundReport) -> bool:
         """Store a report and return True, if it is from the current process of its instance."""
@@ -131,11 +127,11 @@ class InboundReports:
         report = report if has_room else replace(report, callers=())
         add_count(self._callers_by_tenant, tenant, len(report.callers))
         received = Received(report, self._node.clock(), owner, has_room)
-        self._reports.setdefault(split_lane(report.service)[0], {})[key] = received
+        self._reports.setdefault(report.service, {})[key] = received
         return True
 
     def _forget(self, key: InstanceKey) -> None:
-        discard_from(self._lost, service := split_lane(key[0])[0], key)
+        discard_from(self._lost, service := key[0], key)
         if known := self._find(key):
             discard_from(self._reports, service, key)
             add_count(self._callers_by_tenant, tenant_of(known.owner), -len(known.report.callers))
@@ -148,11 +144,11 @@ class InboundReports:
         catalog = self._node.catalog
         if not (self._reports or catalog.enforced):
             return
-        for name, kind, _author, row in applied.entry.changes:
-            if kind != "down" or not self.is_used_by(service := split_lane(name)[0]):
+        for service, kind, _author, row in applied.entry.changes:
+            if kind != "down" or not self.is_used_by(service):
                 continue
             record = unpack(row)
-            key = name, record.instance.id
+            key = service, record.instance.id
             if self._may_still_serve(key, record) and len(self._lost.get(service, ())) < _LOST_MAX:
                 self._lost.setdefault(service, {})[key] = record.instance, self._node.clock()
             else:

@@ -38,8 +38,8 @@ from waypost._server.registry.auth.seen_clients import first_lines
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively
-from waypost.errors import CutOff, Invalid, Rejected
-from waypost.model import ServiceName, is_lane, split_lane
+from waypost.errors import CutOff, Rejected
+from waypost.model import ServiceName
 
 _RECENT_NS: Final = 6 * RELAY_NS
 """The age from which a report may lack callers. It outlasts a failover to another node."""
@@ -76,7 +76,7 @@ class ServiceProtection:
         self._reports.add(report)
         if self._node.is_cut_off:
             raise CutOff("This node has no quorum, so its grants may be outdated. Try another.")
-        service = split_lane(report.service)[0]
+        service = report.service
         if (await self._admission(service)).digest == report.known:
             return None
         await self._node.barrier()  # The proxy may have a newer admission from another node.
@@ -110,12 +110,9 @@ class ServiceProtection:
 
         Raises:
             Denied: The principal may not resolve the service, or may not operate it for a change.
-            Invalid: The name has a lane.
             Rejected: The enforcement would cut off callers.
         """
         service = request.service
-        if is_lane(service):
-            raise Invalid("A lane follows its service. Omit the lane.", field="service")
         require_request(wire.RESOLVE, "describe", service)
         await self._node.barrier()
         if request.is_enforced is not None:

@@ -68,8 +68,6 @@ class RefusedLogins:
         self._note(name, RENEWAL_S if rule_name_of(name) else 0)
 
     def _note(self, name: str, grace_s: float = 0) -> None:
-        if self._node.catalog.identities.is_lane_user(name):
-            return
         now_s, before = self._now_s(), self._refusals.pop(name, None)
         if before is None and not self._shares.take(name):
             return

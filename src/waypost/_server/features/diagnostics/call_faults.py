@@ -49,7 +49,7 @@ class CallFaults:
         node.on_stop.append(self._close)
 
     def candidates(self) -> set[ServiceName]:
-        """Return the services and lanes that may have a fault."""
+        """Return the services that may have a fault."""
         traffic = self._traffic
         return {*self._unreached, *traffic.instance_calls.unusual, *traffic.call_health.failing}
 

@@ -22,7 +22,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid
-from waypost.model import ServiceName, is_lane, validate_service
+from waypost.model import ServiceName, validate_service
 
 CALLED_PER_TENANT_MAX: Final = 10
 """The number of missing services that a tenant can add on each node. It may have invented them."""
@@ -96,7 +96,7 @@ class MissingServices:
         own, counts = list[_Call](), Counter[str]()
         for name, account in dict.fromkeys(calls):
             tenant = tenant_of(account)
-            if counts[tenant] < CALLED_PER_TENANT_MAX and self._counts(name, account):
+            if counts[tenant] < CALLED_PER_TENANT_MAX and self._counts(name):
                 own.append((name, account))
                 counts[tenant] += 1
             yield
@@ -108,7 +108,7 @@ class MissingServices:
         # Sorting makes every node name the same caller.
         self._called = dict(sorted([*self._own, *relayed]))
 
-    def _counts(self, name: ServiceName, account: str) -> bool:
+    def _counts(self, name: ServiceName) -> bool:
         """Return True if a client's calls make an undeclared service missing."""
         catalog = self._node.catalog
         try:
@@ -116,11 +116,7 @@ class MissingServices:
         except Invalid:
             return False
         return not (
-            is_lane(name)
-            or name == OWN_SERVICE
-            or name in catalog.declarations.services
-            or catalog.identities.is_lane_user(account)
-            or self.has_instances(name)
+            name == OWN_SERVICE or name in catalog.declarations.services or self.has_instances(name)
         )
 
     def _watched(self, now_s: float) -> Steps[list[_Call]]:
@@ -132,10 +128,8 @@ class MissingServices:
             for consumer in list(watches.get(name, ())) if now_s - since_s >= WANTED_S else ():
                 if consumer.account in accounts:
                     continue
-                # A consumer that is also a provider is named after its service, and its lane.
-                if not is_lane(consumer.name()):
-                    accounts.add(consumer.account)
-                    calls.append((name, consumer.account))
+                accounts.add(consumer.account)
+                calls.append((name, consumer.account))
                 yield
             yield
         return calls

@@ -20,10 +20,7 @@ from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import scheduler
-from waypost.model import (
-    ServiceName,
-    is_lane,
-)
+from waypost.model import ServiceName
 
 WINDOW_NS: Final = 15 * 60 * 1_000_000_000
 """How long elections, evictions and slow syncs are counted.
@@ -165,12 +162,11 @@ class Monitor:
         """Judge the services that may have changed, in small steps. Yield True to end a tick."""
         while True:
             while self._changed:
-                if not is_lane(name := self._changed.pop()):
-                    judgment = yield from self._states.judge(name)
-                    if judgment.reason:
-                        self.services.judgments[name] = judgment
-                    else:
-                        self.services.judgments.pop(name, None)
+                judgment = yield from self._states.judge(name := self._changed.pop())
+                if judgment.reason:
+                    self.services.judgments[name] = judgment
+                else:
+                    self.services.judgments.pop(name, None)
                 yield from repeat(False, _STEPS_PER_SERVICE)
             yield from repeat(True, _SCAN_PAUSE_TICKS)
 

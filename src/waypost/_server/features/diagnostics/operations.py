@@ -59,7 +59,7 @@ from waypost._server.runtime.chunking import (
     list_cooperatively,
     sorted_cooperatively,
 )
-from waypost.model import Query, Revision, is_lane, lane_name, namespace_of
+from waypost.model import Query, Revision, namespace_of
 
 _SILENT_MS: Final = 1_000
 """The time without contact after which a member is reported as "away".
@@ -108,7 +108,7 @@ def _may_inspect(service: str) -> bool:
 
 def _is_in(namespace: str, name: str) -> bool:
     """Return True if a name is that of a service in a namespace, or in any if it is empty."""
-    return not is_lane(name) and namespace in ("", namespace_of(name) or NO_NAMESPACE)
+    return namespace in ("", namespace_of(name) or NO_NAMESPACE)
 
 
 class Diagnostics:
@@ -141,7 +141,7 @@ class Diagnostics:
         registry.unfiltered.on_removal(self._matches, self._matches.pop)
 
     async def history(self, request: wire.Inspect) -> PastChanges:
-        """Return the changes to the requested service or lane, or else to a namespace."""
+        """Return the changes to the requested service, or else to a namespace."""
         self._require(request.service)
         catalog = self._node.catalog
         visible = self._registry.visible().catalog
@@ -273,15 +273,10 @@ class Diagnostics:
         return await list_cooperatively(ranked)
 
     async def states(self) -> list[ServiceHealth]:
-        """Return the states of the visible services, and of the lanes that have a fault."""
+        """Return the states of the visible services."""
         self._require("")
-        known, shows = set(self._known_names()), self._registry.visible().catalog.shows
-        names = known.union(filter(shows, self._states.candidates()))
-        return [
-            health
-            async for name in cooperatively(await sorted_cooperatively(names))
-            if (health := await self._health(name)).cause or name in known
-        ]
+        names = await sorted_cooperatively(self._known_names())
+        return [await self._health(name) async for name in cooperatively(names)]
 
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""
@@ -298,11 +293,6 @@ class Diagnostics:
             self._node.problems.of_service(service, with_private=may_inspect),
             may_inspect,
             await self._rollouts.versions(service),
-            {
-                lane: own.why
-                async for lane in cooperatively(health.lanes)
-                if (own := await self._health(lane_name(service, lane))).cause
-            },
             await self._protection_of(service),
         )
 
@@ -390,14 +380,12 @@ class Diagnostics:
     async def graph(self, namespace: str = "") -> Graph:
         """Return the dependencies on the services that the principal may inspect.
 
-        A dependency belongs to the namespaces of both its ends. Lanes are omitted.
+        A dependency belongs to the namespaces of both its ends.
         """
         counts, shows = Counter[tuple[str, str]](), self._registry.visible().catalog.shows
         shown_as = self._consumer_names()
         for report in await self._reports.gather("dependencies"):
             for each in report.dependencies:
-                if is_lane(each.consumer) or is_lane(each.service):
-                    continue
                 consumer = shown_as(each.consumer)
                 is_wanted = _is_in(namespace, each.service) or _is_in(namespace, consumer)
                 if is_wanted and _may_inspect(each.service):

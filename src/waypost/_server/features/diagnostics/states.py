@@ -102,15 +102,15 @@ class ServiceStates:
                 calls.forget(name, unpack(row).instance.id)
 
     def candidates(self) -> set[ServiceName]:
-        """Return the services and lanes that may get a problem without a change to the catalog."""
+        """Return the services that may get a problem without a change to the catalog."""
         return {*self._faults.candidates(), *self._missing.causes()}
 
     def judge(self, name: ServiceName) -> Steps[Judgment]:
-        """Return the state of a service or lane."""
+        """Return the state of a service."""
         instances, catalog = (yield from self._instances(name)), self._node.catalog
         declared = catalog.declarations.services.get(name)
         minimum = declared.min_instances if declared else None
-        health = replace(instances.health, min_instances=minimum, lanes=catalog.lanes(name))
+        health = replace(instances.health, min_instances=minimum)
         if (rule := catalog.routing(name)) is not None and rule.unmeasured:
             unmeasured = tuple(each for each in health.versions if each in rule.unmeasured)
             health = replace(health, unmeasured=unmeasured)

@@ -12,7 +12,7 @@ from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.registry.namespaces import service_in
 from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost.errors import Denied, Invalid
-from waypost.model import ServiceName, is_lane
+from waypost.model import ServiceName
 
 _CLIENT_LEFT: Final = 499
 """The status that nginx and Traefik log if the client has closed its connection."""
@@ -74,17 +74,15 @@ def _count(
 ) -> bool:
     """Count an attempt, and the call that it ends. Return False if its address is unknown."""
     count, latency_ms = attempt.count, attempt.latency_ms
-    is_marked = attempt.is_marked or is_lane(service)
     if not attempt.address:
-        if not is_marked:
-            tally.calls[service, "no_instance"] += count
+        tally.calls[service, "no_instance"] += count
         return True
     if (instance := index.find(attempt.address, period_ms)) is not None:
         latency_ns = None if latency_ms is None else round(latency_ms * 1e6)
-        tally.add(service, *instance, status, latency_ns, count, is_marked)
+        tally.add(service, *instance, status, latency_ns, count)
     is_impatient = status == CANCELED and latency_ms is not None and latency_ms < PATIENCE_S * 1000
     # A gateway may also have upstreams that are not services, and those raise no alerts.
-    if index and not (attempt.is_retried or is_impatient or is_marked):
+    if index and not (attempt.is_retried or is_impatient):
         tally.calls[service, "failed" if status in FAILURES else "answered"] += count
     return instance is not None
 

@@ -23,7 +23,7 @@ from waypost._server.features.traffic.store import ROWS_MAX, Unreported
 from waypost._server.registry.consumers import CALLED_S
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
-from waypost.model import ServiceName, is_lane
+from waypost.model import ServiceName
 
 _LATEST_S: Final = 2 * REPORT_S
 """The period whose calls always count. It covers two reports of each of an identity's processes."""
@@ -94,9 +94,7 @@ class CallHealth:
         self._limit = SharedLimit(ROWS_MAX)
 
     def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:
-        """Add the calls of a validated report. The calls to a lane do not count."""
-        if is_lane(service):
-            return
+        """Add the calls of a validated report."""
         caller = self._callers.get(service, {}).get(identity)
         if caller is None:
             if not self._limit.take(identity):
@@ -132,7 +130,7 @@ class CallHealth:
                 del self._callers[service]
                 self._known.discard(service)
         for service, (errors, served) in unreported.items():
-            if level_of(round(errors), served) == "failing" and not is_lane(service):
+            if level_of(round(errors), served) == "failing":
                 failing.setdefault(service, PROVIDERS)
             yield
         self.failing = dict(sorted(failing.items()))

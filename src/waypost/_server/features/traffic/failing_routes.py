@@ -20,7 +20,7 @@ from waypost._protocol.reports.traffic import InstanceCounts
 from waypost._server.features.traffic.store import ROWS_MAX, Reporter
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
-from waypost.model import InstanceId, ServiceName, is_lane
+from waypost.model import InstanceId, ServiceName
 
 ROUTES_MAX: Final = 10
 """The number of routes of a service, counted once for each version. More would not be read."""
@@ -118,7 +118,7 @@ class FailingRoutes:
         now_s: float,
     ) -> None:
         """Add the failed attempts of a validated report. ``rejected`` is the last such version."""
-        if reporter.source == "tcp" or (row.is_marked and not is_lane(name)):
+        if reporter.source == "tcp":
             return
         routes, is_provider = self.services.setdefault(name, {}), reporter.source == "provider"
         others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)

@@ -266,7 +266,7 @@ class InstanceCalls:
             hung = counts.overdue if now_s - service.long_call_s > RETAINED_S else 0
             if row.is_long_poll:  # The latency of a long poll says nothing about its instance.
                 counts = replace(counts, latency={})
-            if not row.id or row.is_marked or not (counts.requests or hung):
+            if not row.id or not (counts.requests or hung):
                 continue
             if row.id not in side.instances and self._limit.take(reporter.identity):
                 side.instances[row.id] = _Attempts(reporter.identity)

@@ -30,7 +30,7 @@ from waypost._server.features.traffic.store import (
 from waypost._server.features.traffic.sums import Sums, merge, total_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.model import ServiceName, is_lane
+from waypost.model import ServiceName
 
 EXPORTED_MAX: Final = 1_000
 """The maximum number of versions, times their sources, in the metrics. It bounds cardinality."""
@@ -160,7 +160,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
     unlisted, store = 0, traffic.store
     async for name, version, source, sums in cooperatively(store.own_counts()):
-        if is_lane(name) or not shows(name):
+        if not shows(name):
             continue
         if len(samples["requests"]) == EXPORTED_MAX:
             unlisted += 1
@@ -175,7 +175,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             for status, count in sums.by_status().items():
                 samples["statuses"].append((labels | {"status": status}, count))
     async for name in cooperatively(list(store.services)):
-        if is_lane(name) or not shows(name) or (summary := store.summary(name)) is None:
+        if not shows(name) or (summary := store.summary(name)) is None:
             continue
         if summary.unaccounted is not None:
             samples["unaccounted"].append(({"service": name}, summary.unaccounted))

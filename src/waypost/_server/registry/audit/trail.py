@@ -43,7 +43,6 @@ from waypost._protocol.native.commands import (
     Transact,
 )
 from waypost._protocol.native.declarations import (
-    DeclaredNamespace,
     DeclaredService,
     Entry,
     EntryChange,
@@ -380,7 +379,7 @@ def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict
     fields: dict[str, Any] = {"what": f"{change.action}-entry", "entry": key_text(change.key)}
     match entry:
         case DeclaredService(rollout=plan):
-            fields |= {"min_instances": entry.min_instances, "lanes": entry.lanes}
+            fields["min_instances"] = entry.min_instances
             if entry.mtls is not None:
                 fields["mtls"] = entry.mtls
             if entry.calls is not None:
@@ -388,8 +387,6 @@ def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict
             if plan is not None:
                 plan = msgspec.structs.replace(plan, check_url="", notify_url="")
                 fields |= {"rollout": msgspec.to_builtins(plan), "automatic": entry.automatic}
-        case DeclaredNamespace():
-            fields["lanes"] = entry.lanes
         case Grants():
             fields["grants"] = _granted(entry)
         case _:

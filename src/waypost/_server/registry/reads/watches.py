@@ -6,9 +6,6 @@ receives the latest change of each instance that it missed, or a snapshot if tha
 server therefore stores one revision per watcher instead of a queue. A long history is sent in
 several steps, each of which ends at the state of an earlier revision.
 
-A client's watch of all services omits the lanes that it does not name. Proxies, syncs and other
-sites use such watches, and would send ordinary calls to a lane.
-
 A drain waits until every watcher of the service has confirmed the drain's revision, including the
 watchers that begin meanwhile. A native client confirms only on request, so that other changes cost
 the node no read. The request follows the revision, so it waits while the watcher is lagging. A
@@ -40,7 +37,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
 from waypost._server.indexes import discard_from
 from waypost._server.runtime.chunking import Steps, at_once
-from waypost.model import Change, ServiceName, is_lane
+from waypost.model import Change, ServiceName
 
 ALL: Final = ""
 """The service name that selects all services in a watch."""
@@ -61,29 +58,8 @@ class ChangeBatch:
         self.changes = changes
         """The changes to instances. The list is empty if only routing rules changed."""
         self.rerouted = rerouted
-        """The services whose rules, lanes or call settings may have changed in the catalog."""
+        """The services whose rules or call settings may have changed in the catalog."""
         self.encoded: dict[str, Any] = {}
-        self._without_lanes: ChangeBatch | bool = False
-        """False until it is needed, and True if the batch has no lanes."""
-
-    def without_lanes(self, named: Collection[ServiceName]) -> "ChangeBatch":
-        """Return the batch without the changes in lanes, except for the named ones."""
-        if self._without_lanes is False:
-            shown = self._keeping(())
-            has_lanes = len(shown.changes) < len(self.changes) or any(map(is_lane, self.rerouted))
-            self._without_lanes = shown if has_lanes else True
-        if isinstance(self._without_lanes, bool):
-            return self
-        return self._keeping(named) if named else self._without_lanes
-
-    def _keeping(self, lanes: Collection[ServiceName]) -> "ChangeBatch":
-        changes = [
-            change
-            for change in self.changes
-            if not is_lane(name := change.record.instance.service) or name in lanes
-        ]
-        rerouted = [name for name in self.rerouted if not is_lane(name) or name in lanes]
-        return ChangeBatch(self.revision, changes, rerouted)
 
     @cached_property
     def anonymous(self) -> "ChangeBatch":
@@ -189,8 +165,6 @@ class Watcher:
         self.sent = batch.revision
         if not self.sees_by:
             batch = batch.anonymous
-        if self.service == ALL and self.is_active:
-            batch = batch.without_lanes(self.only)
         self.reader.send_changes(batch)
 
     def request_confirmation(self) -> None:
@@ -517,7 +491,7 @@ class Watches:
             self._send_snapshot(watcher)
             return
         if latest or _among(rerouted, service):
-            # The history omits changes of lanes and some changes of rules, so assume one.
+            # The history omits some changes of rules, so assume one.
             watcher.deliver(ChangeBatch(until, latest, rerouted if service == ALL else (service,)))
         else:
             watcher.sent = until
@@ -543,8 +517,6 @@ class Watches:
         if only := watcher.only if watcher.service == ALL else [watcher.service]:
             by_name = {name: by_name[name] for name in only if name in by_name}
         records = Records(list(by_name), [each.rows for each in by_name.values()])
-        if not only and self._catalog.services.lanes and watcher.is_active:
-            records = records.only(lambda name: not is_lane(name))
         watcher.reader.send_snapshot(watcher.sent, records)
 
     def _size(self, service: str) -> int:

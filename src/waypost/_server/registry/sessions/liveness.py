@@ -34,7 +34,7 @@ from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.sessions.sweeper import Sweeper
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
-from waypost.model import Attachment, SessionId, is_lane
+from waypost.model import Attachment, SessionId
 
 log = logging.getLogger("waypost.server")
 
@@ -91,7 +91,7 @@ class Liveness:
         self._sweeper, self._serving_since_ns = Sweeper(self._propose, hold_ms), clock()
         self.sessions = OwnedSessions(name, self._propose, self.report)
         self.expired = 0
-        """The number of instances that this node has evicted, without those in lanes."""
+        """The number of instances that this node has evicted."""
         owners = NodeSessions(self._owner_names, self._sessions_of, self._count_of, last_contact_ns)
         self._lost_nodes = LostNodes(name, owners, self._propose, self.report)
         self._was_cut_off = False
@@ -232,24 +232,15 @@ class Liveness:
         # Without a quorum, a client may have disconnected only because this node redirected it.
         if not self._is_cut_off() and (key := _key_of(command)) not in self._pending:
             self._pending.add(key)
-            listener = _Proposal(self, command, self._count_in_lanes(command))
-            self._writes.offer(encode_part([command]), listener, 0)
+            self._writes.offer(encode_part([command]), _Proposal(self, command), 0)
 
-    def _count_in_lanes(self, command: Command) -> int:
-        catalog = self._writes.catalog
-        if isinstance(command, Sweep):
-            return sum(is_lane(each[0]) for each in command.evictions)
-        if isinstance(command, Expire) and (session := catalog.sessions.find(command.session)):
-            return sum(is_lane(each.instance.service) for each in catalog.held(session))
-        return 0
-
-    def committed(self, command: Command, outcome: Outcome, in_lanes: int) -> None:
+    def committed(self, command: Command, outcome: Outcome) -> None:
         """Handle the successful commit of a command that this node proposed."""
         self._pending.discard(_key_of(command))
         if isinstance(command, Expire):
             self.sessions.expired(command.session, command.attachment)
         if isinstance(command, Expire | Sweep) and isinstance(outcome, int):
-            self.expired += max(0, outcome - in_lanes)
+            self.expired += outcome
 
     def failed(self, command: Command, error: WaypostError) -> None:
         """Handle a proposed command that was rejected or whose outcome is unknown."""
@@ -268,10 +259,9 @@ class _Proposal(NamedTuple):
 
     liveness: Liveness
     command: Command
-    in_lanes: int
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self.liveness.committed(self.command, outcomes[0], self.in_lanes)
+        self.liveness.committed(self.command, outcomes[0])
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         self.liveness.failed(self.command, error)

@@ -82,12 +82,6 @@ class MergedCatalog:
 
     # Delegated to the local catalog
 
-    def lanes(self, name: ServiceName) -> tuple[str, ...]:
-        return self._here().lanes(name)
-
-    def lane_names(self) -> list[ServiceName]:
-        return self._here().lane_names()
-
     @property
     def rules_revision(self) -> Revision:
         return self._here().rules_revision

@@ -200,13 +200,6 @@ class FilteredCatalog:
         self.require(name)
         return self._whole.call_settings(name)
 
-    def lanes(self, name: ServiceName) -> tuple[str, ...]:
-        self.require(name)
-        return self._whole.lanes(name)
-
-    def lane_names(self) -> list[ServiceName]:
-        return list(filter(self.allows, self._whole.lane_names()))
-
     def records(self, name: ServiceName) -> Iterator[Record]:
         self.require(name)
         return self._whole.records(name)

@@ -1,8 +1,7 @@
 """Look up instances by a property, such as their host, without scanning the catalog.
 
 The index is built on first use and then updated through a watch. Index entries can be stale, so
-each lookup verifies that the instance still has the property. Lanes are not indexed, because a
-client must name a lane to find its instances.
+each lookup verifies that the instance still has the property.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterator
@@ -15,7 +14,7 @@ from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost._server.runtime.scheduler import scheduler
-from waypost.model import InstanceKey, Record, is_lane
+from waypost.model import InstanceKey, Record
 
 _Key = TypeVar("_Key", bound=Hashable)
 _SPARE: Final = 1_024
@@ -104,7 +103,7 @@ class InstanceIndex(Generic[_Key]):
 
     def send_changes(self, batch: ChangeBatch) -> None:
         for change in batch.changes:
-            if change.kind != "down" and not is_lane(change.record.instance.service):
+            if change.kind != "down":
                 self._add(change.record)
         if self._added > 2 * self._reads.catalog.services.instance_count + _SPARE:
             self._begin_anew()

@@ -5,16 +5,12 @@ import { t } from "./words.js";
 /** The user, as `GET api/v1/session` describes them. login.js keeps the fields up to date. */
 export const session = { isDemo: false, name: "", grants: null };
 
-/** Returns the service and the lane in a name such as "orders~fix-42". The rule matches model/_names.py. */
-export const splitLane = (name) => name.match(/^(.+)~([a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)$/)?.slice(1) ?? [name, ""];
-
 const covers = (patterns, name) =>
   patterns.some((each) => each === name || (each.endsWith("*") && name.startsWith(each.slice(0, -1))));
 // These rules match _protocol/access/identities.py. A full name is "NAMESPACE/NAME", or "/NAME" without a namespace.
 const coversFull = (patterns, name) => covers(patterns.map((each) => each.replace(/^\*(?=\/)/, () => name.split("/")[0])), name);
 const fullService = (name) => (name.includes("/") ? name : `/${name}`);
-const coversService = (patterns, name) =>
-  [name, splitLane(name)[0]].some((each) => coversFull(patterns.map(fullService), fullService(each)));
+const coversService = (patterns, name) => coversFull(patterns.map(fullService), fullService(name));
 const coversKey = ({ keys, namespace }, key) =>
   coversFull(keys.map((each) => (each.startsWith("*/") ? each : `${namespace}/${each}`)), `${keyNamespace()}/${key}`);
 const isAdmin = () => !session.grants || session.grants.admin;
@@ -24,10 +20,7 @@ export const may = {
   /** Change the split and the rollout of a service. */
   operate: (service) => isAdmin() || coversService(session.grants.operate, service),
   /** Drain, deregister, reweight or disable the instances of a service. */
-  change: (service) =>
-    may.operate(service) ||
-    coversService(session.grants.register, service) ||
-    (splitLane(service)[1] !== "" && coversService(session.grants.lanes, service)),
+  change: (service) => may.operate(service) || coversService(session.grants.register, service),
   /** See the cluster, the identities and the audit log. */
   viewAll: () => isAdmin() || session.grants.viewer,
   readKeys: () => may.writeKeys() || session.grants.keys_read.length > 0,

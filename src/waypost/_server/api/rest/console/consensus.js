@@ -283,7 +283,7 @@ async function writeCard(write, { members, quorum, durable }) {
       ? `${change.instance.id} → ${stateWord(change.event)}`
       : t("no instance changed", "未改动任何实例");
   const percent = (ms) => `${(95 * ms) / Math.max(committed_ms ?? 0, ...Object.values(disks), 0.01)}%`;
-  const lane = (name) => {
+  const nodeRow = (name) => {
     if (!Object.hasOwn(disks, name)) return h("div.bad", t(`Node ${name} did not acknowledge the write`, `${name} 未确认`));
     const isLate = disks[name] > committed_ms;
     return [
@@ -322,7 +322,7 @@ async function writeCard(write, { members, quorum, durable }) {
       ),
       h("strong", what),
     ),
-    h("div", order.slice(0, quorum).map(lane), verdict, order.slice(quorum).map(lane)),
+    h("div", order.slice(0, quorum).map(nodeRow), verdict, order.slice(quorum).map(nodeRow)),
   );
 }
 

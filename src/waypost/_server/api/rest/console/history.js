@@ -2,7 +2,7 @@
 
 import { get, namespace, NO_NAMESPACE } from "./api.js";
 import { h } from "./dom.js";
-import { addressOf, badge, cursorPager, field, instanceLink, paged, reasonOf, serviceLink, stateBadge, table, time } from "./parts.js";
+import { addressOf, badge, cursorPager, field, instanceLink, paged, reasonOf, serviceLink, table, time } from "./parts.js";
 import { phaseOf, splitText, witnessTexts } from "./split.js";
 import { stateWord, t } from "./words.js";
 
@@ -75,7 +75,7 @@ export function changeTable(changes, showsService = true) {
     return [
       time(change.time_ms),
       [showsService && [serviceLink(instance.service), " / "], instanceLink(instance)],
-      [stateBadge(change.event, instance.service), reasons(change, older?.instance ?? instance)],
+      [badge(change.event), reasons(change, older?.instance ?? instance)],
       h("span.soft", who),
     ];
   };

@@ -4,7 +4,7 @@ import { get, inPath, may, place, send } from "./api.js";
 import { h } from "./dom.js";
 import { coverageText } from "./figures.js";
 import { pageOfChanges } from "./history.js";
-import { addressOf, badge, button, card, confirm, reasonOf, serviceLink, stateBadge, stateOf, table } from "./parts.js";
+import { addressOf, badge, button, card, confirm, reasonOf, serviceLink, stateOf, table } from "./parts.js";
 import { statusCard, trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
@@ -34,7 +34,7 @@ export async function show({ service, id, before }) {
   const figures = traffic.instances.find((each) => each.id === id && each.version === instance.version)?.current;
   return [
     heading,
-    h("p", stateBadge(stateOf(instance), service), reasonOf(instance)),
+    h("p", badge(stateOf(instance)), reasonOf(instance)),
     may.change(service) && h("div.row", actions(instance, `api/v1/${path}`)),
     h("div.tiles", trafficTiles(figures)),
     figures && h("small", coverageText(figures)),

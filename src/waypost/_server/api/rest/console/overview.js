@@ -112,16 +112,12 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
 ];
 
 function serviceRow(health, { failures, splits }) {
-  const { service, pickable, instances, traffic, lanes } = health;
+  const { service, pickable, instances, traffic } = health;
   const own = (byService) => Object.hasOwn(byService, service) && byService[service];
   const noFigures = t("no reports", "没有上报");
   const countTone = toneOf({ ...health, traffic: null });
   return [
-    [
-      h(`span.dot.${serviceTone(health)}`),
-      h("a", { href: link("service", { service }), title: service }, service),
-      lanes.length > 0 && [" ", laneCount(lanes.length)],
-    ],
+    [h(`span.dot.${serviceTone(health)}`), h("a", { href: link("service", { service }), title: service }, service)],
     h(
       `span.${countTone === "good" ? "" : countTone}`,
       { title: t("usable instances / all instances", "可用实例 / 全部实例") },
@@ -133,8 +129,6 @@ function serviceRow(health, { failures, splits }) {
     [causeNote(health), errorNote(health), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
   ];
 }
-
-const laneCount = (count) => h("span.badge.lane", t(count > 1 ? `${count} lanes` : "1 lane", `${count} 条泳道`));
 
 function versionList({ versions, unmeasured }) {
   const counts = Object.entries(versions).sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));

@@ -1,6 +1,6 @@
 // UI components shared by several views.
 
-import { amendPlace, link, place, refresh, splitLane } from "./api.js";
+import { amendPlace, link, place, refresh } from "./api.js";
 import { h, update } from "./dom.js";
 import { hasSuccesses, trafficTone } from "./figures.js";
 import { stateWord, t, timeText } from "./words.js";
@@ -9,8 +9,6 @@ export const PAGE_SIZE = 50;
 
 export const card = (title, ...children) => h("section", h("h2", title), children);
 export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} ${stateWord(state)}`.trim());
-/** Like `badge`, for the state of an instance. It has no color in a lane, where a failure harms no user. */
-export const stateBadge = (state, service) => (splitLane(service)[1] ? h("span.badge.lane", stateWord(state)) : badge(state));
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
 /** Describes the silence of a registered instance, and the reason for its health. */
 export function reasonOf({ silence, heard_ms, why }) {
@@ -48,7 +46,7 @@ export function causeText({ state, cause, pickable, min_instances: minimum }) {
 export const serviceTone = (health) =>
   toneOf(health) === "good" && !hasSuccesses(health.traffic) ? "soft.unmeasured" : toneOf(health);
 export const addressOf = ({ host, port }) => (host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
-export const serviceLink = (name) => h("a", { href: link("service", { service: splitLane(name)[0] }) }, name);
+export const serviceLink = (name) => h("a", { href: link("service", { service: name }) }, name);
 export const instanceLink = ({ service, id }) => h("a.id", { href: link("instance", { service, id }), title: id }, id);
 export const button = (text, onclick, kind = "") => h(`button.${kind}`, { type: "button", onclick }, text);
 export const time = (ms) => h("time", timeText(ms));

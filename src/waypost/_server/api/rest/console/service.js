@@ -1,4 +1,4 @@
-// The service page, which shows the traffic, the split and rollout, the instances, the lanes and the history.
+// The service page, which shows the traffic, the split and rollout, the instances and the history.
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
@@ -16,7 +16,6 @@ import {
   paged,
   problemList,
   reasonOf,
-  stateBadge,
   stateOf,
   table,
   tile,
@@ -75,7 +74,6 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
     routeCard(traffic.routes),
     statusCard(traffic),
     instanceCard(filtered || now, at ? [] : traffic.instances, versionTone),
-    now.lanes.length > 0 && laneCard(now.lanes, new Map(Object.entries(now.details.lane_faults))),
     rollout && consumers,
     card(t("History", "历史"), changes),
   ];
@@ -134,43 +132,6 @@ function explanation({ health, crashed_id }) {
   const text = health.pickable && (health.cause || health.faulty.length) ? t(health.why, `${causeText(health)}。${health.why}`) : causeText(health);
   const last = crashed_id && [" ", instanceLink({ service: health.service, id: crashed_id })];
   return text && h(`p.verdict.${toneOf(health)}`, badge(health.state), text, last);
-}
-
-function laneCard(lanes, faults) {
-  const [listed, pager] = paged(lanes, "lanes", 10);
-  const line = (each) =>
-    h(
-      "div",
-      instanceLink(each),
-      " ",
-      stateBadge(stateOf(each), each.service),
-      h("span.soft", [addressOf(each), each.version, reasonOf(each)].filter(Boolean).join(" · ")),
-    );
-  const row = ({ lane, count, instances }) => {
-    const more = count - instances.length;
-    return [
-      h("strong", lane),
-      h("code", `baggage: waypost-lane=${lane}`),
-      [
-        instances.map(line),
-        more > 0 && h("small", t(`and ${more} more`, `另有 ${more} 个`)),
-        faults.has(lane) && h("p.warn", faults.get(lane)),
-      ],
-    ];
-  };
-  return h(
-    "section.lanes",
-    h("h2", `${t("Lanes", "泳道")} (${lanes.length})`),
-    h(
-      "small",
-      t(
-        "An instance in a lane receives only the calls with its header. It does not count toward the figures above.",
-        "泳道中的实例只接收带有对应请求头的调用，不计入上方的数据。",
-      ),
-    ),
-    table([t("Lane", "泳道"), t("Header", "请求头"), t("Instances", "实例")], listed.map(row)),
-    pager,
-  );
 }
 
 function healthTile(health, traffic) {

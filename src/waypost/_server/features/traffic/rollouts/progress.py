@@ -105,7 +105,7 @@ class Progress:
         if not (is_provider or self._is_witness(identity)):
             self._has_ignored_reports = True
             return
-        rows = [row for row in rows if row.version not in rejected and not row.is_marked]
+        rows = [row for row in rows if row.version not in rejected]
         samples = self._sampler.take(rows, self._fleet, self._decided_ms, is_provider=is_provider)
         for each in samples:
             (self._new if each.is_new else self._old).add(each.counts, source)
