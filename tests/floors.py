@@ -51,7 +51,6 @@ TEST_TOOLS = (
 )
 NEEDS_FRAMEWORKS = (
     "tests/system/integrations/test_asgi_hook.py",
-    "tests/system/integrations/test_lanes.py",
     "tests/system/proxy/test_browser.py",
 )
 """These tests import web frameworks or Playwright, which would upgrade the packages under test."""

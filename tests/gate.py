@@ -54,9 +54,6 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "interop/libraries/test_clients_under_run.py": (),
     "system/integrations/test_call_settings.py": (),
     "system/integrations/test_scenarios.py": ("test_all_adapters_follow_the_rule",),
-    "system/integrations/test_lanes.py": (
-        "test_hook_registers_in_its_lane_and_marks_each_request[uwsgi]",
-    ),
     "system/cli/test_run_token.py": (
         "test_descendant_logs_in_without_a_token_in_its_environment[orphan]",
         "test_gunicorn_worker_of_another_user_logs_in[False]",

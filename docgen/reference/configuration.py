@@ -10,7 +10,6 @@ from waypost._cli.serve.config import FILE
 from waypost._client.settings.variables import (
     ACCESS_LOG_VARIABLE,
     HOST_VARIABLE,
-    LANE_VARIABLE,
     NAMESPACE_VARIABLE,
     NO_PATCH_VARIABLE,
     OVERRIDE_VARIABLE,
@@ -43,10 +42,6 @@ VARIABLES = {
     NO_PATCH_VARIABLE: (
         "",
         "The libraries that Waypost must not patch, separated by commas, or `all`.",
-    ),
-    LANE_VARIABLE: (
-        "",
-        "The [lane](../how-to/lanes.md) of this process's instances and calls.",
     ),
     ZONE_VARIABLE: (
         "",

@@ -46,7 +46,7 @@ PAGES = {
     "calling": Page(
         "Calling services",
         "Load balancing, retries and tracing for HTTP and gRPC clients.",
-        "Balancer lane current_lane explain CallReport AttemptReport CallRequest",
+        "Balancer explain CallReport AttemptReport CallRequest",
         "httpx httpx2 requests urllib3 aiohttp grpc grpc.aio otel",
     ),
     "simple": Page(

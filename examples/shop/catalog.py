@@ -4,7 +4,6 @@ from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import Http404, HttpRequest, JsonResponse
 from django.urls import path
-from release import VERSION
 
 PRODUCTS = {
     1: {"name": "Green tea", "cents": 450},
@@ -16,10 +15,7 @@ PRODUCTS = {
 def product(_request: HttpRequest, product_id: int) -> JsonResponse:
     if product_id not in PRODUCTS:
         raise Http404
-    found = PRODUCTS[product_id]
-    if VERSION == "half-price":  # This is a change to try in a lane.
-        found = found | {"cents": found["cents"] // 2}
-    return JsonResponse(found)
+    return JsonResponse(PRODUCTS[product_id])
 
 
 urlpatterns = [path("products/<int:product_id>", product)]

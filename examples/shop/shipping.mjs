@@ -7,9 +7,7 @@ const FREE_FROM_CENTS = 5000;
 
 async function quote(request) {
   const order = new URL(request.url, "http://shipping").searchParams;
-  const { baggage } = request.headers;
   const response = await fetch(`${process.env.CATALOG_URL}/products/${Number(order.get("product"))}`, {
-    headers: baggage ? { baggage } : {}, // This header keeps a marked request in its lane.
     signal: AbortSignal.timeout(5000),
   });
   if (!response.ok) throw new Error(`The catalog responded with ${response.status}.`);

@@ -1,1 +1,1 @@
-"""The helpers that the tests of all lanes share."""
+"""The helpers that all kinds of tests share."""

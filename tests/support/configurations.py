@@ -8,7 +8,7 @@ from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.app import Server
 from waypost._server.catalog.state import Applied
@@ -80,10 +80,7 @@ def _calls() -> Any:
 
 
 def _services(**fixed: Any) -> Any:
-    lanes = st.booleans()
-    return _struct(
-        DeclaredService, fixed, min_instances=st.integers(0, 100_000), lanes=lanes, calls=_calls()
-    )
+    return _struct(DeclaredService, fixed, min_instances=st.integers(0, 100_000), calls=_calls())
 
 
 def _grants(*more: str) -> Any:
@@ -95,7 +92,7 @@ def _grants(*more: str) -> Any:
         {"resolve": st.just(("*",))},
         namespace=_NAMESPACES,
         viewer=st.booleans(),
-        **dict.fromkeys(("register", "operate", "lanes"), services),
+        **dict.fromkeys(("register", "operate"), services),
         **dict.fromkeys(("keys", "keys_read", "agent", "nomad"), _some(_TEXTS.filter(_is_plain))),
     )
 
@@ -131,7 +128,6 @@ CONFIGURATIONS: st.SearchStrategy[Apply] = st.builds(
         ),
         max_size=4,
     ),
-    namespaces=st.dictionaries(_NAMESPACES, _struct(DeclaredNamespace, lanes=st.booleans())),
     identities=st.dictionaries(
         st.sampled_from(["orders", "Ci.job", "anyone"]), _grants().map(validate_grants)
     ),

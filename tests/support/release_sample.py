@@ -17,7 +17,7 @@ from waypost._client.admin import read_backup
 from waypost._protocol.access.identities import OPERATOR, Grants, sha256_of
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import commands as c
-from waypost._protocol.native.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.engine.member_engine import MemberEngine
@@ -58,7 +58,7 @@ def _commands(part: str) -> list[c.Command]:
         c.Register(instance("gone", 4, f"{part}-crashed")),
         c.Override(f"{part}-crashed", "gone", c.OperatorValues(weight=2)),
         c.Deregister(f"{part}-crashed", "gone", crash="exit code 1"),
-        c.Apply(part, {part: declared}, {part: DeclaredNamespace(lanes=True)}),
+        c.Apply(part, {part: declared}),
         c.SetRouting(part, RoutingRule({"1": 90, "2": 10})),
         c.SetRouting(f"{part}-canary", RoutingRule(rollout=rollout, rejected=("0",)), cas=0),
         c.OpenLockSession(part, part, part, 0, "release", 0),

@@ -31,7 +31,6 @@ from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredNamespace
 from waypost._server.config import HTTPS_PORT
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import Denied, Rejected, Unauthenticated, WaypostError
@@ -43,7 +42,7 @@ _NEEDS: Final = {
     "shop": Grants((), ("orders",)),
 }
 """The grants that each application uses."""
-_WITH_JWT, _IN_LANE, _POLLING = "pay", "web", "shop"
+_WITH_JWT, _POLLING = "pay", "shop"
 _GRANTS: Final[dict[str, Callable[[Grants], Grants]]] = {
     "exact grants": lambda needs: needs,
     "an unused grant": lambda needs: replace(needs, keys=("unused/",)),
@@ -53,7 +52,7 @@ _GRANTS: Final[dict[str, Callable[[Grants], Grants]]] = {
     "another namespace": lambda needs: replace(needs, namespace="staging"),
 }
 _ACTIONS: Final = {
-    "apply": (6, (*_GRANTS, "rename", "rename", "prune", "lanes", "subject")),
+    "apply": (6, (*_GRANTS, "rename", "rename", "prune", "subject")),
     "allow": (2, tuple(_GRANTS)),
     "rotate": (4, ("0 s", "8 s", "8 s", "3600 s")),
     "rotate often": (1, ("3600 s",)),
@@ -107,7 +106,6 @@ class Access:
     fingerprints: list[str]
     entries: dict[str, Entry] = field(default_factory=dict)
     subject: str = _WITH_JWT
-    has_lanes: bool = True
 
     def permits(self, app: str) -> bool:
         if (entry := self.entries.get(app)) is None:
@@ -117,7 +115,6 @@ class Access:
             not grants.namespace
             and grants.register in (needs.register, ("*/*",))
             and grants.resolve in (needs.resolve, ("*/*",))
-            and (app != _IN_LANE or self.has_lanes)
             and (app != _WITH_JWT or self.subject != "nobody")
         )
 
@@ -174,8 +171,7 @@ class Client(Program):
         await asyncio.start_server(lambda _, writer: writer.close(), self.ip, 9000)
         server = f"{self.token}@{addresses}#{self.fingerprint}"
         async with waypost.connect(server, cache_dir=None) as registry:
-            name = needs.register[0] + "~dev" * (self.app == _IN_LANE)
-            registration = await registry.register(name, host=self.ip, port=9000)
+            registration = await registry.register(needs.register[0], host=self.ip, port=9000)
             yield works
 
 
@@ -248,8 +244,6 @@ class Operator:
                 after.entries[step.app] = Entry(entry.name + "x", entry.grants)
             case "prune":
                 del after.entries[step.app]
-            case "lanes":
-                after.has_lanes = not after.has_lanes
             case "subject":
                 after.subject = (_WITH_JWT, "p*", "nobody")[step.node]
             case _:
@@ -265,7 +259,6 @@ class Operator:
         entries = after.entries.items()
         files = Apply(
             "git",
-            namespaces={"team": DeclaredNamespace(lanes=True)} if after.has_lanes else {},
             identities={each.name: each.grants for app, each in entries if app != _WITH_JWT},
             trust={each.name: self._rule(after) for app, each in entries if app == _WITH_JWT},
             prunes=True,
@@ -327,7 +320,7 @@ class Operator:
         if not self._access.permits(app):
             after = deepcopy(self._access)
             after.entries.setdefault(app, Entry(app, Grants())).grants = _NEEDS[app]
-            after.subject, after.has_lanes = _WITH_JWT, True
+            after.subject = _WITH_JWT
             await self._apply(after)
         if app != _WITH_JWT and not self._access.entries[app].tokens:
             await self._rotate(app, 0)

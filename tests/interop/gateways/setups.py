@@ -41,7 +41,7 @@ class Upstream(ThreadingHTTPServer):
     """An instance that responds with its version."""
 
     def __init__(self, host: str, port: int, version: str) -> None:
-        self.delay_s, self.fails_every, self.has_seen_mark = 0.0, 0, False
+        self.delay_s, self.fails_every = 0.0, 0
         upstream, numbers = self, itertools.count(1)
 
         class Handler(BaseHTTPRequestHandler):
@@ -60,7 +60,6 @@ class Upstream(ThreadingHTTPServer):
                     self.close_connection = True
                     return
                 time.sleep(upstream.delay_s)
-                upstream.has_seen_mark |= "baggage" in self.headers
                 has_failed = upstream.fails_every and next(numbers) % upstream.fails_every == 0
                 self.close_connection |= self.path == "/broken"
                 self.send_response(500 if has_failed else 200)
@@ -101,12 +100,7 @@ class Setup:
         self.cluster.run("register", name, "--id", instance_id, *where, "--ttl", "0")
         return upstream
 
-    def enable_lanes(self) -> None:
-        """Let "orders" have lanes."""
-        (file := self.directory / "waypost.toml").write_text("[services.orders]\nlanes = true\n")
-        self.cluster.run("apply", str(file))
-
-    def start_envoy(self, *, keeps_marks: bool = False) -> None:
+    def start_envoy(self) -> None:
         """Start Envoy with one name for all nodes."""
         replacements = {
             "port_value: 8080": f"port_value: {self.port}",
@@ -115,16 +109,12 @@ class Setup:
             "TOKEN": self.edge.partition("@")[0],
         }
         config = file_of("envoy.yml", {**replacements})
-        if keeps_marks:
-            config = re.sub(r" *early_header_mutation_extensions:\n(.*\n){4}", "", config)
         (self.directory / "envoy.yml").write_text(config)
         self.start(
             envoy_program(), "-c", "envoy.yml", "--concurrency", "1", "--disable-hot-restart"
         )
 
-    def start_traefik(
-        self, *, uses_agent: bool = False, has_parent: bool = False, keeps_marks: bool = False
-    ) -> None:
+    def start_traefik(self, *, uses_agent: bool = False) -> None:
         """Start Traefik with one name for all nodes, or with an agent."""
         endpoint = f"https://{NAME}:{self.cluster.https_port}"
         if uses_agent:
@@ -139,29 +129,20 @@ class Setup:
         )
         if uses_agent:
             config = re.sub(r"    (headers|tls):\n.*\n", "", config)
-        routes = file_of("routes.yml", {"      service: orders@http\n": ""} if has_parent else {})
-        if has_parent:
-            config = config.replace("service=orders", "service=orders&parent=orders@file")
-        if keeps_marks:
-            config += "  fields: {headers: {names: {Baggage: keep}}}\n"
-            routes = file_of("lane-routes.yml", {})
         (self.directory / "traefik.yml").write_text(config)
-        (self.directory / "routes.yml").write_text(routes)
+        (self.directory / "routes.yml").write_text(file_of("routes.yml", {}))
         self.start(from_conda("traefik", TRAEFIK), "--configfile", "traefik.yml")
 
-    def start_nginx(self, *, keeps_marks: bool = False) -> None:
+    def start_nginx(self) -> None:
         """Start nginx and the guide's proxy."""
         port = free_port()
         self._start_command("waypost proxy", PAGE.replace(":9000", f":{port}"))
         config = file_of("orders.conf", {":8080": f":{self.port}", ":9000": f":{port}"})
-        if keeps_marks:
-            config = config.replace('proxy_set_header baggage "";', "")
         self._start_nginx(f"access_log off; {config}")
 
     def start_direct_nginx(self, *instances: Upstream) -> None:
-        """Start an nginx that connects to the instances, and writes the guide's log with marks."""
-        marks = '{"baggage":"$http_baggage","msec"'
-        log = file_of("log.conf", {"/var/log/nginx/waypost.log": "access.log", '{"msec"': marks})
+        """Start an nginx that connects to the instances, and writes the guide's log."""
+        log = file_of("log.conf", {"/var/log/nginx/waypost.log": "access.log"})
         servers = "".join(
             f"server {each.server_address[0]}:{each.server_port} max_fails=0;" for each in instances
         )

@@ -1,19 +1,15 @@
 """Real gateways follow splits and judge rollouts, on three secured nodes."""
 
 import json
-import sys
-from collections import Counter
 
 import httpx2
 import pytest
 
-from tests.interop.gateways.setups import Setup, file_of
-from tests.support.processes import Process
+from tests.interop.gateways.setups import Setup
 from tests.support.waiting import poll_until
 from waypost._cli.report.formats import LogParser
 
 pytestmark = pytest.mark.timeout(400)
-MARK = "waypost-lane=fix-4"
 
 
 def start(setup: Setup, gateway: str) -> None:
@@ -22,7 +18,7 @@ def start(setup: Setup, gateway: str) -> None:
     elif gateway == "envoy":
         setup.start_envoy()
     else:
-        setup.start_traefik(uses_agent="agent" in gateway, has_parent="parent" in gateway)
+        setup.start_traefik(uses_agent="agent" in gateway)
 
 
 @pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent", "nginx"])
@@ -43,84 +39,6 @@ def test_gateway_follows_a_split_and_survives_the_loss_of_any_node(
         cluster.run("split", "orders", f"{version}=100", f"{other}=0")
         setup.wait_for_only(version, timeout_s=10)
         node.start()
-
-
-@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-parent", "nginx"])
-def test_outside_request_cannot_reach_a_lane(setup: Setup, gateway: str) -> None:
-    setup.enable_lanes()
-    ordinary, _ = setup.add("a", "1"), setup.add("b", "lane", "orders~fix-4")
-    start(setup, gateway)
-
-    assert setup.get("/", 30, baggage=MARK, Baggage=f"a=1,{MARK}") == "1"
-    assert not ordinary.has_seen_mark
-
-
-@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent", "nginx"])
-def test_inside_request_reaches_its_lane_while_it_exists(setup: Setup, gateway: str) -> None:
-    setup.enable_lanes()
-    setup.add("a", "1")
-    if gateway == "envoy":
-        setup.start_envoy(keeps_marks=True)
-    elif gateway == "nginx":
-        setup.start_nginx(keeps_marks=True)
-    else:
-        setup.start_traefik(uses_agent="agent" in gateway, has_parent=True, keeps_marks=True)
-    seen = set[str]()
-
-    def reaches(expected: str) -> None:
-        def has_reached() -> bool:
-            seen.add(result := setup.get("/", 30, baggage=MARK))
-            assert setup.get() == "1"
-            return result == expected
-
-        poll_until(has_reached, lambda: f"{expected} responds: {seen} {setup.gateway}")
-
-    setup.add("b", "lane", "orders~fix-4")
-    reaches("lane")
-    assert setup.get("/", 30, baggage="a=1", Baggage="b=2 , waypost-lane = FIX-4;p,c=3") == "lane"
-    assert {setup.get("/", 30, baggage=each) for each in (f"{MARK}2", f"x-{MARK}")} == {"1"}
-    setup.cluster.run("deregister", "orders~fix-4", "b")
-    reaches("1")
-    assert seen == {"1", "lane"}
-
-
-EDGE = """
-import fastapi, waypost
-
-app = fastapi.FastAPI()
-app.get("/")(lambda: waypost.current_lane() or "none")
-app = waypost.asgi.registered(app, "edge")
-public_app = without_baggage(app)
-"""
-
-
-@pytest.mark.parametrize(("app", "lane"), [("app", '"fix-4"'), ("public_app", '"none"')])
-def test_python_gateway_removes_the_mark(setup: Setup, app: str, lane: str) -> None:
-    (setup.directory / "edge.py").write_text(file_of("edge.py", {}) + EDGE)
-    env = setup.cluster.cli.env | {"WAYPOST": setup.cluster.allow("web", "--register", "edge")}
-    command = [sys.executable, "-m", "uvicorn", f"edge:{app}", "--port", str(setup.port)]
-
-    with Process(command, cwd=setup.directory, env=env) as server:
-        server.expect(lambda: setup.get() == '"none"', "it responds")
-        assert setup.get("/", 30, baggage="a=1", Baggage=MARK) == lane
-
-
-@pytest.mark.parametrize("gateway", ["traefik", "nginx"])
-def test_marked_request_is_recognized_in_the_log(setup: Setup, gateway: str) -> None:
-    instance = setup.add("a", "1")
-    if gateway == "nginx":
-        setup.start_direct_nginx(instance)
-    else:
-        setup.start_traefik(has_parent=True, keeps_marks=True)
-    log = setup.directory / "access.log"
-
-    setup.get("/", 30, baggage=MARK)
-
-    poll_until(lambda: log.read_bytes().endswith(b"\n") and MARK in log.read_text(), "it is logged")
-    attempts = [
-        each for line in log.read_bytes().splitlines() for each in LogParser().parse(line)[1]
-    ]
-    assert Counter((each.service, each.is_marked) for each in attempts)["orders", True] == 1
 
 
 def test_traefik_leaves_a_hung_node_and_starts_in_an_outage_through_an_agent(setup: Setup) -> None:

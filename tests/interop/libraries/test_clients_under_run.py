@@ -8,8 +8,8 @@ import pytest
 
 import waypost
 from tests.support.grpc_replicas import grpc_replicas
-from tests.support.lanes import Staging, staging_registry
 from tests.support.replicas import replicas
+from tests.support.staging import Staging, staging_registry
 
 CALLS = {
     "urllib.request": "print(urllib.request.urlopen(URL).read())",

@@ -78,14 +78,14 @@ def test_required_evidence_without_a_reporting_caller_gets_a_warning(
 def test_diff_predicts_apply_and_a_second_run_writes_nothing(site: Site) -> None:
     writes = record_writes(site.server)
     site.apply(ORDERS)
-    changed = ORDERS.replace("5m", "90s") + "[namespaces.staging]\nlanes = true"
+    changed = ORDERS.replace("5m", "90s") + "[services.cart]\nmin_instances = 2"
 
     shown = site.send("diff", changed)
     assert (shown.code, shown.out.splitlines()[:-1]) == (
         5,
         [
-            "+ [namespaces.staging]",
-            "+     lanes = true",
+            "+ [services.cart]",
+            "+     min_instances = 2",
             "~ [services.orders]",
             '-     rollout.hold = "5m"',
             '+     rollout.hold = "1m30s"',
@@ -176,7 +176,7 @@ def test_team_applies_and_sees_only_its_own_services(site: Site) -> None:
     site.apply(TEAMS + "[services.billing]", file="admin")
     site.apply(ORDERS, by="shop")
 
-    for foreign in "[services.billing]", "[identities.shop]\nadmin = true", "[namespaces.staging]":
+    for foreign in "[services.billing]", "[identities.shop]\nadmin = true":
         for action in "diff", "apply":
             denied = site.send(action, f"[services.cart]\n{foreign}", by="shop")
             assert denied.code == 4
@@ -388,7 +388,7 @@ def test_named_source_is_the_same_at_every_path(site: Site) -> None:
     site.apply('source = "ads"\n[services.c]', "--prune", file="laptop")
     assert site.send("diff", site.run("export").out, "--prune").code == 0
 
-    site.apply(exported.replace("[services.b]", "lanes = true"), "--prune", file="ci")
+    site.apply(exported.replace("[services.b]", "min_instances = 2"), "--prune", file="ci")
 
     assert site.names() == ["a", "c"]
 

@@ -107,13 +107,12 @@ def test_gunicorn_that_gives_up_has_crashed(cli: Cli, admin: str, tmp_path: Path
 
 def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path: Path) -> None:
     (path := tmp_path / "shop.toml").write_text(
-        "source = 'shop'\n[services.orders]\nmin_instances = 3\nlanes = true\n[services.mail]\n"
+        "source = 'shop'\n[services.orders]\nmin_instances = 3\n[services.mail]\n"
     )
     permanent = "--port", "1", "--host", "127.0.0.1", "--ttl", "0", "--version", "1"
     for arguments in (
         ("apply", str(path)),
         ("register", "orders", "--id", "o1", *permanent),
-        ("register", "orders~fix-42", *permanent),
         ("register", "orders", "--id", "o2", *permanent[:-1], "2"),
         ("split", "orders", "1=100", "2=0"),
     ):
@@ -124,12 +123,11 @@ def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path
     full, limited = describe(cli, admin, "orders"), describe(cli, reader, "orders")
     assert (full["state"], full["declared"]["source"]) == ("degraded", "shop")
     assert [each["id"] for each in full["instances"]] == ["o1", "o2"]
-    assert [*full["lanes"]] == ["fix-42"]
     assert full["hidden"] == {}
     assert [*limited["hidden"]] == ["checks", "callers", "routes", "actors"]
     assert [each["kind"] for each in limited["problems"]] == ["ServiceDegraded"]
     screen = cli.show("describe", "orders", server=reader).out
-    for text in "minimum is 3", "source: shop", "fix-42, 1 of 1", "may not see the checks", "o1":
+    for text in "minimum is 3", "source: shop", "may not see the checks", "o1":
         assert text in screen
     assert "The split gives it 0%." in screen
     assert "Did you mean 'orders'?" in cli.run("rollout", "status", "order", server=admin).err

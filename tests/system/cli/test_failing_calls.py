@@ -81,7 +81,7 @@ def test_option_logs_proxied_calls_and_calls_by_name(
             assert (call["service"], call["path"], call["status"]) == ("shop", path, "200")
             assert call["attempts"] == [{"instance": "shop-1", "version": "2", "outcome": "200"}]
         else:
-            form = rf"20\S+Z shop GET {path} 200 [\d.]+ms lane=- attempts=shop-1@2:200"
+            form = rf"20\S+Z shop GET {path} 200 [\d.]+ms attempts=shop-1@2:200"
             assert re.fullmatch(form, line)
 
 

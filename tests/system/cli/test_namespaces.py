@@ -48,23 +48,6 @@ def test_namespace_qualifies_names_and_filters_lists(cli: Cli, admin: str) -> No
     assert cli.run("resolve", "ratings", "--namespace", "", server=admin).code == 64
 
 
-def test_lanes_are_listed_by_namespace_and_grants(cli: Cli, admin: str) -> None:
-    (file := cli.directory / "ratings.toml").write_text("[services.ratings]\nlanes = true\n")
-    for namespace in "staging", "prod":
-        assert cli.run("apply", str(file), "--namespace", namespace, server=admin).code == 0
-        name = f"{namespace}/ratings"
-        assert cli.spawn("register", name, "--lane", "a", *PERMANENT, server=admin).code == 0
-    staging = cli.run("allow", "bob", "--namespace", "staging", "--json", server=admin)
-
-    lists = [
-        cli.run("list", "lanes", "--namespace", "staging", server=admin),
-        cli.run("list", "lanes", "--namespace", "/", server=staging.json["waypost"]),
-    ]
-
-    lane = {"lane": "a", "service": "staging/ratings", "instances": 1, "pickable": 1}
-    assert [each.json["lanes"] for each in lists] == [[lane], [lane]]
-
-
 def test_apply_uses_the_namespace_of_the_identity(cli: Cli, admin: str) -> None:
     grants = "--namespace", "staging", "--operate", "*", "--json"
     team = cli.run("allow", "team", *grants, server=admin).json["waypost"].replace("/staging", "")
@@ -89,7 +72,7 @@ def test_whoami_shows_a_login(cli: Cli, admin: str) -> None:
     file.write_text(signed(sub="k8s:staging"))
     added = cli.run(
         *("trust", "add", "pods", "--issuer", RULE.issuer, "--audience", "waypost"),
-        *("--subject", "k8s:{name}", "--namespace", "{name}", "--lanes", "*"),
+        *("--subject", "k8s:{name}", "--namespace", "{name}", "--register", "*"),
         *("--jwks-file", str(keys), "--data-dir", str(cli.directory / "data")),
     )
     server = added.json["waypost"].replace("FILE", str(file))
@@ -98,7 +81,7 @@ def test_whoami_shows_a_login(cli: Cli, admin: str) -> None:
 
     assert (facts["identity"], facts["login"]) == ("staging@pods", "jwt")
     assert (facts["namespace"], facts["namespace_source"]) == ("staging", "identity")
-    assert facts["grants"]["lanes"] == facts["grants"]["resolve"] == ["staging/*"]
+    assert facts["grants"]["register"] == facts["grants"]["resolve"] == ["staging/*"]
     assert facts["expires_in_ms"] > 0
     assert "staging (from the identity)" in cli.show("whoami", server=server).out
     assert "do everything" in cli.show("whoami", server=admin).out

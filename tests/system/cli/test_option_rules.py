@@ -25,13 +25,13 @@ serve: --config --name --host --port --http-port --insecure --cluster --join
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
 register: --port --host --id --weight --tag --meta --version --ttl
-    --check --check-interval --check-timeout --zone --lane --ready-port
+    --check --check-interval --check-timeout --zone --ready-port
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
-    --stop-signal --check --check-interval --load-from --lane --ready-port --no-patch
+    --stop-signal --check --check-interval --load-from --ready-port --no-patch
     --mtls --mtls-port --open --check-timeout --zone --upstream --allow-host --upstream-ca
     --access-log --file
 proxy: --access-log --host --name --allow-host --upstream-ca
-resolve: --one --health --lane --tag --zone --meta --version
+resolve: --one --health --tag --zone --meta --version
 list services: --site
 status: --details
 history: --id --since --limit
@@ -45,14 +45,14 @@ ready: --version --instance --timeout
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 ui: --port
-allow: --calls --no-register --add --anyway --lanes --namespace
+allow: --calls --no-register --add --anyway --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
     --expires --replace --token-file --output --token-only
 rotate: --anyway --old --token-file --output --token-only
 revoke: --yes
 trust add: --issuer --audience --claim --subject --lowercase-name --register --resolve --operate
     --keys --keys-read --agent --nomad --lifetime --jwks-url --jwks-file --issuer-ca-file
-    --issuer-token-file --anyway --replace --lanes --namespace --calls
+    --issuer-token-file --anyway --replace --namespace --calls
 secure: --enforce --back --anyway
 mtls: --enforce --back --anyway
 audit: --since --seen --compare

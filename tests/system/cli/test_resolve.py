@@ -1,14 +1,10 @@
 """Tests for ``waypost resolve``."""
 
-import asyncio
 import json
 
 import waypost
-from tests.support.nodes import running_server
 from tests.support.processes import Cli, NodeProcess
 from waypost._client.blocking import BlockingRegistry
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredService
 
 
 def register(registry: BlockingRegistry, service: str, *ids: str, **more: object) -> None:
@@ -41,23 +37,6 @@ def test_resolve_prints_json_with_freshness_to_a_pipe(
     assert (first["host"], first["port"], first["weight"]) == ("127.1.0.1", 8001, 2)
     assert (first["zone"], first["tags"], first["meta"]) == ("a", ["x"], {"k": "v"})
     assert (first["health"], first["suspect"]) == ("passing", False)
-
-
-async def test_lane_falls_back_only_if_it_has_no_instance(cli: Cli) -> None:
-    async with running_server() as node:
-        await node.registry.write([Apply("git", {"web": DeclaredService(lanes=True)})])
-        await node.register("web~fix", "in-lane")
-
-        async def found(lane: str) -> list[str]:
-            arguments = "resolve", "web", "--lane", lane
-            result = await asyncio.to_thread(cli.run, *arguments, server=node.native_address)
-            assert ("Did you mean 'fix'?" in result.err) == (lane == "fixx")
-            return [each["id"] for each in result.json["instances"]]
-
-        assert await found("fix") == ["in-lane"]
-        await node.register("web", "ordinary")
-        await node.register("web~broken", "unhealthy", health="critical")
-        assert (await found("fixx"), await found("broken")) == (["ordinary"], [])
 
 
 def test_resolve_prints_a_table_on_a_terminal(

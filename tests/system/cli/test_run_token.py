@@ -9,8 +9,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.support.lanes import Staging, staging_registry
 from tests.support.ports import free_port
+from tests.support.staging import Staging, staging_registry
 from tests.support.waiting import TIMEOUT_S, poll_until
 
 PROGRAM = """

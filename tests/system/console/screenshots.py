@@ -28,16 +28,14 @@ DOCS_VIEWS = ("service?service=orders", "overview", "dependencies", "cluster")
 DOCS_SIZE = {"width": 1400, "height": 765}
 
 
-async def declare(cluster: ClusterProcesses, http: httpx2.AsyncClient) -> None:
-    """Declare a service, and register an instance in one of its lanes."""
+async def declare(cluster: ClusterProcesses) -> None:
+    """Declare a service with a minimum of instances."""
     with tempfile.TemporaryDirectory() as directory:
         config = Path(directory, "waypost.toml")
-        config.write_text("source = 'shop'\n[services.orders]\nmin_instances = 4\nlanes = true\n")
+        config.write_text("source = 'shop'\n[services.orders]\nmin_instances = 4\n")
         options = "--server", cluster.nodes["a"].address
         result = await asyncio.to_thread(run_process, [*WAYPOST, "apply", str(config), *options])
         assert result.code == 0, result
-    body = {"host": "127.0.0.1", "port": 8000, "ttl": 0}
-    (await http.put("services/orders~fix-42/instances/laptop", json=body)).raise_for_status()
 
 
 async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
@@ -106,7 +104,7 @@ async def run(cluster: ClusterProcesses, options: argparse.Namespace) -> None:
         await cluster.leader()
         shop = Shop(cluster.addresses, stack)
         await shop.open(shop_of(options.services))
-        await declare(cluster, http)
+        await declare(cluster)
         await deploy(shop, http, options.seconds)
         if options.docs:
             await asyncio.to_thread(photograph_for_docs, url, options.folder)

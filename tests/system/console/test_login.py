@@ -247,44 +247,35 @@ def test_ui_command_logs_in_with_a_data_directory(
         page.goto("about:blank")  # The console would otherwise poll the stopped proxy.
 
 
-def test_namespaces_lanes_and_declared_services(
-    cluster: Secured, page: Page, tmp_path: Path
-) -> None:
+def test_namespaces_and_declared_services(cluster: Secured, page: Page, tmp_path: Path) -> None:
     config, url = tmp_path / "waypost.toml", cluster.url("a")
     config.write_text(
-        "source = 'shop-repo'\n[namespaces.staging]\nlanes = true\n"
+        "source = 'shop-repo'\n"
         '[services."staging/ratings"]\nmin_instances = 2\n'
         "rollout = { steps = [10, 100], automatic = true }\n"
         "calls.deadline = '1500ms'\n"
         '[services."staging/mail"]\n[services."prod/ratings"]\n'
     )
     cluster.run("apply", str(config))
-    for path, health in (
-        ("ratings/instances/r-1", "passing"),
-        ("ratings~fix/instances/l-1", "critical"),
-    ):
-        httpx2.put(
-            f"{url}api/v1/services/staging/{path}",
-            json={"host": "127.0.0.2", "port": 1, "ttl": 0, "health": health},
-            headers=cluster.bearer,
-            verify=False,
-            timeout=TIMEOUT_S,
-        ).raise_for_status()
+    httpx2.put(
+        f"{url}api/v1/services/staging/ratings/instances/r-1",
+        json={"host": "127.0.0.2", "port": 1, "ttl": 0},
+        headers=cluster.bearer,
+        verify=False,
+        timeout=TIMEOUT_S,
+    ).raise_for_status()
     log_in(page, url, cluster.allow("dev", "--namespace", "staging", "--viewer"))
     main, rows = page.locator("main"), page.locator(".services tbody tr")
     menu = page.get_by_label("Namespace")
 
     expect(rows).to_have_text(
-        [re.compile("staging/mail.*down"), re.compile("staging/ratings 1 lane.*degraded")]
+        [re.compile("staging/mail.*down"), re.compile("staging/ratings.*degraded")]
     )
-    expect(main).not_to_contain_text("l-1")
     assert faults_of(page) == []
     page.locator(".services").get_by_role("link", name="staging/ratings").click()
     expect(page.locator(".declaration")).to_contain_text(re.compile("shop-repo.*2.*automatic.*10%"))
     expect(main.get_by_text('deadline = "1.5s"')).to_have_count(2)  # The history has it too.
     expect(main).to_contain_text("Below its minimum of 2")
-    expect(page.locator(".lanes")).to_contain_text(re.compile("waypost-lane=fix.*l-1 critical"))
-    expect(main.locator(".critical")).to_have_count(0)
     assert faults_of(page) == []
 
     menu.select_option("prod")

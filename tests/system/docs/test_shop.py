@@ -9,15 +9,12 @@ import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from uuid import uuid4
 
-import httpx
 import pytest
 
 from tests.support.downloads import installed
 from tests.support.paths import ROOT
 from tests.support.processes import Cli, Process
-from tests.support.waiting import poll_until
 
 # The shop starts eight programs.
 pytestmark = [pytest.mark.prove, pytest.mark.timeout(300)]
@@ -65,18 +62,3 @@ def test_shop_serves_orders(shop: Process, cli: Cli) -> None:
     assert re.findall(r"Orders: [1-9]\d* placed, (\d+) failed", shop.err)[-1] == "0"
     assert "Receipt for order" in (cli.directory / "examples/shop/.run/receipts.txt").read_text()
     assert cli.run("export").out.count('mtls = "enforced"') == 4
-
-
-def test_shipping_fee_follows_the_prices_of_a_lane(shop: Process, cli: Cli) -> None:
-    [front] = (e for e in shop.wait_for_event("ready")["replicas"] if e["name"] == "storefront")
-
-    def price_of_two_teapots(**headers: str) -> int:
-        url, order = f"http://{front['address']}/orders/{uuid4()}", {"product": 2, "quantity": 2}
-        return int(httpx.put(url, json=order, headers=headers, timeout=30).json()["cents"])
-
-    with _start_from_readme(cli, "--lane sale"):
-        poll_until(
-            lambda: price_of_two_teapots(baggage="waypost-lane=sale") == 2900 + 490,
-            "the halved price is too low for free shipping",
-        )
-        assert price_of_two_teapots() == 5800

@@ -14,9 +14,6 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.traffic import Counts
 
 
@@ -214,27 +211,18 @@ async def test_caller_that_gives_up_counts_as_a_timeout(
     assert len(group.requests) == 1
 
 
-async def test_lane_and_tag_select_instances(
-    client: httpx2.AsyncClient, server: LocalServer
-) -> None:
+async def test_tag_selects_instances(client: httpx2.AsyncClient, server: LocalServer) -> None:
     address = str(server.native_address)
     async with replicas() as group, waypost.connect(address) as registry:
-        files = Apply("test", {"orders": DeclaredService(lanes=True)})
-        await server.features.configuration.handle(ConfigurationRequest("apply", files))
-        ordinary, primary, in_lane = group.ports
-        await registry.register("orders", port=ordinary)
+        untagged, primary, *_ = group.ports
+        await registry.register("orders", port=untagged)
         await registry.register("orders", port=primary, tags=["primary"])
-        await registry.register("orders", port=in_lane, lane="fix")
         balancer = waypost.Balancer(address)
-        async with (
-            proxy_url(balancer) as url,
-            proxy_url(balancer, "tcp://primary.orders.service.waypost") as tagged,
-        ):
+        async with proxy_url(balancer, "tcp://primary.orders.service.waypost") as tagged:
             for _ in range(10):
-                await client.get(url, headers={"baggage": "waypost-lane=fix"})
                 await client.get(tagged, headers={"Connection": "close"})
 
-    assert group.requests == [in_lane, primary] * 10
+    assert group.requests == [primary] * 10
 
 
 async def test_stop_lets_a_response_finish(client: httpx2.AsyncClient) -> None:

@@ -411,7 +411,7 @@ NATIVE: dict[int, list[object]] = {
         (action, Apply("odd", services, prunes=True, identities=identities, takes_over=True))
         for action in ("diff", "apply", "export")
         for services, identities in (
-            ({"odd": DeclaredService(min_instances=100_000, lanes=True)}, {}),
+            ({"odd": DeclaredService(min_instances=100_000)}, {}),
             ({"odd": DeclaredService(variables={TEXT: TEXT}, origin=TEXT)}, {}),
             ({"orders": DeclaredService(automatic=True)}, {}),
             ({}, {"odd": Grants(admin=True)}),
@@ -502,7 +502,7 @@ XDS: dict[str, tuple[str, ...]] = dict.fromkeys(
     ("StreamAggregatedResources", "DeltaAggregatedResources"), IN_ORDER
 )
 """The resource types that are requested with ``XDS_NAMES``, and then rejected, in each method."""
-_CLUSTERS = ["orders", "orders~" + TEXT, "orders~a", *XDS_NAMES]
+_CLUSTERS = ["orders", "orders" + TEXT, *XDS_NAMES]
 XDS_REPORTS: dict[str, list[bytes]] = {
     reports.ACCESS_LOGS: [
         reports.access_logs(

@@ -322,7 +322,7 @@ def test_rotation_with_an_overlap_keeps_the_certificate(mesh: Mesh, orders: Serv
     assert call_with(before, orders).endswith(b"secret")
 
 
-@pytest.mark.parametrize("serves", ["victim", "orders", "victim~lane", ""])
+@pytest.mark.parametrize("serves", ["victim", "orders", "staging/victim", ""])
 def test_caller_accepts_only_the_certificate_of_the_service(mesh: Mesh, serves: str) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_chain(context, *forged(secret_of(mesh).services_key, "orders", "1", serves=serves))

@@ -39,8 +39,8 @@ FOUND_BY_THE_SCHEMA = {
     "Write a duration",
     "services.a.automatic = true": "services.a.automatic: The key is unknown. Move it to "
     "[services.a.rollout].",
-    "services.a.rollout.lanes = true": "services.a.rollout.lanes: The key is unknown. Move it to "
-    "[services.a].",
+    "services.a.rollout.min_instances = 2": "services.a.rollout.min_instances: The key is unknown. "
+    "Move it to [services.a].",
     "services.a.rollout.steps = [1, 101]": "services.a.rollout.steps: ",
     "services.a.rollout.stepz = []": "services.a.rollout.stepz: The key is unknown. Did you mean",
     'services.a.rollout.on_failure = "no"': "services.a.rollout.on_failure: ",
@@ -68,7 +68,6 @@ FOUND_BY_THE_COMMAND = {
     'jobs.a = {command = "a", upstreams.B = 80}': "jobs.a.upstreams.B: A port alone leads nowhere.",
     'jobs.a.command = "a"\nservices.a.run.command = "a"': "jobs.a: The entry is already declared",
     "[services.a": "The file is not valid TOML.",
-    'services."a~lane" = {}': 'services."a~lane": The name includes a lane.',
     "services.a = {}\nservices.A = {}": "services.A: The entry is already declared in",
     "services.a.rollout.steps = [50, 10]": "services.a.rollout.steps: ",
     "services.a.rollout.max_slowdown = nan": "services.a.rollout.max_slowdown: ",
@@ -80,7 +79,6 @@ FOUND_BY_THE_COMMAND = {
     'services.a.calls.idempotent = ["post /x"]': "services.a.calls.idempotent: The pattern",
     'services.a.calls.idempotent = ["/search"]': "services.a.calls.idempotent: The pattern",
     'services.a.calls.idempotent = ["POST /x?q=*"]': "services.a.calls.idempotent: The pattern",
-    'namespaces."a b" = {}': 'namespaces."a b": ',
     'identities.a = { register = ["a"], resolve = [""] }': "identities.a.resolve: ",
     "identities.anyone.admin = true": "identities.anyone.admin: ",
     "identities.operator = {}": "identities.operator: The name",

@@ -15,6 +15,7 @@ from tests.support.nodes import running_server
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from waypost._client.registry import Registry
+from waypost._protocol.native.commands import SetMutualTls
 from waypost.errors import (
     Invalid,
     NoInstance,
@@ -343,11 +344,12 @@ async def test_every_operation_rejects_an_invalid_name(address: str) -> None:
 
 
 async def test_refused_instance_is_not_logged_as_formerly_registered(
-    address: str, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with connected(address) as registry:
-        with pytest.raises(waypost.WaypostError, match="does not allow lanes"):
-            await registry.register("without-lanes", port=1, lane="fix")
+    async with running_server() as server, connected(server.native_address) as registry:
+        await server.registry.write([SetMutualTls("orders", True)])
+        with pytest.raises(waypost.WaypostError, match="enforces mutual TLS"):
+            await registry.register("orders", port=1)
 
     assert "is not registered. The service" in caplog.text
 

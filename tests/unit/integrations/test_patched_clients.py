@@ -88,12 +88,12 @@ async def client(name: str, ca: str = "", timeout: float = TIMEOUT_S) -> AsyncIt
 async def test_call_is_balanced_and_its_connections_close(name: str) -> None:
     async with orders("503") as group:
         async with client(name) as call:
-            with waypost.explain() as reports, waypost.lane("alice"):
+            with waypost.explain() as reports:
                 head = (await call("GET", "http://Orders.waypost:81/a?b")).text
 
         assert head.startswith("get /a?b ")
         assert "host: orders.waypost:81" in head
-        assert head.count("waypost-service: orders@") == head.count("alice") == 1
+        assert head.count("waypost-service: orders@") == 1
         assert (len(reports), set(group.requests)) == (1, set(group.ports))
         await wait_until(lambda: not group.connections, "the connections are closed")
 

@@ -181,25 +181,24 @@ def test_wsgi_latency_ends_with_the_first_write(provider: Provider) -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "headers", "marked"),
+    ("path", "headers", "requests"),
     [
-        ("/", {"user-agent": "curl/8"}, [False]),
-        ("/", {"baggage": "waypost-lane=a"}, [True]),
+        ("/", {"user-agent": "curl/8"}, [1]),
         ("/healthz", {}, []),
         ("/", {"user-agent": "kube-probe/1.33"}, []),
-        ("/", {"waypost-probe": "1", "baggage": "waypost-lane=a"}, []),
+        ("/", {"waypost-probe": "1"}, []),
     ],
 )
-async def test_probes_are_omitted_and_marked_calls_are_counted_apart(
-    provider: Provider, path: str, headers: dict[str, str], marked: list[bool]
+async def test_probes_are_omitted(
+    provider: Provider, path: str, headers: dict[str, str], requests: list[int]
 ) -> None:
     raw = [(name.encode(), value.encode()) for name, value in headers.items()]
     await provider.run_asgi([START, BODY], path=path, headers=raw)
-    assert [row.is_marked for row in provider.rows()] == marked
+    assert [row.counts.requests for row in provider.rows()] == requests
 
     environ = {"HTTP_" + name.upper().replace("-", "_"): value for name, value in headers.items()}
     provider.run_wsgi([b"a"], PATH_INFO=path, **environ)
-    assert [row.is_marked for row in provider.rows()] == marked
+    assert [row.counts.requests for row in provider.rows()] == requests
 
 
 async def test_latencies_do_not_pile_up_between_reports(provider: Provider) -> None:
@@ -303,11 +302,11 @@ async def test_grpc_server_reports_its_calls(
     ):
         get, watch = channel.unary_unary("/t.T/Get"), channel.unary_stream("/t.T/Watch")
         await channel.unary_unary("/grpc.health.v1.Health/Get")(b"")
-        await channel.unary_unary("/t.Generic/Get")(b"", metadata=[("baggage", "waypost-lane=a")])
+        await channel.unary_unary("/t.Generic/Get")(b"")
         for request in (b"", b"raise", b"missing"):
             await get(request).code()
         await wait_until(lambda: reports.total().requests >= 4, "the calls are reported")
-        assert {(row.version, row.is_marked) for row in reports.rows} == {("7", False), ("7", True)}
+        assert {row.version for row in reports.rows} == {"7"}
         counts = await reports.take()
         assert (counts.requests, counts.errors, sum(counts.latency.values())) == (4, 1, 3)
         assert counts.statuses == {"exception": 1, "NOT_FOUND": 1}

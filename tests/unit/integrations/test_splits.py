@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
@@ -77,7 +77,7 @@ async def open_client(name: str, stack: AsyncExitStack, **options: Any) -> Any:
 
 @asynccontextmanager
 async def orders(
-    name: str, registry: waypost.Registry, lanes: Sequence[str] = (), **options: Any
+    name: str, registry: waypost.Registry, **options: Any
 ) -> AsyncIterator[tuple[Send, list[str]]]:
     """Start the instances in ``IDS``. Yield a client, and the faults of the next attempts."""
     async with AsyncExitStack() as stack:
@@ -87,10 +87,8 @@ async def orders(
         else:
             servers = await stack.enter_async_context(replicas(count=len(IDS)))
             ports, reached, faults = servers.ports, servers.requests, servers.faults
-        for id_, port, lane in zip(IDS, ports, lanes or [""] * len(IDS), strict=True):
-            await registry.register(
-                "orders", host="127.0.0.1", port=port, id=id_, version=id_[:-2], lane=lane
-            )
+        for id_, port in zip(IDS, ports, strict=True):
+            await registry.register("orders", host="127.0.0.1", port=port, id=id_, version=id_[:-2])
         call = await open_client(name, stack, **options)
 
         async def send(headers: dict[str, str] | None = None) -> list[str]:

@@ -90,7 +90,6 @@ def test_mistyped_connection_string_is_in_no_local_variable(
         lambda text: waypost.aiohttp.registered(None, "", registry=text),
         lambda text: waypost.gunicorn.registered("", registry=text),
         lambda text: waypost.celery.registered(None, "", registry=text),
-        lambda text: waypost.celery.sends_to(None, "", registry=text),
         lambda text: waypost.grpc.serve(None, "", port=1, registry=text),
         lambda text: waypost.grpc.aio.serve(None, "", port=1, registry=text).send(None),
     ],

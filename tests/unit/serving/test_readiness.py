@@ -15,12 +15,8 @@ from tests.support.ports import free_port
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.readiness import REASONS, ReadyState
 from waypost._protocol.routing.rollouts import RolloutAction, RolloutRequest
-from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 from waypost._serving import lifecycle, owner, ready_port
 from waypost._serving.hook import Hook
 from waypost._serving.workers import SoleWorker
@@ -190,16 +186,9 @@ async def test_replica_that_stops_during_a_handover_deregisters(
         assert not node.node.catalog.service("orders")
 
 
-@pytest.mark.parametrize(("grant", "lane"), [("register", None), ("lanes", "fix")])
-async def test_grant_to_register_is_enough(
-    secured: LocalServer, grant: str, lane: str | None
-) -> None:
-    grants = {"register": (), "resolve": (), grant: ("shop/orders",)}
-    lanes = Apply("test", {"shop/orders": DeclaredService(lanes=True)})
-    with using_principal(OperatorPrincipal(secured.node.writes)):
-        await secured.features.configuration.handle(ConfigurationRequest("apply", lanes))
-    token = await allow(secured, "orders", namespace="shop", **grants)
-    async with hooked_server(connection_string_for(secured, token), lane=lane) as server:
+async def test_grant_to_register_is_enough(secured: LocalServer) -> None:
+    token = await allow(secured, "orders", namespace="shop", register=("shop/orders",), resolve=())
+    async with hooked_server(connection_string_for(secured, token)) as server:
         await wait_until(server.is_ready, "the server is ready")
 
 

@@ -162,7 +162,7 @@ def test_grpc_divides_keys_by_the_split(node: Node, client: Caller) -> None:
     node.register("orders", "c", version="a")
     rows = node.collect_rows()
     node.split({"a": 75, "b": 25})
-    declare(node, policy="affinity", key="header:Baggage")
+    declare(node, policy="affinity", key="header:Session")
     poll_until(lambda: len(client.call(60, "user=0")) == 1, client.log)
 
     sessions = Counter(tuple(client.call(2, f"user={n}")) for n in range(1_000))

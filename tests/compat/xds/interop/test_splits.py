@@ -46,12 +46,12 @@ class Load:
 
 
 @contextmanager
-def under_load(caller: Caller, *baggage: str) -> Iterator[Load]:
+def under_load(caller: Caller) -> Iterator[Load]:
     load, is_over = Load(), threading.Event()
 
     def call() -> None:
         while not is_over.is_set():
-            counts = caller.call(40, *baggage)
+            counts = caller.call(40)
             load.total.update(counts)
             load.batches.append(set(counts))
 

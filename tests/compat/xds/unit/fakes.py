@@ -3,7 +3,7 @@
 from collections import deque
 
 from waypost._compat.xds.delta import DeltaRequest, DeltaStream
-from waypost._compat.xds.names import is_canonical, lane_of, name_of, service_of
+from waypost._compat.xds.names import Variant, is_canonical, name_of, service_of, variant_of
 from waypost._compat.xds.resources import CDS, EDS, FULL_STATE_KINDS, LDS, RDS, Kind, Resource
 from waypost._compat.xds.sotw import SotwRequest, SotwStream
 from waypost._compat.xds.stream import Response
@@ -18,7 +18,8 @@ class FakeResources:
         self.services = dict.fromkeys(services, 1)
         self.size = 1
         self.namespace = ""
-        self.lanes: list[str] = []
+        self.variants: list[Variant] = []
+        """The further clusters of each service, to which its routes refer."""
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         service = service_of(name)
@@ -26,7 +27,7 @@ class FakeResources:
             return None
         version = f"v{self.services.get(service, 0)}" if kind == EDS else "only"
         if kind == RDS:
-            version += "".join(self.lanes)
+            version += "".join(self.variants)
         return Resource(name, version, b"x" * self.size)
 
     def awaits_site(self, name: str) -> bool:
@@ -34,10 +35,10 @@ class FakeResources:
 
     def lists(self, name: str) -> bool:
         is_known = is_canonical(name) and service_of(name) in self.services
-        return is_known and lane_of(name) in ("", *self.lanes)
+        return is_known and variant_of(name) in ("", *self.variants)
 
     def further_clusters(self, service: str) -> list[str]:
-        return [name_of(service, each) for each in self.lanes if service in self.services]
+        return [name_of(service, each) for each in self.variants if service in self.services]
 
     def names(self) -> list[str]:
         return [name_of(service) for service in self.services]

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
         ("orders", "orders"),
         ("orders:8080", "orders"),
         ("orders:h2", "orders"),
-        ("orders~fix-42:grpc", "orders"),
+        ("orders:grpc", "orders"),
         ("Orders", "orders"),
         ("orders.service.team-a.ns", "team-a/orders"),
         ("team-a/orders", "team-a/orders"),
@@ -26,7 +26,7 @@ def test_resource_name_maps_to_its_service(requested: str, service: str) -> None
 
 @pytest.mark.parametrize(
     "requested",
-    ["", "*", "orders:http", "xdstp://a/b/c", "or\nders", "orders~a~b"],
+    ["", "*", "orders:http", "xdstp://a/b/c", "or\nders"],
 )
 def test_invalid_resource_name_maps_to_no_service(requested: str) -> None:
     assert service_of(requested) == ""

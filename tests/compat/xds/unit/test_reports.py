@@ -229,21 +229,6 @@ async def test_attempts_that_reached_no_known_instance_are_ignored(node: Node) -
     assert not report.services
 
 
-async def test_marked_attempts_are_set_apart_and_are_no_calls(node: Node) -> None:
-    marked: dict[str, Any] = {"route_name": "waypost:orders:marked"}
-    unrouted = [
-        entry(CALL, 503, "no_healthy_upstream", cluster="", route_name=f"waypost:{name}")
-        for name in ("orders:marked", "orders:h2:marked", "orders~a")
-    ]
-
-    logged = await node.log(entry(ATTEMPT, 500, **marked), entry(CALL, 500, **marked), *unrouted)
-    await node.send(LOAD_REPORTS, load_report({"orders~a": [locality("1", 0, 1)]}, dropped=1))
-
-    for report, name in ((logged, "orders"), (node.reports.pop(), "orders~a")):
-        assert [row.is_marked for row in report.services[name]] == [True]
-        assert not report.calls
-
-
 async def test_load_report_is_counted_by_version_while_the_stream_is_open(node: Node) -> None:
     stream = node.open(LOAD_REPORTS)
     localities = [locality("1", 9), locality("2", 3, 2), locality("2", 1, site="east")]
@@ -401,7 +386,7 @@ def test_resources_ask_for_load_reports_and_name_the_cluster_in_each_route() -> 
 
     assert cluster_pb2.Cluster.FromString(cluster).lrs_server.HasField("self")
     (host,) = route_pb2.RouteConfiguration.FromString(routes).virtual_hosts
-    names = {route.name.removesuffix(":marked") for route in host.routes}
+    names = {route.name for route in host.routes}
     assert names == {"waypost:orders", "waypost:orders:h2"}
 
 

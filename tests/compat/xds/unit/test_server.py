@@ -182,7 +182,6 @@ def test_cached_names_per_service_are_bounded() -> None:
                 call_settings=lambda _: NO_CALL_SETTINGS,
                 routing=lambda _: None,
                 service=lambda _: records,
-                lanes=lambda _: (),
             ),
         )
     )

@@ -12,7 +12,7 @@ from tests.compat.xds.unit.records import record
 from tests.support.nodes import running_server
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.endpoints import localities_of
-from waypost._compat.xds.names import version_in
+from waypost._compat.xds.names import HTTP2, version_in
 from waypost._compat.xds.resources import (
     CDS,
     EDS,
@@ -86,8 +86,8 @@ def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
     client.request(RDS, "orders")
     client.settle()
 
-    for lanes in (["2"], ["3"], []):
-        resources.lanes = lanes
+    for variants in ([HTTP2], []):
+        resources.variants = variants
         client.change("orders", 1)
         client.push()
         while client.responses:
@@ -95,7 +95,7 @@ def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
             assert len(client.responses) == 1
             client.receive()
             routed = client.have[RDS]["orders"].removeprefix("only")
-            assert not routed or f"orders~{routed}" in client.have[CDS]
+            assert not routed or f"orders:{routed}" in client.have[CDS]
             client.serve()
         assert set(client.have[CDS]) == {"orders", *resources.further_clusters("orders")}
-        assert client.have[RDS]["orders"] == "only" + "".join(lanes)
+        assert client.have[RDS]["orders"] == "only" + "".join(variants)

@@ -9,7 +9,7 @@ import java.util.concurrent.TimeUnit;
 /**
  * An ordinary Java gRPC client that contains no Waypost-specific code.
  *
- * <p>Each input line is a number of calls to make, and a "|" before each of their baggage headers.
+ * <p>Each input line is a number of calls to make, and a "|" before each of their session headers.
  * The program prints the provider that served each call.
  */
 public class GrpcClient {
@@ -48,13 +48,13 @@ public class GrpcClient {
       var words = lines.nextLine().split("\\|");
       var metadata = new Metadata();
       for (int at = 1; at < words.length; at++) {
-        metadata.put(Metadata.Key.of("baggage", Metadata.ASCII_STRING_MARSHALLER), words[at]);
+        metadata.put(Metadata.Key.of("session", Metadata.ASCII_STRING_MARSHALLER), words[at]);
       }
-      var marked =
+      var withHeaders =
           ClientInterceptors.intercept(channel, MetadataUtils.newAttachHeadersInterceptor(metadata));
       var counts = new HashMap<String, Integer>();
       for (int calls = Integer.parseInt(words[0]); calls > 0; calls--) {
-        counts.merge(call(marked), 1, Integer::sum);
+        counts.merge(call(withHeaders), 1, Integer::sum);
       }
       System.out.println(new Gson().toJson(counts));
     }

@@ -1,5 +1,5 @@
 // An ordinary Go gRPC client that contains no Waypost-specific code.
-// Each input line is a number of calls to make, and a "|" before each of their baggage headers.
+// Each input line is a number of calls to make, and a "|" before each of their session headers.
 // The program prints the provider that served each call.
 package main
 
@@ -29,11 +29,11 @@ func (textCodec) Unmarshal(data []byte, value any) error {
 	return nil
 }
 
-func call(channel *grpc.ClientConn, baggage []string) string {
+func call(channel *grpc.ClientConn, sessions []string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	for _, value := range baggage {
-		ctx = metadata.AppendToOutgoingContext(ctx, "baggage", value)
+	for _, value := range sessions {
+		ctx = metadata.AppendToOutgoingContext(ctx, "session", value)
 	}
 	var provider string
 	err := channel.Invoke(ctx, "/test.Echo/Who", "", &provider, grpc.ForceCodec(textCodec{}))

@@ -1,6 +1,6 @@
 """An ordinary Python gRPC client that contains no Waypost-specific code.
 
-Each input line is a number of calls to make, and a "|" before each of their baggage headers. The
+Each input line is a number of calls to make, and a "|" before each of their session headers. The
 program prints the provider that served each call.
 """
 
@@ -15,8 +15,8 @@ def main() -> None:
         method = channel.unary_unary("/test.Echo/Who")
         for line in sys.stdin:
             counts: dict[str, int] = {}
-            count, *baggage = line.strip().split("|")
-            metadata = [("baggage", value) for value in baggage]
+            count, *sessions = line.strip().split("|")
+            metadata = [("session", value) for value in sessions]
             for _ in range(int(count)):
                 try:
                     response = method(b"", timeout=5, metadata=metadata).decode()

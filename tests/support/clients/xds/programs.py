@@ -44,7 +44,7 @@ class Caller(Protocol):
         traceback: TracebackType | None,
     ) -> None: ...
 
-    def call(self, count: int, *baggage: str) -> CallCounts: ...
+    def call(self, count: int, *sessions: str) -> CallCounts: ...
 
     def log(self) -> str: ...
 
@@ -72,12 +72,12 @@ class GrpcClient(Program):
         script = 'mount --bind "$0" /etc/hosts; exec "$@"'
         self._command = ["unshare", "--mount", "sh", "-ec", script, str(file), *self._command]
 
-    def call(self, count: int, *baggage: str) -> CallCounts:
-        """Make ``count`` calls in sequence, with a header for each item of ``baggage``."""
+    def call(self, count: int, *sessions: str) -> CallCounts:
+        """Make ``count`` calls in sequence, with a ``session`` header for each value."""
         counts = Counter[str]()
         for done in range(0, count, CALLS_PER_COMMAND):
             counts.update(
-                self.command("|".join([str(min(count - done, CALLS_PER_COMMAND)), *baggage]))
+                self.command("|".join([str(min(count - done, CALLS_PER_COMMAND)), *sessions]))
             )
         return dict(counts)
 
@@ -127,11 +127,11 @@ class _Envoy(Program):
         command += ["--log-level", "warning", "--use-dynamic-base-id"]
         super().__init__(directory, command)
 
-    def call(self, count: int, *baggage: str) -> CallCounts:
+    def call(self, count: int, *sessions: str) -> CallCounts:
         """Send ``count`` requests in sequence."""
         counts: CallCounts = {}
         for _ in range(count):
-            response = self._get(self.address, "/", *baggage)
+            response = self._get(self.address, "/", *sessions)
             counts[response] = counts.get(response, 0) + 1
         return counts
 
@@ -144,12 +144,12 @@ class _Envoy(Program):
         return self.request_admin("/ready").startswith("LIVE")
 
     @staticmethod
-    def _get(address: str, path: str, *baggage: str) -> str:
+    def _get(address: str, path: str, *sessions: str) -> str:
         with closing(http.client.HTTPConnection(address, timeout=5)) as connection:
             try:
                 connection.putrequest("GET", path)
-                for value in baggage:
-                    connection.putheader("baggage", value)
+                for value in sessions:
+                    connection.putheader("session", value)
                 connection.endheaders()
                 response = connection.getresponse()
                 body = response.read().decode()

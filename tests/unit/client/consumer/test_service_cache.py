@@ -237,19 +237,6 @@ async def test_warning_names_a_missing_temporary_directory(
     assert "cannot be created (No such file or directory). Set $XDG_CACHE_HOME" in caplog.text
 
 
-async def test_lanes_displace_no_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_cache, "FILES_MAX", 2)
-    monkeypatch.setattr(service_cache, "REMEMBERED_MAX", 2)
-    cache = ServiceCache(tmp_path, "r:1")
-    for service in ("orders", "orders~a", "orders~b", "orders~c"):
-        cache.remember(cache.known(service, "c1", 1, []))
-    await cache.close()
-
-    assert cache.remembers("orders")
-    assert ServiceCache(tmp_path, "r:1").recall("orders")
-    assert len(list(tmp_path.iterdir())) == 3
-
-
 async def fill_cache(directory: Path, port: int = 0) -> str:
     """Cache one service from a node that then stops, and return the node's address."""
     async with scripted(port or free_port()) as node:

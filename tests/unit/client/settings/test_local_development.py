@@ -82,9 +82,7 @@ def test_malformed_override_names_the_variable(monkeypatch: pytest.MonkeyPatch) 
         waypost.connect()
 
 
-async def test_transports_call_the_override_even_in_a_lane(
-    staging: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_transports_call_the_override(staging: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with receiving() as local, grpc_replicas() as replicas:
         overrides = f"ratings={httpx.URL(local.url).netloc.decode()}"
         monkeypatch.setenv("WAYPOST_OVERRIDE", f"{overrides},orders=localhost:{replicas.ports[0]}")
@@ -92,13 +90,11 @@ async def test_transports_call_the_override_even_in_a_lane(
         transport = waypost.httpx.AsyncTransport(balancer)
 
         async with httpx.AsyncClient(transport=transport) as client:
-            for lane in "", "fix-42":
-                with waypost.lane(lane):
-                    await client.post(f"http://ratings/{SECRET}", json=lane)
+            await client.post(f"http://ratings/{SECRET}", json="body")
         with waypost.grpc.channel("orders", balancer) as channel:
             await asyncio.to_thread(channel.unary_unary("/t.T/Get"), b"", 60)
 
-    assert local.bodies == ["", "fix-42"]
+    assert local.bodies == ["body"]
 
 
 async def test_calls_to_an_override_are_not_reported(
@@ -146,15 +142,15 @@ async def test_hook_is_ready_without_registering(
         assert not node.node.catalog.service_names()
 
 
-async def test_unregistered_hook_in_a_lane_accepts_the_calls_to_an_override(
+async def test_unregistered_hook_accepts_the_calls_to_an_override(
     node: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(target_check, "_hooks", set())
     monkeypatch.setenv("WAYPOST_REGISTER", "0")
 
-    async with hooked_server(connection_string_for(node), lane="fix-42"):
-        assert not target_check.rejected_target("orders~fix-42", "staging/orders@localhost:9", 9)
-        assert target_check.rejected_target("orders~fix-42", "staging/ratings@localhost:9", 9)
+    async with hooked_server(connection_string_for(node)):
+        assert not target_check.rejected_target("orders", "staging/orders@localhost:9", 9)
+        assert target_check.rejected_target("orders", "staging/ratings@localhost:9", 9)
 
 
 def test_run_command_only_runs_its_program(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,8 +24,6 @@ from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jw
 from waypost._protocol.access.connection_string import connection_text
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredNamespace
 from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable
 from waypost.testing import registry as temporary_registry
 
@@ -327,20 +325,6 @@ async def test_grpc_channel_uses_the_namespace(tmp_path: Path, name: str) -> Non
         await wait_until(lambda: client.service(f"/{service}").records)
 
         assert await call_grpc("aio", waypost.Balancer(client), "Post", name) == b"x"
-
-
-async def test_lane_is_inside_the_namespace() -> None:
-    async with (
-        running_server() as server,
-        waypost.connect(f"{server.native_address}/staging", cache_dir=None) as client,
-    ):
-        await server.registry.write([Apply("git", {}, {"staging": DeclaredNamespace(lanes=True)})])
-        mine = await client.register("ratings", port=1, host="127.0.0.1", id="r", lane="fix-42")
-
-        assert mine.instance.service == "staging/ratings~fix-42"
-        with waypost.lane("fix-42"):
-            async with client.service("ratings").call() as instance:
-                assert instance.id == "r"
 
 
 async def test_hook_registers_reports_and_rejects_by_its_full_name(cluster: Cluster) -> None:

@@ -5,8 +5,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._protocol.access.credentials import validate_token
-from waypost._protocol.access.identities import Grants, token_of, validate_grants
+from waypost._protocol.access.identities import (
+    Grants,
+    covers_service,
+    may_register,
+    token_of,
+    validate_grants,
+)
 from waypost.errors import Invalid, Unauthenticated
+from waypost.model import qualified, validate_service
 
 seeds = st.binary(min_size=32, max_size=32)
 
@@ -60,3 +67,27 @@ def test_service_names_in_grants_are_normalized() -> None:
     )
 
     assert grants == Grants(register=("orders", "team-a/pay"), resolve=("te*",))
+
+
+@pytest.mark.parametrize(
+    ("name", "full"),
+    [
+        ("Ratings", "staging/ratings"),
+        ("prod/ratings", "prod/ratings"),
+        ("ratings.service.prod.ns", "prod/ratings"),
+        ("/ratings", "ratings"),
+    ],
+)
+def test_default_namespace_applies_only_to_bare_names(name: str, full: str) -> None:
+    assert validate_service(qualified(name, "staging")) == full
+
+
+def test_grants_are_limited_to_their_namespace() -> None:
+    given = Grants(register=("ratings",), resolve=("*", "/login"), namespace="staging")
+    grants = validate_grants(given)
+
+    assert validate_grants(grants) == grants
+    names = ["staging/orders", "login", "orders", "prod/orders"]
+    assert [name for name in names if covers_service(grants.resolve, name)] == names[:2]
+    names = ["staging/ratings", "prod/ratings", "staging/orders"]
+    assert [name for name in names if may_register(grants, name)] == names[:1]

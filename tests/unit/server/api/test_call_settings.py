@@ -24,7 +24,7 @@ ONCE = CallSettings(max_attempts=1, wait_ms=0)
 
 
 async def declare(server: LocalServer, calls: CallSettings | None) -> None:
-    files = Apply("git", {"orders": DeclaredService(lanes=True, calls=calls)})
+    files = Apply("git", {"orders": DeclaredService(calls=calls)})
     await server.features.configuration.handle(ConfigurationRequest("apply", files))
 
 
@@ -49,14 +49,13 @@ async def test_view_loads_with_the_settings_and_follows_a_prune(server: LocalSer
         await wait_until(lambda: NO_CALL_SETTINGS in refreshed)
 
 
-@pytest.mark.parametrize("name", ["orders", "orders~a"])
-async def test_watch_gets_each_change_once(server: LocalServer, name: str) -> None:
+async def test_watch_gets_each_change_once(server: LocalServer) -> None:
     peer = await connect(server)
-    peer.request(wire.WATCH, wire.Watch(name, rule=True))
+    peer.request(wire.WATCH, wire.Watch("orders", rule=True))
     assert settings_in(await peer.fence()) == []
 
     await declare(server, ONCE)
-    await server.register("orders~a", "o1")
+    await server.register("orders", "o1")
     assert settings_in(await peer.fence()) == [ONCE]
     await declare(server, None)
     assert settings_in(await peer.fence()) == [NO_CALL_SETTINGS]

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, redirect_stdout, suppress
 from typing import Any
 
-import httpx
 import msgspec
 import pytest
 
@@ -251,26 +250,11 @@ async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.Monk
         assert [(each.requests, each.overdue) for each in counts] == [(0, 1), (1, 0)]
 
 
-async def test_marked_calls_are_counted_apart() -> None:
-    async with traffic_harness() as harness:
-        async with waypost.connect(harness.address, cache_dir=None) as registry:
-            transport = waypost.httpx.AsyncTransport(waypost.Balancer(registry, max_attempts=1))
-            async with httpx.AsyncClient(transport=transport) as client:
-                for headers in ({}, *[{"baggage": "waypost-lane=a"}] * 2):
-                    with suppress(httpx.ConnectError):
-                        await client.get("http://orders/", headers=headers)
-        own = harness.traffic.store.own_counts
-        await wait_until(
-            lambda: sum(counts.requests for *_, counts in own()) == 3, "all calls are counted"
-        )
-        assert sum(row.counts.requests for row in harness.rows if not row.is_marked) == 1
-
-
 async def test_counts_from_an_outage_are_dropped() -> None:
     async with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:
         core = core_of(registry)
         assert core.traffic is not None
-        core.traffic.tally.attempts["orders", "o-1", "1", False, "", 9] += 1
+        core.traffic.tally.attempts["orders", "o-1", "1", "", 9] += 1
 
         core._client_loop.call(core.traffic.report)
 

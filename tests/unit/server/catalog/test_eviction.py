@@ -54,12 +54,9 @@ def test_lost_connection_has_its_lease() -> None:
     assert not evicts(9_999, health="draining")
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [{"health": each} for each in ("starting", "draining", "critical")] + [{"service": "web~fix"}],
-)
-def test_instance_without_ordinary_calls_has_one_lease(fields: dict[str, Any]) -> None:
-    assert evicts(10_000, **fields)
+@pytest.mark.parametrize("health", ["starting", "draining", "critical"])
+def test_instance_without_calls_has_one_lease(health: str) -> None:
+    assert evicts(10_000, health=health)
 
 
 def test_others_get_a_second_lease_to_fall_silent() -> None:

@@ -77,13 +77,12 @@ def test_only_an_explicit_key_changes_the_enforcement() -> None:
     assert not is_enforced_after(orders=DeclaredService(mtls="optional"))
 
 
-def test_enforced_service_and_its_lanes_refuse_instances_without_a_proxy() -> None:
+def test_enforced_service_refuses_instances_without_a_proxy() -> None:
     feed = Feed()
-    feed.one(Apply("git", {"orders": DeclaredService(lanes=True, mtls="enforced")}))
+    feed.one(Apply("git", {"orders": DeclaredService(mtls="enforced")}))
 
-    for service in "orders", "orders~ann":
-        feed.one(Register(instance("i-1", service, meta={MTLS_KEY: "1"})))
-        for meta in {}, {MTLS_KEY: "1", SITE_KEY: "far"}:
-            assert "--mtls" in feed.refused(Register(instance("i-2", service, meta=meta))).message
+    feed.one(Register(instance("i-1", meta={MTLS_KEY: "1"})))
+    for meta in {}, {MTLS_KEY: "1", SITE_KEY: "far"}:
+        assert "--mtls" in feed.refused(Register(instance("i-2", meta=meta))).message
     feed.one(SetMutualTls("orders", False))
     feed.one(Register(instance("i-2")))

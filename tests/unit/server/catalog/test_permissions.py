@@ -296,21 +296,21 @@ def test_dropping_a_prefix_needs_a_grant_for_all_its_keys() -> None:
 @pytest.mark.parametrize(
     ("namespace", "pattern", "expected"),
     [
-        ("", "*", "web web~fix"),
-        ("", "w*", "web web~fix"),
+        ("", "*", "web"),
+        ("", "w*", "web"),
         ("", "wa/*", "wa/web wa/db"),
         ("wa", "*", "wa/web wa/db"),
-        ("wa", "/*", "web web~fix"),
-        ("wa", "/web", "web web~fix"),
-        ("wa", "*/web", "web web~fix wa/web wax/web"),
-        ("", "*/*", "web web~fix wa/web wa/db wax/web"),
+        ("wa", "/*", "web"),
+        ("wa", "/web", "web"),
+        ("wa", "*/web", "web wa/web wax/web"),
+        ("", "*/*", "web wa/web wa/db wax/web"),
     ],
 )
 def test_pattern_leaves_its_namespace_only_explicitly(
     namespace: str, pattern: str, expected: str
 ) -> None:
     grants = validate_grants(Grants(resolve=(pattern,), namespace=namespace))
-    services = "web", "web~fix", "wa/web", "wa/db", "wax/web"
+    services = "web", "wa/web", "wa/db", "wax/web"
 
     assert [each for each in services if covers_service(grants.resolve, each)] == expected.split()
 

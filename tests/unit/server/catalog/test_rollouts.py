@@ -10,7 +10,6 @@ from waypost._protocol.native.commands import (
     Apply,
     CheckKey,
     Deregister,
-    MarkRestored,
     OnService,
     PutKey,
     Refused,
@@ -21,14 +20,13 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import RolloutState, RoutingRule
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost.model import Health
 
-AUTOMATIC = Apply("git", {"orders": DeclaredService(automatic=True, lanes=True)})
+AUTOMATIC = Apply("git", {"orders": DeclaredService(automatic=True)})
 
 
 def up(version: str, instance_id: str = "") -> Register:
@@ -188,17 +186,6 @@ def test_only_a_successful_transaction_starts_a_canary(feed: Feed) -> None:
     feed.apply(Transact([new, PutKey("k", b"")]))
 
     assert (shares(feed), len(feed.catalog.rule_history.changes)) == ({"1": 95, "2": 5}, 1)
-
-
-def test_lane_is_no_canary_even_after_a_restore(feed: Feed) -> None:
-    rule = rule_of(feed)
-    feed.attach("laptop")
-    feed.one(Register(instance("dev", "orders~fix", version="2"), "laptop"))
-
-    feed.one(MarkRestored("copy"))
-
-    assert list(map(is_unconfirmed, feed.catalog.records("orders~fix"))) == [True]
-    assert feed.catalog.routing_rules == {"orders": rule}
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["before", "after"])

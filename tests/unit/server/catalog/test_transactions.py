@@ -24,6 +24,7 @@ from waypost._protocol.native.commands import (
     Refused,
     Register,
     SetHealth,
+    SetMutualTls,
     Suspect,
     Transact,
     decode_batch,
@@ -248,11 +249,12 @@ def test_frozen_transaction_and_outcome_are_decoded() -> None:
     )
 
 
-def test_refused_lane_fails_the_whole_transaction() -> None:
+def test_refused_instance_fails_the_whole_transaction() -> None:
     feed = Feed()
+    feed.one(SetMutualTls("carts", True))
     writes = [
         OnService("set", "m-1", (name,), instance(name, service, node="m-1"), is_server=True)
-        for name, service in (("a", "orders"), ("b", "carts~fix"))
+        for name, service in (("a", "orders"), ("b", "carts"))
     ]
     assert [number for number, _ in transact(feed, *writes).missed] == [1]
     assert feed.catalog.service_names() == []

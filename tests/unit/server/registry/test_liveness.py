@@ -21,7 +21,6 @@ from waypost._protocol.native.commands import (
     Suspect,
     decode_part,
 )
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.apply import apply_entry
@@ -446,14 +445,3 @@ def test_last_instance_outlives_its_connection_unless_its_port_is_closed(
     cluster.run(30)
 
     assert cluster.registered("orders") == registered
-
-
-def test_instances_in_lanes_are_neither_kept_nor_counted() -> None:
-    cluster = Cluster()
-    cluster.catalog.declarations.services["web"] = DeclaredService(lanes=True)
-    silence([*cluster.provide("web~fix", 4), cluster.provide("web", 3)[0]])
-
-    cluster.run(19)
-
-    assert (cluster.registered("web~fix"), cluster.registered("web")) == (0, 2)
-    assert sum(node.expired for node in cluster.nodes.values()) == 1

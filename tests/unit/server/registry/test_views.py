@@ -92,7 +92,6 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.rows": lambda v: v.catalog.rows(SECRET),
     "catalog.routing": lambda v: v.catalog.routing(SECRET),
     "catalog.call_settings": lambda v: v.catalog.call_settings(SECRET),
-    "catalog.lanes": lambda v: v.catalog.lanes(SECRET),
     "catalog.may_have_changed": lambda v: v.catalog.may_have_changed(SECRET, 0),
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
     "catalog.declared": lambda v: v.catalog.declared(RECORD),
@@ -111,7 +110,6 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "catalog.shows_check_results": lambda v: v.catalog.shows_check_results() and SECRET,
     "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
     "catalog.service_names": lambda v: v.catalog.service_names(),
-    "catalog.lane_names": lambda v: v.catalog.lane_names(),
     "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
     "catalog.events": lambda v: v.catalog.events.latest,
     "nodes.entries": lambda v: v.catalog.nodes.entries,
@@ -178,8 +176,7 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
         await features.checks.put_node(NodeEntry(SECRET, "127.0.0.1"))
         await features.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0), "")
         await registry.register(RECORD.instance, ttl_ms=0)
-        await registry.write([Apply("git", {SECRET: DeclaredService(lanes=True)})])
-        await registry.register(Instance(f"{SECRET}~a", "i", "127.0.0.1", 1), ttl_ms=0)
+        await registry.write([Apply("git", {SECRET: DeclaredService()})])
         await features.routing.set_split(SECRET, {"1": 100})
         check = Check(SECRET, kind="manual")
         await features.checks.put(

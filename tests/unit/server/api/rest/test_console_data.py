@@ -19,7 +19,7 @@ from waypost._protocol.health_checks import ALIVE
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.agent_wire import AgentReport
 from waypost._protocol.native.commands import Apply, PutKey
-from waypost._protocol.native.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.traffic import Counts
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.cluster.startup import NodeConfig
@@ -68,9 +68,8 @@ async def test_failing_check_output_is_shown_only_with_the_grant(server: LocalSe
 
 
 @pytest.mark.slow
-async def test_namespace_filters_the_views_and_lanes_are_omitted(server: LocalServer) -> None:
-    await server.features.registry.write([Apply("git", {}, {"a": DeclaredNamespace(lanes=True)})])
-    calls = {"a/web~fix": "a/db", "a/web": "b/db", "a/db": "a/web~fix", "b/db": "db", "db": "a/db"}
+async def test_namespace_filters_the_views(server: LocalServer) -> None:
+    calls = {"a/web": "b/db", "b/db": "db", "db": "a/db"}
 
     async def get(path: str, namespace: str) -> Any:
         return (await server.request(f"/api/v1/{path}?namespace={namespace}")).json()
@@ -80,6 +79,7 @@ async def test_namespace_filters_the_views_and_lanes_are_omitted(server: LocalSe
         return [(each["consumer"], each["service"]) for each in graph["dependencies"]]
 
     async with AsyncExitStack() as stack:
+        await server.register("a/db", "d-1")
         services = []  # A service is watched only while it is referenced.
         for name, callee in calls.items():
             client = await stack.enter_async_context(waypost.connect(server.native_address))
@@ -96,21 +96,16 @@ async def test_namespace_filters_the_views_and_lanes_are_omitted(server: LocalSe
             assert overview["namespaces"] == ["/", "a", "b"]
         assert await edges("") == [("a/web", "b/db"), ("b/db", "db"), ("db", "a/db")]
         assert await edges("a") == [("a/web", "b/db"), ("db", "a/db")]
-        assert (await server.request("/api/v1/history?service=a/web~fix")).json()["changes"]
 
 
-async def test_lanes_and_declarations_need_the_resolve_grant(server: LocalServer) -> None:
+async def test_declarations_need_the_resolve_grant(server: LocalServer) -> None:
     plan = RolloutPlan(notify_url="http://hooks.invalid/secret")
-    declared = {name: DeclaredService(lanes=True, rollout=plan) for name in ("a/web", "b/web")}
+    declared = {name: DeclaredService(rollout=plan) for name in ("a/web", "b/web")}
     await server.features.registry.write([Apply("git", declared)])
-    for number in range(6):
-        await server.register("a/web~fix", f"w-{number}")
     await enforce(server, {"web": Grants(resolve=("a/web",))})
     headers = {"Authorization": f"Bearer {token_for('web')}"}
 
     own = await server.request("/api/v1/past/a/web", headers=headers)
-    (lane,) = own.json()["lanes"]
-    assert (lane["lane"], lane["count"], len(lane["instances"])) == ("fix", 6, 5)
     assert own.json()["details"]["declared"]["source"] == "git"
     assert "secret" not in own.text
     await server.request("/api/v1/past/b/web", 403, headers=headers)

@@ -26,7 +26,6 @@ from waypost._client.admin import request_configuration
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.app import Server
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.seen_clients import RECENT_S
@@ -196,16 +195,3 @@ async def test_dns_lookups_count(server: Server) -> None:
     await grant(server, "dns", resolve=("web",))
     with pytest.raises(Rejected, match="resolve 'web'"):
         await grant(server, "dns", resolve=("pay",))
-
-
-async def test_lanes_with_instances_stay_enabled(server: Server) -> None:
-    async def declare(*, lanes: bool) -> None:
-        files = Apply("git", {"web": DeclaredService(lanes=lanes)})
-        request = ConfigurationRequest("apply", files)
-        await request_configuration(connection_string_for(server), request)
-
-    await declare(lanes=True)
-    async with connected(server, await allow(server, "web")) as peer:
-        await peer.register("web~dev", "1")
-        with pytest.raises(Rejected, match="web has instances in lanes"):
-            await declare(lanes=False)

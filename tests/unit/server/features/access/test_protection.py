@@ -100,7 +100,7 @@ async def test_provider_certificate_needs_the_grant_to_register(server: LocalSer
         return mutual_tls.decode_signed(body).identity
 
     assert await sign("") == await sign("web") == "web"
-    for service in "orders", "orders~ann", "team/web":
+    for service in "orders", "team/web":
         with pytest.raises(Denied):
             await sign(service)
 

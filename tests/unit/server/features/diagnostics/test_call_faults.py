@@ -9,8 +9,6 @@ from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.tally import Tally
 from waypost._server.features.diagnostics.call_faults import ROUND_S
 
@@ -72,29 +70,6 @@ async def test_tunnel_shows_only_its_failed_connections(
         series = (await harness.get("traffic/orders"))["series"]
     assert (shown["state"], shown["traffic"]["error_rate"]) == (state, error_rate)
     assert (shown["traffic"]["p99_ms"], series["error_rate"][-1]) == (None, error_rate)
-
-
-async def test_working_lane_is_not_listed_as_faulty() -> None:
-    async with traffic_harness() as harness:
-        declared = {"orders": DeclaredService(lanes=True)}
-        await harness.server.registry.write([Apply("git", declared, {})])
-        await harness.server.register("orders~fix", "o-1", version="1", host="127.1.0.2")
-        await report(harness, "orders~fix", {"": 9, "404": 1})
-
-        listed = await harness.server.features.diagnostics.states()
-        assert [each.service for each in listed] == ["orders"]
-
-
-async def test_unreachable_lane_does_not_degrade_its_service() -> None:
-    async with traffic_harness() as harness:
-        declared = {"orders": DeclaredService(lanes=True)}
-        await harness.server.registry.write([Apply("git", declared, {})])
-        await harness.server.register("orders~fix", "o-1", version="1", host="127.1.0.2")
-        await report(harness, "orders~fix", {"connect": 1})
-
-        details = await harness.server.features.diagnostics.details("orders")
-        assert details.health.state == "registered"
-        assert "cannot connect" in details.lane_faults["fix"]
 
 
 @pytest.mark.parametrize("repair", ["the port opens", "a call succeeds"])

@@ -13,11 +13,10 @@ from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._protocol.native.commands import Apply, Deregister, Expire
-from waypost._protocol.native.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.native.commands import Apply, Deregister
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.traffic import CallCounts, TrafficReport
 from waypost._server.features.diagnostics import missing, node_metrics
-from waypost.model import Instance
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -45,18 +44,16 @@ def report_calls(server: LocalServer, identity: str, *services: str) -> None:
 async def test_declared_service_is_down_then_degraded_then_registered() -> None:
     async with running_server() as server:
         declared = {
-            "web": DeclaredService(min_instances=2, lanes=True),
+            "web": DeclaredService(min_instances=2),
             "batch": DeclaredService(min_instances=0),
         }
-        await server.registry.write([Apply("git", declared, {})])
-        await server.register("web~fix", "laptop")
+        await server.registry.write([Apply("git", declared)])
         assert await states(server) == {"web": "down", "batch": "absent"}
         await wait_until(lambda: list(problems(server)) == ["declared"])
         metrics = (await server.request("/metrics")).text
         assert 'waypost_service_pickable{service="web"} 0' in metrics
         assert 'waypost_service_min_instances{service="web"} 2' in metrics
         assert '"batch"' not in metrics
-        assert "~" not in metrics
 
         await server.register("web", "1")
         await wait_until(lambda: list(problems(server)) == ["too few"])
@@ -64,22 +61,6 @@ async def test_declared_service_is_down_then_degraded_then_registered() -> None:
         await server.register("web", "2")
         await wait_until(lambda: not problems(server))
         assert (await states(server))["web"] == "registered"
-
-
-async def test_lanes_cause_no_problem_and_no_series() -> None:
-    async with running_server() as server:
-        await server.registry.write([Apply("git", {}, {"s": DeclaredNamespace(lanes=True)})])
-        await server.register("s/web~broken", "1", health="critical")
-        await server.registry.register(Instance("s/web~gone", "1", "127.1.0.1", 1), ttl_ms=600_000)
-        (session,) = server.node.catalog.sessions
-        await server.registry.write([Expire(session.id, session.attachment)])
-        report_calls(server, "ann", "s/web~broken", "s/web~gone", "marker")
-        await server.register("other", "1", health="critical")
-
-        await wait_until(lambda: {"called", "lost"} <= problems(server).keys())
-        assert "web" not in str(problems(server))
-        assert await states(server) == {"marker": "down", "other": "down"}
-        assert "~" not in (await server.request("/metrics")).text
 
 
 async def test_every_node_reports_crashes_and_watches_even_after_a_restart(tmp_path: Path) -> None:
@@ -116,15 +97,13 @@ async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() 
 async def test_tenant_adds_few_names_and_sees_only_its_own(tmp_path: Path) -> None:
     async with running_server(secured_config(tmp_path)) as server:
         token = await allow(server, "shop", resolve=("ratings",))
-        await allow(server, "developer", register=(), lanes=("*",))
         report_calls(server, "liar", *(f"invented-{n}" for n in range(200)))
-        report_calls(server, "developer", "experiment")
         report_calls(server, "shop", "ratings")
 
         await wait_until(lambda: "called" in problems(server))
         await wait_until(lambda: server.node.problems.of_service("ratings", with_private=False))
         down = await states(server)
-        assert (len(down), "experiment" in down) == (missing.CALLED_PER_TENANT_MAX + 1, False)
+        assert len(down) == missing.CALLED_PER_TENANT_MAX + 1
         async with waypost.connect(connection_string_for(server, token), cache_dir=None) as client:
             seen = msgspec.json.encode((await client.status()).problems).decode()
         assert "no instance of ratings, which" in seen

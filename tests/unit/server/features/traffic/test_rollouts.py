@@ -71,14 +71,14 @@ class Harness:
     async def status(self) -> RolloutStatus:
         return await self._request("GET", None)
 
-    async def run(self, seconds: int, *, is_marked: bool = False, **failing: float) -> None:
+    async def run(self, seconds: int, **failing: float) -> None:
         """Let time pass, while each named consumer follows the split and reports its calls."""
         for _ in range(seconds):
             new = round(CALLS_PER_S * self.shares.get("2", 0) / 100)
             for name, fraction in failing.items():
                 rows = [InstanceCounts("1-1", "1", _counts(CALLS_PER_S - new, GOOD))]
                 if new:
-                    rows.append(InstanceCounts("2-1", "2", _counts(new, fraction), is_marked))
+                    rows.append(InstanceCounts("2-1", "2", _counts(new, fraction)))
                 self.server.features.traffic.report(name, TrafficReport(name, 1_000, {"web": rows}))
             await self._decide()
 
@@ -229,26 +229,16 @@ async def test_caller_that_begins_during_a_rollout_cannot_reject_the_version(
     async with running() as web:
         await web.add("1", 1)
         web.clock.move(LISTEN_NS)
-        await web.run(1, is_marked=False, **{earlier: GOOD})
+        await web.run(1, **{earlier: GOOD})
         if starts_first:
             await web.add("2", 1)
         await web.start(**options)
         await web.add("2", 2)
         await web.run(1)
 
-        await web.run(25, is_marked=False, **{caller: BAD})
+        await web.run(25, **{caller: BAD})
 
         assert (await web.status()).state == state
-
-
-@pytest.mark.parametrize("failing", [GOOD, BAD])
-async def test_marked_calls_decide_nothing(failing: float) -> None:
-    async with called_service() as web:
-        await web.start()
-
-        await web.run(30, is_marked=True, shop=failing)
-
-        assert (await web.status()).label == "not measured"
 
 
 @pytest.mark.slow
