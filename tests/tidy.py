@@ -16,7 +16,7 @@ TEST_NAME_LENGTH_MAX = 80
 VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
 CLIENT_CALLS = {
     "getLogger": (
-        r"_os/(?!safe_logging)|_net/|_client/|_calls/|_serving/|integrations/|simple",
+        r"_os/(?!safe_logging)|_net/|_client/|_calls/|_lifecycle/|integrations/|simple",
         "SafeLogger",
     ),
     "create_task|ensure_future": (

@@ -18,7 +18,7 @@ LOGGERS = {
     "_proxy/": "waypost.client",
     "_calls/access_log.py": "waypost.access",
     "_calls/": "waypost.integrations",
-    "_serving/": "waypost.integrations",
+    "_lifecycle/": "waypost.integrations",
     "integrations/": "waypost.integrations",
     "_compat/agent/": "waypost.agent",
     "_server/api/dns/": "waypost.api.dns",

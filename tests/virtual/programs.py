@@ -31,6 +31,7 @@ from tests.virtual.world import Process, current_world, inside
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
 from waypost._compat.agent import app as agent_app
+from waypost._lifecycle.settings import CONFIRM_S, LINGER_S
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.routing.readiness import ReadyRequest
@@ -38,7 +39,6 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import NATIVE_PORT, ServerConfig
-from waypost._serving.settings import CONFIRM_S, LINGER_S
 from waypost.integrations.httpx2 import AsyncTransport
 
 LOGIN_S: Final = 30

@@ -17,6 +17,7 @@ from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
 from waypost._client.registry import core_of
+from waypost._lifecycle.settings import OTHER_PORTS_KEY
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.native.declarations import DeclaredService
@@ -33,7 +34,6 @@ from waypost._protocol.reports.statuses import FAILURES, STATUSES
 from waypost._protocol.reports.traffic import sources_text
 from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare, after_pause
 from waypost._protocol.routing.rules import Split, shares_text, state_text
-from waypost._serving.settings import OTHER_PORTS_KEY
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_pickable
 

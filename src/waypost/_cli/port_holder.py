@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
+from waypost._lifecycle.sockets import listening_process
 from waypost._net.host_names import address_family
 from waypost._net.host_port import join_host_port
-from waypost._serving.sockets import listening_process
 
 _PROC: Final = Path("/proc")
 _COMMAND_CHARS_MAX: Final = 80

@@ -23,7 +23,7 @@ from waypost._client.settings.variables import (
     READY_PORT_VARIABLE,
     VERSION_VARIABLE,
 )
-from waypost._serving.settings import DRAIN_S, STREAM_S
+from waypost._lifecycle.settings import DRAIN_S, STREAM_S
 from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, library_of
 
 _LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))

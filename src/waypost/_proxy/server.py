@@ -11,6 +11,7 @@ from typing import Final, Self
 
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import SWEEP_S
+from waypost._lifecycle.settings import DRAIN_S, LOOK_S, STREAM_S
 from waypost._net.event_loop import new_event_loop
 from waypost._os.open_files import raise_files_max
 from waypost._proxy.loop_errors import LoopErrors
@@ -18,7 +19,6 @@ from waypost._proxy.outbound.callers import NewCaller
 from waypost._proxy.outbound.port import LocalPort, log
 from waypost._proxy.outbound.tcp_call import TcpCaller
 from waypost._proxy.outbound.upstreams import BACKLOG, Upstream
-from waypost._serving.settings import DRAIN_S, LOOK_S, STREAM_S
 from waypost.errors import WaypostError
 
 _HAS_FAILED: Final = "The proxy has failed. Start the command again, and report the logged error."

@@ -10,9 +10,9 @@ from waypost._client.settings.arguments import (
     validate_tags,
     validate_types,
 )
+from waypost._lifecycle.settings import given, service_of
 from waypost._os.concealed import conceal
 from waypost._protocol.routing.readiness import REASONS, is_readiness_url
-from waypost._serving.settings import given, service_of
 from waypost.errors import Invalid, did_you_mean
 from waypost.integrations._patches import automatic
 from waypost.model import HEALTHS, Health, validate_service

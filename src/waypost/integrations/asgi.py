@@ -10,9 +10,9 @@ import sys
 import types
 from typing import Any, TypeVar, Unpack, cast
 
-from waypost._serving.hook import hooks_in
-from waypost._serving.lifespan import follow_lifespan
-from waypost._serving.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
+from waypost._lifecycle.hook import hooks_in
+from waypost._lifecycle.lifespan import follow_lifespan
+from waypost._lifecycle.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions, check_options, conceal_registry
 from waypost.integrations._servers.other import AppHook, declare
 

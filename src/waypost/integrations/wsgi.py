@@ -8,8 +8,8 @@ Example::
 import inspect
 from typing import Any, TypeVar, Unpack, cast
 
-from waypost._serving.hook import hooks_in
-from waypost._serving.measured_apps import MeasuredWsgi, is_callable_with
+from waypost._lifecycle.hook import hooks_in
+from waypost._lifecycle.measured_apps import MeasuredWsgi, is_callable_with
 from waypost.integrations._options import HookOptions, check_options, conceal_registry
 from waypost.integrations._servers.other import declare
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import waypost
 from waypost._client.blocking import live_service_of
+from waypost._lifecycle.load_meter import LoadMeter, MeasuredRequest
 from waypost._protocol.reports.tally import Tally
-from waypost._serving.load_meter import LoadMeter, MeasuredRequest
 
 THREADS = 4
 

@@ -15,8 +15,8 @@ from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
 from waypost._cli.run.load import open_requests
-from waypost._serving.connections import Connections, SocketStatistics
-from waypost._serving.sockets import Listening
+from waypost._lifecycle.connections import Connections, SocketStatistics
+from waypost._lifecycle.sockets import Listening
 
 PROGRAM = """
 import os, pathlib, sys

@@ -15,7 +15,7 @@ HEAVY = (
     "waypost._cli",
     "waypost._consensus",
     "waypost._server",
-    "waypost._serving.observer",
+    "waypost._lifecycle.observer",
 )
 FOR_WRITERS = (
     "waypost._client.blocking",

@@ -19,9 +19,9 @@ from typing import Final, Protocol
 from waypost._cli.run.supervisor import adopt_orphans, kill_children
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
+from waypost._lifecycle.processes import descendants
+from waypost._lifecycle.sockets import listeners_of
 from waypost._os import signals
-from waypost._serving.processes import descendants
-from waypost._serving.sockets import listeners_of
 
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126

@@ -35,6 +35,9 @@ from waypost._client.settings.variables import (
     ZONE_VARIABLE,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
+from waypost._lifecycle import channel
+from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, service_of
+from waypost._lifecycle.sockets import open_ready_port
 from waypost._protocol.access.connection_string import may_have_token
 from waypost._proxy.outbound.upstreams import (
     Upstream,
@@ -43,9 +46,6 @@ from waypost._proxy.outbound.upstreams import (
     open_in_pair,
     open_in_variable,
 )
-from waypost._serving import channel
-from waypost._serving.settings import DRAIN_S, InstanceSettings, service_of
-from waypost._serving.sockets import open_ready_port
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
 if TYPE_CHECKING:

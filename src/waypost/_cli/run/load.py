@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 import waypost
 from waypost._cli.terminal import warn
+from waypost._lifecycle.connections import Connections
+from waypost._lifecycle.sockets import Listening
 from waypost._net.host_port import join_host_port
-from waypost._serving.connections import Connections
-from waypost._serving.sockets import Listening
 from waypost.model import LoadReport
 
 if TYPE_CHECKING:

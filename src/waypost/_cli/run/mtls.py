@@ -20,6 +20,10 @@ from waypost._client.provider.own_host import address_towards, may_be_local, own
 from waypost._client.provider.registration import Registration
 from waypost._client.settings.arguments import InboundMeta
 from waypost._client.settings.options import connect_options
+from waypost._lifecycle.connections import is_closed
+from waypost._lifecycle.processes import descendants
+from waypost._lifecycle.settings import InstanceSettings
+from waypost._lifecycle.sockets import Listening, listeners_of
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_names import address_family, is_ip_address
 from waypost._net.host_port import join_host_port
@@ -31,10 +35,6 @@ from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.inbound.program import LocalRoute, Probe, Program, find_route
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._proxy.loop_errors import LoopErrors
-from waypost._serving.connections import is_closed
-from waypost._serving.processes import descendants
-from waypost._serving.settings import InstanceSettings
-from waypost._serving.sockets import Listening, listeners_of
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
 

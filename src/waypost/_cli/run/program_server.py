@@ -19,22 +19,22 @@ from waypost._client.core import ClientCore
 from waypost._client.provider.own_host import may_be_local
 from waypost._client.provider.registration import Registration
 from waypost._client.registry import Registry
-from waypost._net.host_names import server_names, try_each
-from waypost._net.host_port import join_host_port
-from waypost._os.tasks import cancel_and_wait, start_task
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
-from waypost._serving.connections import is_closed
-from waypost._serving.messages import InFlight
-from waypost._serving.observed import UNIX_ONLY, ObservedServer
-from waypost._serving.processes import descendants
-from waypost._serving.settings import STARTING, WARN_S, InstanceSettings
-from waypost._serving.sockets import (
+from waypost._lifecycle.connections import is_closed
+from waypost._lifecycle.messages import InFlight
+from waypost._lifecycle.observed import UNIX_ONLY, ObservedServer
+from waypost._lifecycle.processes import descendants
+from waypost._lifecycle.settings import STARTING, WARN_S, InstanceSettings
+from waypost._lifecycle.sockets import (
     Listening,
     count_waiting,
     listeners_of,
     preferred,
     takes_datagrams,
 )
+from waypost._net.host_names import server_names, try_each
+from waypost._net.host_port import join_host_port
+from waypost._os.tasks import cancel_and_wait, start_task
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost.errors import WaypostError
 from waypost.model import LoadReport
 

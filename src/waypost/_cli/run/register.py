@@ -15,7 +15,7 @@ from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_mtls_key
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
-    from waypost._serving.settings import InstanceSettings
+    from waypost._lifecycle.settings import InstanceSettings
 
 
 @click.command(short_help="Register an address as an instance.")
@@ -35,7 +35,7 @@ def register(name: str, **options: Any) -> int | None:
     from waypost._cli.client_calls import run
     from waypost._cli.client_log import log_warnings
     from waypost._cli.run.provider import RegisterCommand
-    from waypost._serving.sockets import open_ready_port
+    from waypost._lifecycle.sockets import open_ready_port
 
     settings = settings_of(name, options)
     settings.options.update(wait=0, linger=0)  # The server outlives this command.
@@ -51,7 +51,7 @@ def settings_of(name: str, options: dict[str, Any]) -> "InstanceSettings":
 
     The program of ``waypost run`` waits for this function, so it must not import the client.
     """
-    from waypost._serving.settings import InstanceSettings, given, read_variables
+    from waypost._lifecycle.settings import InstanceSettings, given, read_variables
 
     values = given({key: value for key, value in options.items() if is_given(key)})
     values.pop("check_interval", None)

@@ -11,6 +11,7 @@ from typing import Final
 from waypost._calls import access_log
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._client.consumer.consumer_core import ConsumerCore
+from waypost._lifecycle.settings import LOOK_S
 from waypost._net.connection import Connection
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._protocol.access import mutual_tls
@@ -19,7 +20,6 @@ from waypost._proxy.inbound.caller import InboundCaller
 from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
 from waypost._proxy.inbound.program import Program
 from waypost._proxy.inbound.tls_caller import FromOutboundProxy
-from waypost._serving.settings import LOOK_S
 from waypost.errors import WaypostError
 from waypost.model import ServiceName
 

@@ -48,7 +48,7 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
             raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
     install_patches(name, {key: value for key, value in options.items() if value is not None})
     if name is not None:
-        from waypost._serving.observer import stop_signal
+        from waypost._lifecycle.observer import stop_signal
 
         stop_signal.prepare()  # The server may run on another thread.
         install_on_import("multiprocessing.process", "_instrument.spawned_workers", _names[0])

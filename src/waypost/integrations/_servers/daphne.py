@@ -3,8 +3,8 @@
 from contextlib import closing
 from typing import Any
 
-from waypost._serving.measured_apps import MeasuredAsgi
-from waypost._serving.sockets import Listening
+from waypost._lifecycle.measured_apps import MeasuredAsgi
+from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import Observed, wrap
 
 

@@ -10,11 +10,11 @@ from itertools import pairwise
 from multiprocessing.util import Finalize
 from typing import Any, Final
 
-from waypost._serving.connections import is_closed
-from waypost._serving.lifespan import follow_lifespan
-from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
-from waypost._serving.observer import CallSoon
-from waypost._serving.sockets import Listening
+from waypost._lifecycle.connections import is_closed
+from waypost._lifecycle.lifespan import follow_lifespan
+from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._lifecycle.observer import CallSoon
+from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import (
     Observed,
     announced,

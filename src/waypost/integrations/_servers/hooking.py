@@ -10,13 +10,13 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, Final
 
+from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.hook import Hook, hooks_in
+from waypost._lifecycle.messages import State
+from waypost._lifecycle.observer import CallSoon, Link, Observer, leave_all, observers
+from waypost._lifecycle.settings import InstanceSettings, service_of
+from waypost._lifecycle.sockets import Listening
 from waypost._os.safe_logging import never_raises
-from waypost._serving.channel import parent_owners
-from waypost._serving.hook import Hook, hooks_in
-from waypost._serving.messages import State
-from waypost._serving.observer import CallSoon, Link, Observer, leave_all, observers
-from waypost._serving.settings import InstanceSettings, service_of
-from waypost._serving.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.integrations._patches import automatic, warn
 

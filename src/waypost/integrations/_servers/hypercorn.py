@@ -8,8 +8,8 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, Final
 
-from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
-from waypost._serving.sockets import Listening
+from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
 
 _current: Final = ContextVar[tuple[Observed, list[Listening]] | None]("hypercorn", default=None)

@@ -9,14 +9,14 @@ import os
 import sys
 from typing import Any, Final
 
+from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.hook import Hook
+from waypost._lifecycle.observer import Observer, stop_signal
+from waypost._lifecycle.processes import descendants
+from waypost._lifecycle.settings import WARN_S, given, read_variables, service_of
+from waypost._lifecycle.sockets import Listening, listeners_of, own_listener
 from waypost._os.forks import running_uwsgi
 from waypost._os.threads import Flag, start_thread
-from waypost._serving.channel import parent_owners
-from waypost._serving.hook import Hook
-from waypost._serving.observer import Observer, stop_signal
-from waypost._serving.processes import descendants
-from waypost._serving.settings import WARN_S, given, read_variables, service_of
-from waypost._serving.sockets import Listening, listeners_of, own_listener
 from waypost.integrations._options import HookOptions, checked_options
 from waypost.integrations._patches import warn
 from waypost.integrations._servers import patch_servers

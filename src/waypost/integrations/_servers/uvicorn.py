@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from waypost._serving.measured_apps import MeasuredAsgi
-from waypost._serving.sockets import Listening
+from waypost._lifecycle.measured_apps import MeasuredAsgi
+from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
 
 

@@ -13,15 +13,15 @@ import signal
 from functools import partial
 from typing import Any, Final
 
+from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.hook import Hook
+from waypost._lifecycle.observer import Observer, leave_all, observers
+from waypost._lifecycle.settings import service_of
+from waypost._lifecycle.sockets import Listening
+from waypost._lifecycle.stop_signal import c_handler, set_c_handler
 from waypost._os.forks import after_uwsgi_fork, running_uwsgi
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import OsLock, start_thread, unpatched
-from waypost._serving.channel import parent_owners
-from waypost._serving.hook import Hook
-from waypost._serving.observer import Observer, leave_all, observers
-from waypost._serving.settings import service_of
-from waypost._serving.sockets import Listening
-from waypost._serving.stop_signal import c_handler, set_c_handler
 from waypost.integrations._servers.hooking import name_of_socket
 
 log = SafeLogger("waypost.integrations")

@@ -2,7 +2,7 @@
 
 from typing import TypeVar, Unpack
 
-from waypost._serving.hook import Hook
+from waypost._lifecycle.hook import Hook
 from waypost.integrations._options import HookOptions, checked_options, conceal_registry
 from waypost.integrations.celery._server_patch import add_hook
 

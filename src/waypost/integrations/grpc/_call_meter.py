@@ -14,11 +14,11 @@ from typing import Any, Final
 
 import grpc
 
+from waypost._lifecycle.load_meter import LoadMeter, MeasuredRequest
+from waypost._lifecycle.request_kinds import PROBE_METHODS
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import EXCEPTION
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE
-from waypost._serving.load_meter import LoadMeter, MeasuredRequest
-from waypost._serving.request_kinds import PROBE_METHODS
 from waypost.integrations.grpc._internals import handlers_of
 
 ORCA_KEY: Final = "endpoint-load-metrics"

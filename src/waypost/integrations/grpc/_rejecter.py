@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import grpc
 
+from waypost._lifecycle.target_check import REJECTION, rejected_target
 from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER
-from waypost._serving.target_check import REJECTION, rejected_target
 
 _PRODUCT: Final = f"{TARGET_HEADER}/"
 

@@ -2,9 +2,9 @@
 
 from typing import Any, Final
 
-from waypost._serving.hook import Hook
-from waypost._serving.observer import CallSoon, Observer
-from waypost._serving.sockets import Listening, own_listener
+from waypost._lifecycle.hook import Hook
+from waypost._lifecycle.observer import CallSoon, Observer
+from waypost._lifecycle.sockets import Listening, own_listener
 from waypost.integrations.grpc._call_meter import measure_servicers
 from waypost.integrations.grpc._rejecter import Rejecter
 

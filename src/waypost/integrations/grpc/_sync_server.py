@@ -7,8 +7,8 @@ from typing import Any, Final, Unpack
 
 import grpc
 
+from waypost._lifecycle.hook import Hook
 from waypost._os import signals
-from waypost._serving.hook import Hook
 from waypost.integrations._options import ServeOptions, checked_options, conceal_registry
 from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter

@@ -12,15 +12,15 @@ from importlib import import_module
 from typing import Any, Final
 
 from waypost._client.settings.variables import VERSION_VARIABLE
+from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.hook import hooks_in
+from waypost._lifecycle.lifespan import follow_lifespan
+from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi, is_callable_with
+from waypost._lifecycle.observer import stop_signal
+from waypost._lifecycle.settings import InstanceSettings, read_variables, service_of
+from waypost._lifecycle.sockets import Listening
+from waypost._lifecycle.stop_signal import StopSignal
 from waypost._os.threads import start_thread
-from waypost._serving.channel import parent_owners
-from waypost._serving.hook import hooks_in
-from waypost._serving.lifespan import follow_lifespan
-from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi, is_callable_with
-from waypost._serving.observer import stop_signal
-from waypost._serving.settings import InstanceSettings, read_variables, service_of
-from waypost._serving.sockets import Listening
-from waypost._serving.stop_signal import StopSignal
 from waypost.integrations._patches import automatic
 from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
 
@@ -71,8 +71,8 @@ def _start(wrapped: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
 
 
 def _own(arbiter: Any, settings: list[InstanceSettings]) -> None:
-    from waypost._serving.owner import Owner
-    from waypost._serving.workers import SoleWorker
+    from waypost._lifecycle.owner import Owner
+    from waypost._lifecycle.workers import SoleWorker
 
     owners = {service_of(each.name): Owner.start(each, SoleWorker()) for each in settings}
     parent_owners.update({service: each.address for service, each in owners.items()})

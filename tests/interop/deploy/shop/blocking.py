@@ -10,7 +10,7 @@ from pathlib import Path
 from starlette.applications import Starlette
 
 import waypost
-from waypost._serving import observer
+from waypost._lifecycle import observer
 
 vars(observer).update(BLOCKED_S=1.0)
 

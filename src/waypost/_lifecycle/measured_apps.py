@@ -11,6 +11,20 @@ from http import HTTPStatus
 from math import inf
 from typing import Any, cast
 
+from waypost._lifecycle.departed_callers import has_left_asgi, has_left_wsgi
+from waypost._lifecycle.hook import Hook
+from waypost._lifecycle.load_meter import NOTICEABLE_NS, MeasuredRequest
+from waypost._lifecycle.request_kinds import (
+    PROBE_AGENTS,
+    PROBE_PATHS,
+    RequestKind,
+    kind_of,
+)
+from waypost._lifecycle.target_check import (
+    DISCARDED_BYTES_MAX,
+    rejected_target,
+    rejection_response,
+)
 from waypost._protocol.calls.call_target import MISDIRECTED, PROBE_HEADER, TARGET_HEADER
 from waypost._protocol.reports.statuses import (
     CANCELED,
@@ -18,20 +32,6 @@ from waypost._protocol.reports.statuses import (
     RESET,
     status_of_close,
     status_of_http,
-)
-from waypost._serving.departed_callers import has_left_asgi, has_left_wsgi
-from waypost._serving.hook import Hook
-from waypost._serving.load_meter import NOTICEABLE_NS, MeasuredRequest
-from waypost._serving.request_kinds import (
-    PROBE_AGENTS,
-    PROBE_PATHS,
-    RequestKind,
-    kind_of,
-)
-from waypost._serving.target_check import (
-    DISCARDED_BYTES_MAX,
-    rejected_target,
-    rejection_response,
 )
 
 _ASGI_TARGET_HEADER = TARGET_HEADER.encode()

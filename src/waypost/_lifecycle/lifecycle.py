@@ -28,17 +28,17 @@ from waypost._client.registry import Registry
 from waypost._client.settings.namespace import verbatim
 from waypost._client.settings.options import connect_options
 from waypost._client.settings.variables import NOT_REGISTERED
+from waypost._lifecycle.check_log import log_checks
+from waypost._lifecycle.messages import InFlight
+from waypost._lifecycle.ready_port import ReadyPort
+from waypost._lifecycle.settings import WARN_S, InstanceSettings
+from waypost._lifecycle.sockets import Listening
 from waypost._net.host_port import join_host_port
 from waypost._os.crashes import crash_at_exit
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.tasks import cancel_and_wait, start_task, wait_for_event
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
-from waypost._serving.check_log import log_checks
-from waypost._serving.messages import InFlight
-from waypost._serving.ready_port import ReadyPort
-from waypost._serving.settings import WARN_S, InstanceSettings
-from waypost._serving.sockets import Listening
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 from waypost.model import MTLS_KEY, Instance
 

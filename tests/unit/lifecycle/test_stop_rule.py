@@ -4,8 +4,8 @@ from math import inf
 
 import pytest
 
-from waypost._serving.lifecycle import unfinished
-from waypost._serving.messages import InFlight
+from waypost._lifecycle.lifecycle import unfinished
+from waypost._lifecycle.messages import InFlight
 
 
 @pytest.mark.parametrize(

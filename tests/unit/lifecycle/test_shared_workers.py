@@ -8,14 +8,14 @@ from subprocess import PIPE
 import pytest
 
 from tests.support.processes import Process
-from waypost._serving.workers import SharedInstance, SharingWorker
+from waypost._lifecycle.workers import SharedInstance, SharingWorker
 
 pytestmark = pytest.mark.slow
 
 # The locks belong to a process, so the other worker needs its own.
 OWNER = """
 import os, pathlib, sys
-from waypost._serving.workers import SharedInstance, SharingWorker
+from waypost._lifecycle.workers import SharedInstance, SharingWorker
 
 worker = SharingWorker(pathlib.Path(sys.argv[1]))
 assert worker.become_owner()

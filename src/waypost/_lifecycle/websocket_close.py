@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from waypost._lifecycle.load_meter import MeasuredRequest
 from waypost._protocol.reports.statuses import status_of_close
-from waypost._serving.load_meter import MeasuredRequest
 
 
 def measure_close(socket: Any, request: MeasuredRequest, is_open: Callable[[], bool]) -> None:

@@ -20,6 +20,8 @@ from time import monotonic_ns
 from typing import Final, Literal
 
 from waypost._client.settings.variables import TRAFFIC_VARIABLE, is_on
+from waypost._lifecycle.messages import InFlight
+from waypost._lifecycle.request_kinds import RequestKind
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
 from waypost._protocol.reports.routes import route_of
@@ -35,8 +37,6 @@ from waypost._protocol.reports.tally import (
     long_poll_status,
 )
 from waypost._protocol.reports.traffic import OVERDUE_S, bucket_of
-from waypost._serving.messages import InFlight
-from waypost._serving.request_kinds import RequestKind
 from waypost.model import LoadReport
 
 NOTICEABLE_NS: Final = 10_000_000

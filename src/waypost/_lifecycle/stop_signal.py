@@ -53,7 +53,7 @@ class StopSignal:
     def hold(self) -> None:
         """Install a handler that drains the instance before the server's handler runs."""
         if sys.platform == "win32":
-            from waypost._serving.console_events import before_console_event
+            from waypost._lifecycle.console_events import before_console_event
 
             if self._installed is None:
                 self._installed = self._drain_and_wait

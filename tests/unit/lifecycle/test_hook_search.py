@@ -10,8 +10,8 @@ from starlette.routing import Mount
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.middleware.proxy_fix import ProxyFix
 
-from waypost._serving.hook import Hook, hooks_in
-from waypost._serving.measured_apps import MeasuredWsgi
+from waypost._lifecycle.hook import Hook, hooks_in
+from waypost._lifecycle.measured_apps import MeasuredWsgi
 
 pytestmark = pytest.mark.slow
 

@@ -20,18 +20,18 @@ from waypost._client.core import ClientCore
 from waypost._client.provider.check import Check
 from waypost._client.provider.registration import Registration
 from waypost._client.registry import TTL_DEFAULT_S
+from waypost._lifecycle.channel import foreign_peer
+from waypost._lifecycle.connections import FIRST_PAUSE_S, Connections, is_closed
+from waypost._lifecycle.lifecycle import Server
+from waypost._lifecycle.messages import InFlight, Poll, Report, State, decode_observation, encode
+from waypost._lifecycle.processes import cpu_time, is_descendant
+from waypost._lifecycle.settings import BLOCKED_S, InstanceSettings
+from waypost._lifecycle.sockets import Listening, preferred
 from waypost._os.concealed import conceal, reveal
 from waypost._os.forks import close_in_children
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._protocol.native import wire
-from waypost._serving.channel import foreign_peer
-from waypost._serving.connections import FIRST_PAUSE_S, Connections, is_closed
-from waypost._serving.lifecycle import Server
-from waypost._serving.messages import InFlight, Poll, Report, State, decode_observation, encode
-from waypost._serving.processes import cpu_time, is_descendant
-from waypost._serving.settings import BLOCKED_S, InstanceSettings
-from waypost._serving.sockets import Listening, preferred
 from waypost.model import LoadReport
 
 log = SafeLogger("waypost.integrations")

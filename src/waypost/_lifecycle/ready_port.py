@@ -10,9 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from waypost._lifecycle.sockets import open_ready_port
 from waypost._os.forks import after_fork, close_in_children
 from waypost._protocol.routing.readiness import REASONS
-from waypost._serving.sockets import open_ready_port
 
 _REQUEST_S: Final = 5.0
 """The time for a request. A probe sends it at once."""

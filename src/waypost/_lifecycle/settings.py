@@ -15,8 +15,8 @@ from waypost._client.settings.variables import (
     is_on,
 )
 from waypost._connection_files import ADDRESS_VARIABLE
+from waypost._lifecycle.sockets import Listening
 from waypost._os.concealed import conceal, reveal
-from waypost._serving.sockets import Listening
 from waypost.errors import Invalid
 from waypost.model._limits import META_PAIRS_MAX
 

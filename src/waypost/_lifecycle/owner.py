@@ -14,16 +14,16 @@ from time import monotonic
 from typing import Final
 from zlib import crc32
 
+from waypost._lifecycle.channel import ChannelAddress, listen
+from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Ending, Events, Lifecycle
+from waypost._lifecycle.observed import ObservedServer
+from waypost._lifecycle.settings import LOOK_S, InstanceSettings
+from waypost._lifecycle.sockets import Listening, own_listener
+from waypost._lifecycle.workers import SharedInstance, SoleWorker, join_workers, supervisor_id
 from waypost._os.client_thread import ClientLoop, has_closed, open_client
 from waypost._os.concealed import conceal, reveal
 from waypost._os.forks import after_fork
 from waypost._os.threads import Flag, OsLock
-from waypost._serving.channel import ChannelAddress, listen
-from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Ending, Events, Lifecycle
-from waypost._serving.observed import ObservedServer
-from waypost._serving.settings import LOOK_S, InstanceSettings
-from waypost._serving.sockets import Listening, own_listener
-from waypost._serving.workers import SharedInstance, SoleWorker, join_workers, supervisor_id
 from waypost.errors import Unavailable
 
 SIGNALS_APART_S: Final = 0.5

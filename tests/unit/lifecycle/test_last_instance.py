@@ -8,7 +8,7 @@ import pytest
 from tests.support.hooks import hooked_server
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._serving import settings
+from waypost._lifecycle import settings
 
 pytestmark = pytest.mark.slow
 

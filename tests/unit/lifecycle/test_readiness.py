@@ -14,12 +14,12 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_port
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
+from waypost._lifecycle import lifecycle, owner, ready_port
+from waypost._lifecycle.hook import Hook
+from waypost._lifecycle.workers import SoleWorker
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.routing.readiness import REASONS, ReadyState
 from waypost._protocol.routing.rollouts import RolloutAction, RolloutRequest
-from waypost._serving import lifecycle, owner, ready_port
-from waypost._serving.hook import Hook
-from waypost._serving.workers import SoleWorker
 from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.waiting import wait_until
+from waypost._lifecycle import channel, observed
+from waypost._lifecycle.messages import Phase, Report, State
+from waypost._lifecycle.observed import ObservedServer
+from waypost._lifecycle.observer import Link
+from waypost._lifecycle.settings import InstanceSettings
+from waypost._lifecycle.sockets import Listening
 from waypost._os.tasks import cancel_and_wait
-from waypost._serving import channel, observed
-from waypost._serving.messages import Phase, Report, State
-from waypost._serving.observed import ObservedServer
-from waypost._serving.observer import Link
-from waypost._serving.settings import InstanceSettings
-from waypost._serving.sockets import Listening
 from waypost.model import LoadReport
 
 

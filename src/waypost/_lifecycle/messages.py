@@ -11,10 +11,10 @@ from typing import Any, Final, Literal, NamedTuple, cast
 
 import msgspec
 
+from waypost._lifecycle.settings import InstanceSettings
+from waypost._lifecycle.sockets import Listening
 from waypost._os.concealed import reveal
 from waypost._protocol.reports.tally import AttemptKey, RouteKey
-from waypost._serving.settings import InstanceSettings
-from waypost._serving.sockets import Listening
 from waypost.model import LoadReport
 
 Phase = Literal["imported", "starting", "serving"]

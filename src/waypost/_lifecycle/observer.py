@@ -13,18 +13,18 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from waypost._lifecycle.channel import ChannelAddress, connect, parent_owners
+from waypost._lifecycle.hook import Hook
+from waypost._lifecycle.messages import Active, Phase, Poll, Report, State, decode_poll, encode
+from waypost._lifecycle.settings import BLOCKED_S, LOOK_S, STARTING, WARN_S, service_of
+from waypost._lifecycle.sockets import Listening, preferred
+from waypost._lifecycle.stop_signal import StopSignal
 from waypost._os.forks import after_fork, close_in_children
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import Flag, OsLock, start_thread
-from waypost._serving.channel import ChannelAddress, connect, parent_owners
-from waypost._serving.hook import Hook
-from waypost._serving.messages import Active, Phase, Poll, Report, State, decode_poll, encode
-from waypost._serving.settings import BLOCKED_S, LOOK_S, STARTING, WARN_S, service_of
-from waypost._serving.sockets import Listening, preferred
-from waypost._serving.stop_signal import StopSignal
 
 if TYPE_CHECKING:
-    from waypost._serving.owner import Ownership
+    from waypost._lifecycle.owner import Ownership
 
 log = SafeLogger("waypost.integrations")
 
@@ -97,7 +97,7 @@ class Observer:
         self._target.note_start()
         if self._parent is None:
             # An import on our thread could coincide with a fork, and never finish in the child.
-            from waypost._serving.owner import Ownership as OwnershipClass
+            from waypost._lifecycle.owner import Ownership as OwnershipClass
 
             self._join = OwnershipClass.join
         elif not self._connect(self._parent):

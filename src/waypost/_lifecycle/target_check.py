@@ -16,8 +16,8 @@ from typing import Final
 from urllib.parse import unquote
 from weakref import WeakSet
 
+from waypost._lifecycle.sockets import Listening
 from waypost._protocol.calls.call_target import REJECTED_HEADER
-from waypost._serving.sockets import Listening
 from waypost.errors import Invalid
 from waypost.model import namespace_of, qualified, validate_service
 

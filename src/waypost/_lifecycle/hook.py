@@ -10,10 +10,10 @@ from types import CellType, FunctionType
 from typing import Any, Final, cast
 
 from waypost._client.consumer import consumer_name
+from waypost._lifecycle.load_meter import LoadMeter
+from waypost._lifecycle.settings import InstanceSettings, given, read_variables
+from waypost._lifecycle.target_check import HookedService
 from waypost._os.threads import refuse_eventlet
-from waypost._serving.load_meter import LoadMeter
-from waypost._serving.settings import InstanceSettings, given, read_variables
-from waypost._serving.target_check import HookedService
 from waypost.model import validate_service
 
 _OBJECTS_MAX: Final = 5_000

@@ -16,10 +16,10 @@ from math import inf
 from time import monotonic
 from typing import Final, NamedTuple
 
+from waypost._lifecycle.messages import InFlight
+from waypost._lifecycle.sockets import Listening
 from waypost._net.ip import is_loopback
 from waypost._protocol.instance_address import EVERYWHERE
-from waypost._serving.messages import InFlight
-from waypost._serving.sockets import Listening
 
 PAUSE_S: Final = 4.0
 """The longest pause of a stream. It covers the usual pauses of a language model."""

@@ -10,8 +10,8 @@ from wsgiref.util import FileWrapper
 import pytest
 
 from tests.support.hooks import hook_with
-from waypost._serving.load_meter import LoadMeter, MeasuredRequest
-from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._lifecycle.load_meter import LoadMeter, MeasuredRequest
+from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi
 
 
 def counts(meter: LoadMeter) -> tuple[int, int, bool]:
