@@ -138,7 +138,7 @@ class _Delivery(msgspec.Struct, frozen=True):
     is_token_only: bool
 
 
-@click.command(short_help="Create an identity and print its token.")
+@click.command()
 @click.argument("name")
 @grant_options
 @click.option(
@@ -239,7 +239,7 @@ def list_identities(server: str) -> int | None:
     return run(_list(server), "list the identities", server)
 
 
-@click.command(short_help="Issue a new token for an identity.")
+@click.command()
 @click.argument("name")
 @click.option(
     "--old",
@@ -275,7 +275,7 @@ def rotate(
     return run(work, f"rotate the token of {name}", server)
 
 
-@click.command(short_help="Revoke an identity and deregister its instances.")
+@click.command()
 @click.argument("name")
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @server_option

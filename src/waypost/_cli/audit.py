@@ -20,7 +20,7 @@ from waypost.errors import Rejected
 _ASIDE = ("what", "refused")
 
 
-@click.command(short_help="Show the audit log.")
+@click.command()
 @click.option(
     "--since",
     type=duration,

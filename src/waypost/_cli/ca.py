@@ -8,7 +8,7 @@ from waypost._client.admin import read_certificate
 from waypost.errors import Invalid
 
 
-@click.command(short_help="Print the CA certificate for HTTPS clients.")
+@click.command()
 @server_option
 def ca(server: str) -> int | None:
     """Print the CA certificate that HTTPS and xDS clients use to verify this registry.

@@ -68,7 +68,7 @@ class _ClusterCommands(click.Group):
         return super().resolve_command(ctx, args)
 
 
-@click.group(cls=_ClusterCommands, short_help="Inspect and change the cluster membership.")
+@click.group(cls=_ClusterCommands)
 def cluster() -> None:
     """Inspect a running cluster, or change its members or consensus engine.
 

@@ -72,7 +72,7 @@ class _Description(msgspec.Struct, frozen=True):
         return {part: _HIDDEN[part] for part in parts}
 
 
-@click.command(short_help="Show everything about one service.")
+@click.command()
 @click.argument("name")
 @client_command("describe {name!r}")
 async def describe(registry: "waypost.Registry", name: str) -> int:

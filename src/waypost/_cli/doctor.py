@@ -122,7 +122,7 @@ class Finding(msgspec.Struct, frozen=True):
     """The suggested fix, or empty if there is none."""
 
 
-@click.command(short_help="Check this machine and a cluster for problems.")
+@click.command()
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),

@@ -34,7 +34,7 @@ HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta", "incarnation")
 
 
-@click.command(short_help="Show recent changes and their causes.")
+@click.command()
 @click.argument("name", default="")
 @click.option("--id", "only_id", default="", help="Only show changes to the instance with this id.")
 @click.option(

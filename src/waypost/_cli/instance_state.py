@@ -26,7 +26,7 @@ def _target(arguments: dict[str, Any]) -> str:
     return "/".join(filter(None, map(arguments.get, ("name", "instance_id", "host", "machine"))))
 
 
-@click.command(short_help="Remove an instance, a retired service or a machine.")
+@click.command()
 @click.argument("name", default="")
 @click.argument("instance_id", metavar="[ID]", default="")
 @click.option(
@@ -89,7 +89,7 @@ def _drain_action(arguments: dict[str, Any]) -> str:
     return f"{verb} {_target(arguments)}"
 
 
-@click.command(short_help="Take an instance or a host out of service, or return it.")
+@click.command()
 @click.argument("name", default="")
 @click.argument("instance_id", metavar="[ID]", default="")
 @click.option(

@@ -10,7 +10,7 @@ from waypost._cli.split import list_splits
 from waypost._cli.trust import list_rules
 
 
-@click.group("list", short_help="List services, rollouts, identities and more.")
+@click.group("list")
 def list_group() -> None:
     """List the objects of one kind."""
 

@@ -20,7 +20,7 @@ from waypost._client.registry import core_of
 from waypost._protocol.access.mutual_tls import ProtectionRequest
 
 
-@click.command(short_help="Show or enforce mutual TLS for a service.")
+@click.command()
 @click.argument("name")
 @click.option(
     "--enforce",

@@ -19,7 +19,7 @@ UNDO_DRAIN: Final = "drain --undo"
 _REMOVE: Final = "override --remove"
 
 
-@click.command("override", short_help="Change an instance's weight or metadata, or reset them.")
+@click.command("override")
 @click.argument("name")
 @click.argument("instance_id", metavar="ID")
 @click.option(

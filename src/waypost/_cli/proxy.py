@@ -79,7 +79,7 @@ proxy_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
 )
 
 
-@click.command(short_help="Offer services to any program on local ports.")
+@click.command()
 @click.argument("upstream", nargs=-1, required=True)
 @click.option(
     "--host",

@@ -28,7 +28,7 @@ _EXIT_CODES: Final[dict[ReadyState, int]] = {
 }
 
 
-@click.command(short_help="Wait until a version is healthy and accepted.")
+@click.command()
 @click.argument("name")
 @click.option(
     "--version",

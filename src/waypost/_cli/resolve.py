@@ -21,7 +21,7 @@ from waypost.errors import NoInstance, Unauthenticated, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable
 
 
-@click.command(short_help="Look up the instances of a service.")
+@click.command()
 @click.argument("name")
 @click.option("--one", is_flag=True, help="Pick a single instance, following the service's split.")
 @click.option(

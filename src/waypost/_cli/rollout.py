@@ -55,7 +55,7 @@ class _StartsByDefault(click.Group):
         return super().parse_args(ctx, ["start", *args] if is_start else args)
 
 
-@click.group(cls=_StartsByDefault, short_help="Roll out a version, and roll back if it is worse.")
+@click.group(cls=_StartsByDefault)
 def rollout() -> None:
     """Give a canary a growing share of the calls, and reject it if it is worse.
 

@@ -29,7 +29,7 @@ class _SecureCommand(click.Command):
         return super().parse_args(ctx, args)
 
 
-@click.command(cls=_SecureCommand, short_help="Enable authentication on the registry.")
+@click.command(cls=_SecureCommand)
 @click.option("--enforce", is_flag=True, help="Require a token from every client.")
 @click.option(
     "--back",

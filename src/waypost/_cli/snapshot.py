@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     )
 
 
-@click.group(short_help="Save, inspect and restore backups.")
+@click.group()
 def snapshot() -> None:
     """Save and restore backups, or inspect a backup or data directory."""
 

@@ -42,7 +42,7 @@ def _action(arguments: dict[str, Any]) -> str:
     return f"{verb} the split of {arguments['name']}"
 
 
-@click.command(short_help="Split a service's traffic between its versions.")
+@click.command()
 @click.argument("name")
 @click.argument("shares", type=_share, nargs=-1, metavar="[VERSION=PERCENT]...")
 @click.option(

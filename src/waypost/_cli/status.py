@@ -20,7 +20,7 @@ _ROUTES_S: Final = 2.0
 """How long the command waits for the failing routes, which a working node sends at once."""
 
 
-@click.command(short_help="Show the problems of the registry and its services.")
+@click.command()
 @click.option("--details", is_flag=True, help="Also show the node's version, ports and counters.")
 @client_command("get the status", has_namespace=False)
 async def status(registry: "waypost.Registry", details: bool) -> int:

@@ -15,7 +15,7 @@ from waypost._protocol.access.trust_rules import LIFETIME_MS, TrustRule
 from waypost._protocol.native.admin_wire import AccessRequest, Ended
 
 
-@click.group(short_help="Let workloads log in with their platform's identity.")
+@click.group()
 def trust() -> None:
     """Manage the rules by which workloads log in with a JWT, such as a service account token."""
 

@@ -42,7 +42,7 @@ stream.
 """
 
 
-@click.command(short_help="Open the web console in your browser.")
+@click.command()
 @click.option(
     "--port",
     type=click.IntRange(0, 65_535),

@@ -18,7 +18,7 @@ from waypost._protocol.native.wire import Inspect
 from waypost.errors import Unavailable
 
 
-@click.command(short_help="Show your identity, permissions and namespace.")
+@click.command()
 @client_command("get the identity")
 async def whoami(registry: "waypost.Registry") -> int:
     """Show the identity, permissions and default namespace that apply to this shell.

@@ -54,7 +54,7 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
 )
 
 
-@click.command(short_help="Apply a configuration from TOML files.")
+@click.command()
 @_file_options
 def apply(path: Path, server: str, **options: Any) -> int | None:
     """Declare the services, identities and trust rules in a file or a directory.
@@ -69,7 +69,7 @@ def apply(path: Path, server: str, **options: Any) -> int | None:
     return run(_send("apply", path, server, **options), f"apply {path}", server)
 
 
-@click.command(short_help="Show what 'apply' would change.")
+@click.command()
 @_file_options
 def diff(path: Path, server: str, **options: Any) -> int | None:
     """Show the changes that 'waypost apply' would make with the same options.
@@ -80,7 +80,7 @@ def diff(path: Path, server: str, **options: Any) -> int | None:
     return run(_send("diff", path, server, **options), f"compare {path}", server)
 
 
-@click.command(short_help="Print the configuration as TOML.")
+@click.command()
 @namespace_option
 @server_option
 @json_option

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from waypost._cli.demo.screen import DemoScreen
 
 
-@click.group(invoke_without_command=True, short_help="Run a failover demo with live traffic.")
+@click.group(invoke_without_command=True)
 @click.pass_context
 def demo(context: click.Context) -> int:
     """Kill a provider and the registry, roll out a faulty version, and call through the proxy.

@@ -38,7 +38,7 @@ WARN_S: Final = 60.0
 """The interval between two warnings about the same problem, which keeps the log short."""
 
 
-@click.command(short_help="Report the traffic in a gateway's access log.")
+@click.command()
 @namespace_option
 @server_option
 @json_option

@@ -113,7 +113,6 @@ class _RunCommand(GroupedCommand):
 
 @click.command(
     cls=_RunCommand,
-    short_help="Run a program that serves or calls services.",
     context_settings={"allow_extra_args": True},
 )
 @click.argument("name", required=False)

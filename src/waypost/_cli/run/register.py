@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from waypost._lifecycle.settings import InstanceSettings
 
 
-@click.command(short_help="Register an address as an instance.")
+@click.command()
 @click.argument("name")
 @click.option("--port", type=int, required=True, help="The port that the service listens on.")
 @instance_options

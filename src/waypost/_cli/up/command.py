@@ -62,7 +62,7 @@ _IGNORED_VARIABLES: Final = (
 """The variables of the user's shell that must not apply to this application."""
 
 
-@click.command(short_help="Start a whole application from one file.")
+@click.command()
 @click.argument("file", default=DEFAULT_FILE, type=click.Path(dir_okay=False, path_type=Path))
 @json_option
 def up(file: Path) -> int:

@@ -35,7 +35,7 @@ def _networks(text: str) -> tuple[Network, ...]:
 
 
 @with_rules(Needs("--default-token-from", "--default-token-file"))
-@click.command(short_help="Serve the Consul API, DNS and xDS on this machine.")
+@click.command()
 @address_option
 @click.option(
     "--name",
