@@ -24,7 +24,7 @@ class Node:
     """A node at which the services ``web`` and ``shop`` have an instance on each of ``HOSTS``."""
 
     def __init__(self) -> None:
-        config = ServerConfig(native_port=0, http_port=0, dns_port=0, nacos=True)
+        config = ServerConfig(native_port=0, http_port=0, dns_port=0)
         self.thread = ServerThread(config, loop_factory=new_event_loop).start()
         self.addresses = self.thread.server.addresses
         self.places = list(zip(HOSTS, free_ports(len(HOSTS)), strict=True))

@@ -36,7 +36,6 @@ class SiteNetwork(contextlib.AsyncExitStack):
                 sites=sites,
                 dns_port=0,
                 dns=DnsSettings(datacenter=name),
-                nacos=True,
                 xds_port=0 if xds else None,
             )
         )

@@ -22,7 +22,6 @@ class Secured:
         self.thread = ServerThread(
             ServerConfig(
                 node=NodeConfig(data_dir=self._data, must_be_secured=True),
-                nacos=True,
                 **{f"{name}_port": 0 for name in ports},
             ),
             loop_factory=new_event_loop,

@@ -111,7 +111,7 @@ async def test_bundle_has_no_planted_secret(
     etcd = EtcdSettings(endpoints=(), user="root", password=texts["etcd"])
     config = NodeConfig(data_dir=str(tmp_path / "data"), must_be_secured=True, etcd=etcd)
     sites = {"far": f"{texts['site']}@127.0.0.1:1#{'0' * 32}"}
-    async with running_server(config, sites=sites, nacos=True) as server:
+    async with running_server(config, sites=sites) as server:
         node = server.node
         await plant_credentials(server, texts, tmp_path)
         await plant_data(server, texts)

@@ -54,7 +54,7 @@ def blocks_of(page: str) -> list[Block]:
 @contextlib.contextmanager
 def environment(directory: Path) -> Iterator[dict[str, str]]:
     """Run a registry, and yield an environment with its addresses."""
-    with server_in_thread(dns_port=0, xds_port=0, nacos=True) as thread:
+    with server_in_thread(dns_port=0) as thread:
         yield {
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",

@@ -63,7 +63,7 @@ Attack = Callable[[], Awaitable[bool]]
 
 
 def secured_server(directory: Path) -> contextlib.AbstractAsyncContextManager[LocalServer]:
-    return running_server(secured_config(directory), dns_port=0, xds_port=0, nacos=True)
+    return running_server(secured_config(directory), dns_port=0)
 
 
 def http_operations(server: LocalServer) -> Iterator[str]:

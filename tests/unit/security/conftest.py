@@ -16,5 +16,5 @@ def server_options() -> dict[str, Any]:
 @pytest.fixture
 async def server(tmp_path: Path, server_options: dict[str, Any]) -> AsyncIterator[LocalServer]:
     """Start a server that requires authentication."""
-    async with running_server(secured_config(tmp_path), nacos=True, **server_options) as server:
+    async with running_server(secured_config(tmp_path), **server_options) as server:
         yield server

@@ -196,7 +196,7 @@ async def test_watch_names_count_in_bytes(server: LocalServer) -> None:
 
 
 async def test_nacos_subscriptions_count_in_bytes() -> None:
-    async with running_server(limits=Limits(bytes=4_000), nacos=True) as server:
+    async with running_server(limits=Limits(bytes=4_000)) as server:
         peer = await NacosPeer.connect(server.addresses["nacos"])
         with contextlib.closing(peer.transport):
             for code, cluster in ((0, "a"), (503, "b")):
@@ -221,7 +221,7 @@ async def test_locked_keys_are_limited_per_minute(
 async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unread, "STALLED_BYTES_MAX", 1)
     monkeypatch.setattr(unread, "STALLED_NS", 0)
-    async with running_server(nacos=True) as server, contextlib.AsyncExitStack() as stack:
+    async with running_server() as server, contextlib.AsyncExitStack() as stack:
         peers = [await NacosPeer.connect(server.addresses["nacos"]) for _ in range(2)]
         await peers[0].request("ConfigPublishRequest", dataId="big", content="x" * 400_000)
         for peer in peers:

@@ -42,7 +42,7 @@ class Node:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
-    async with running_server(secured_config(tmp_path), dns_port=0, nacos=True) as server:
+    async with running_server(secured_config(tmp_path), dns_port=0) as server:
         node, grants = Node(server), dict.fromkeys(("register", "operate", "keys"), ("*",))
         for name in NAMESPACES:
             node.tokens[name] = await allow(server, f"in{name}", namespace=name, **grants)

@@ -33,7 +33,7 @@ STAGING, PROD = ["127.0.0.1"], ["127.0.0.2"]
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
-    async with running_server(secured_config(tmp_path / "node"), xds_port=0, dns_port=0) as server:
+    async with running_server(secured_config(tmp_path / "node"), dns_port=0) as server:
         await administer(server, "allow", "dns", Grants(resolve=("*",)))
         for service, port in PORTS.items():
             await register(server, service, port)

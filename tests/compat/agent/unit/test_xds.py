@@ -50,7 +50,7 @@ ADS = f"/{SERVICE}/StreamAggregatedResources"
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
     config = NodeConfig(data_dir=str(tmp_path / "node"), must_be_secured=True)
-    async with running_server(config, xds_port=0) as server:
+    async with running_server(config) as server:
         await register(server, "web", 1)
         await register(server, "db", 2)
         yield server

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles th
 @pytest.fixture
 def node():
     thread = ServerThread(
-        ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0, nacos=True),
+        ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0),
         loop_factory=new_event_loop,
     )
     yield thread.start().server

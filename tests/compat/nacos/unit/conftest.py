@@ -20,7 +20,7 @@ async def nacos(
     """Start a server whose clock the test can advance, and fail if it logs an error."""
     nacos = NacosHarness()
     options = {"node": secured_config(tmp_path), "https_port": 0} if is_secured else {}
-    async with running_server(clock=nacos.clock, nacos=True, **options) as nacos.server:
+    async with running_server(clock=nacos.clock, **options) as nacos.server:
         yield nacos
         for peer in nacos.peers:
             peer.transport.abort()

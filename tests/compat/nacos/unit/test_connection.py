@@ -121,7 +121,7 @@ async def test_port_zero_holds_the_grpc_port_during_startup(monkeypatch: pytest.
     monkeypatch.setattr(NacosServer, "start", take_port)
 
     with pytest.raises(OSError, match="in use"):
-        async with running_server(nacos=True):
+        async with running_server():
             pass
 
 
@@ -129,7 +129,7 @@ def test_grpc_port_in_use_is_a_warning():
     port = free_port()
     with (
         socket.create_server(("127.0.0.1", port + 1000)),
-        server_in_thread(http_port=port, nacos=True) as thread,
+        server_in_thread(http_port=port) as thread,
     ):
         (warning,) = [each.message for each in thread.server.registry.status().problems]
     assert f"port {port + 1000} is not available" in warning

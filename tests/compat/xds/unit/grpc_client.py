@@ -37,7 +37,7 @@ class Registry:
 
 @contextmanager
 def xds_registry(**options: Any) -> Iterator[Registry]:
-    with server_in_thread(http_port=None, xds_port=0, **options) as thread:
+    with server_in_thread(http_port=None, **options) as thread:
         yield Registry(thread)
 
 

@@ -56,7 +56,7 @@ async def connect(server: LocalServer, *names: str, identity: str = "") -> Async
 
 @pytest.fixture
 async def server() -> AsyncIterator[LocalServer]:
-    async with running_server(xds_port=0) as server:
+    async with running_server() as server:
         await server.register("web", "a")
         yield server
 

@@ -78,7 +78,7 @@ class Node:
 @pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     async with (
-        running_server(xds_port=0) as server,
+        running_server() as server,
         grpc.aio.insecure_channel(server.addresses["xds"]) as channel,
     ):
         await server.register("orders", "old", version="1", host="127.1.0.1", port=81)

@@ -41,7 +41,7 @@ EUREKA = {
 async def node(tmp_path: Path) -> AsyncIterator[LocalServer]:
     (secret := tmp_path / "secret").write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(secret))
-    async with running_server(config, nacos=True) as server:
+    async with running_server(config) as server:
         await administer(server, "secure")
         await administer(server, "enforce")
         yield server

@@ -63,7 +63,7 @@ def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("short_retention")
 async def test_no_table_grows_while_names_churn() -> None:
     clock = FakeClock()
-    async with running_server(clock=clock, dns_port=0, xds_port=0, nacos=True) as server:
+    async with running_server(clock=clock, dns_port=0) as server:
         await churn(server, clock, "a")
         before = sizes(server)
         await churn(server, clock, "b")
@@ -93,7 +93,7 @@ READS = (
 @pytest.mark.usefixtures("short_retention")
 async def test_removal_frees_the_caches_without_another_request() -> None:
     clock, names = FakeClock(), [f"once-{number}" for number in range(LEAK_MIN + 2)]
-    async with running_server(clock=clock, dns_port=0, xds_port=0, nacos=True) as server:
+    async with running_server(clock=clock, dns_port=0) as server:
 
         async def read_and_remove(names: list[str]) -> None:
             instances = (Instance(n, "1", "127.0.0.1", 9) for n in names)

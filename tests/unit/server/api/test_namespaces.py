@@ -66,7 +66,7 @@ class Node:
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     config = secured_config(tmp_path)
-    async with running_server(config, xds_port=0, dns_port=0, nacos=True) as server:
+    async with running_server(config, dns_port=0) as server:
         tokens = {
             name: await allow(
                 server, f"in{name}", namespace=name, register=("*",), resolve=("*/*",)

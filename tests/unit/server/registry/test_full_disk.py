@@ -75,7 +75,7 @@ def usable_ports(server: LocalServer) -> list[int]:
 async def test_restarts_never_empty_a_service(api: str) -> None:
     start, stop = STARTS_AND_STOPS[api]
     were_removed: list[bool] = []
-    async with running_server(nacos=True) as server:
+    async with running_server() as server:
         fill_disk(server)
         for _ in range(30):
             for method, path, body in start:
@@ -94,7 +94,7 @@ async def test_crash_loop_never_empties_a_service() -> None:
         with suppress(ReadOnly):
             await server.registry.write(list(commands))
 
-    async with running_server(nacos=True) as server:
+    async with running_server() as server:
         # The disk has room throughout, so only the tenant's budget ends.
         server.node.writes.reserve = Reserve(lambda size: size < 400_000)
         for name in map(str, range(150)):
@@ -109,7 +109,7 @@ async def test_crash_loop_never_empties_a_service() -> None:
 
 async def test_drained_instance_leaves_after_removals_have_stopped() -> None:
     instance = Instance("orders", "i", HOST, 80)
-    async with running_server(nacos=True) as server:
+    async with running_server() as server:
         await server.registry.register(instance, ttl_ms=60_000, health="draining")
         server.node.writes.reserve = Reserve(lambda size: size < 100_000)
 
@@ -136,7 +136,7 @@ async def test_registrations_succeed_while_no_member_can_take_over(tmp_path: Pat
 
 
 async def test_provider_returns_at_a_new_address() -> None:
-    async with running_server(nacos=True) as server:
+    async with running_server() as server:
         server.node.writes.reserve = Reserve(lambda _: True)
         for port in (80, 81):
             async with waypost.connect(server.native_address) as registry:

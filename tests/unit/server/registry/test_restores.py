@@ -38,7 +38,7 @@ CONSUL, DNS = "/v1/health/service/orders?passing", "orders.service.waypost"
 
 @pytest.fixture
 async def server() -> AsyncIterator[LocalServer]:
-    async with running_server(dns_port=0, nacos=True) as server:
+    async with running_server(dns_port=0) as server:
         yield server
 
 
@@ -63,7 +63,7 @@ async def restored(network: SiteNetwork, backup: bytes) -> LocalServer:
     (network.folder / "backup").write_bytes(backup)
     restore(network.folder / "backup", network.folder / "data", name="local")
     config = NodeConfig(data_dir=str(network.folder / "data"))
-    return await network.enter_async_context(running_server(config, nacos=True))
+    return await network.enter_async_context(running_server(config))
 
 
 async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -27,7 +27,7 @@ INSTANCE = {"host": "127.0.0.2", "port": 1, "ttl": 0}
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
     config = secured_config(tmp_path)
-    async with running_server(config, proxy_from=("127.0.0.1",), nacos=True) as server:
+    async with running_server(config, proxy_from=("127.0.0.1",)) as server:
         yield server
 
 

@@ -36,7 +36,7 @@ async def register_and_reset(server: LocalServer, protocol: str, port: int) -> N
 async def test_providers_stay_registered_until_their_ports_close(protocol: str) -> None:
     ahead_ns = 0
 
-    async with running_server(clock=lambda: time.monotonic_ns() + ahead_ns, nacos=True) as server:
+    async with running_server(clock=lambda: time.monotonic_ns() + ahead_ns) as server:
         node = server.node
         tested = node.sessions.port_tested = Mock(wraps=node.sessions.port_tested)
 
