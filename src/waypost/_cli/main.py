@@ -120,7 +120,8 @@ def command_groups() -> dict[str, dict[str, Command]]:
     return groups | ({"Connect other systems": others} if others else {})
 
 
-def _declared() -> dict[str, Command]:
+def declared_commands() -> dict[str, Command]:
+    """Return all subcommands by name, in the order of the help."""
     return {name: each for group in command_groups().values() for name, each in group.items()}
 
 
@@ -129,11 +130,11 @@ class LazyCommands(click.Group):
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the subcommand names in the order of the help."""
-        return list(_declared())
+        return list(declared_commands())
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """Write one section of the help for each group."""
-        width = max(map(len, _declared()))
+        width = max(map(len, declared_commands()))
         for title, group in command_groups().items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(width), _summary(e)) for name, e in group.items()])
@@ -142,14 +143,14 @@ class LazyCommands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up the subcommand, and suggest a similar name if it does not exist."""
-        name, names = args[0], _declared()
+        name, names = args[0], declared_commands()
         if name not in names and not name.startswith("-"):
             raise click.UsageError(f"Unknown command {name!r}.{did_you_mean(name, names)}", ctx)
         return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
         """Import and return a subcommand, or return None if the name is unknown."""
-        if (declared := _declared().get(cmd_name)) is None:
+        if (declared := declared_commands().get(cmd_name)) is None:
             return None
         if declared.needs_server and server_problem():
             command = _unavailable_command(cmd_name)

@@ -6,12 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
 from tests.support.processes import Cli, NodeProcess
 from waypost import __version__
-from waypost._cli.main import COMMANDS, GROUPS
+from waypost._cli.main import command_groups, commands, declared_commands
 
+COMMANDS = declared_commands()
 HEAVY = ("asyncio", "httptools", "starlette", "httpx2", "rich", "uvloop", "msgspec")
 
 
@@ -29,9 +31,27 @@ def test_version_imports_no_heavy_module() -> None:
     assert not imported_by(code) & set(HEAVY)
 
 
+def test_help_imports_no_command() -> None:
+    code = "import sys; sys.argv[1:] = ['--help']; from waypost._cli.main import main; main()"
+    modules = {each.target.partition(":")[0] for each in COMMANDS.values()}
+
+    assert not imported_by(code) & {*modules, *HEAVY}
+
+
+def test_every_summary_fits_a_line_of_80_columns() -> None:
+    root = click.Context(commands, terminal_width=78)  # click leaves a margin of two columns.
+    subcommands = (commands.get_command(root, name) for name in COMMANDS)
+    for group in commands, *(each for each in subcommands if isinstance(each, click.Group)):
+        formatter = root.make_formatter()
+        group.format_commands(root, formatter)
+        rows = [each for each in formatter.getvalue().splitlines() if each.startswith(" ")]
+
+        assert [each for each in rows if each.endswith("...") or each[2] == " "] == []
+
+
 def test_client_commands_import_no_server_module() -> None:
     servers = ("serve", "agent", "demo", "up")
-    clients = [COMMANDS[name] for name in COMMANDS if name not in servers]
+    clients = [COMMANDS[name].target for name in COMMANDS if name not in servers]
     modules = {command.partition(":")[0] for command in clients}
     code = f"import waypost._client.connect, {', '.join(sorted(modules))}"
 
@@ -49,7 +69,7 @@ def test_help_lists_every_command(cli: Cli) -> None:
     result = cli.run("--help")
 
     assert result.code == 0
-    assert [title for title in GROUPS if f"\n{title}:\n" not in result.out] == []
+    assert [title for title in command_groups() if f"\n{title}:\n" not in result.out] == []
     assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set()
 
 

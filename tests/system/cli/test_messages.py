@@ -19,7 +19,7 @@ LONG_HOST = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
         ("drain orders a --dedline 1s", "Did you mean '--deadline'?"),
         ("resolve orders --health pasing", "Did you mean 'passing'?"),
         ("serve --engine pasox", "Did you mean 'paxos'?"),
-        ("serve --without cnsul", "Did you mean 'consul'?"),
+        ("serve --with cnsul", "Did you mean 'consul'?"),
         ("cluster switch --engine rfat", "Did you mean 'raft'?"),
         ("cluster switch", "Choose from raft, paxos, etcd"),
         ("ready orders --timeout 2days", "Write 500ms, 2s, 1m30s, 24h, 30d"),

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.processes import Cli
 from waypost._cli.main import commands
-from waypost._cli.option_rules import RULES, names_of
+from waypost._cli.option_rules import RULES, names_of, rules_of
 
 # Before you add an option here, follow it through every branch of its command, also when the
 # object that it changes already exists. Give it a rule if some other option can make it useless.
@@ -19,7 +19,7 @@ serve: --config --name --host --port --http-port --insecure --cluster --join
     --datacenter --site --domain --keys-max --without --public-name --https-port
     --silent-hold --shut-out
     --xds-tls-port --tls-cert --tls-key --proxy-from
-    --allow-query-token --limit --xds-port --nacos --check-allow --check-scripts --etcd
+    --allow-query-token --limit --xds-port --with --check-allow --check-scripts --etcd
     --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file
     --accept-data-loss --verbose --quiet
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
@@ -97,9 +97,10 @@ def test_every_option_has_been_reviewed() -> None:
 
 def test_rules_name_only_existing_options() -> None:
     by_path = dict(walk(commands))
-    for path, rules in RULES.items():
-        known = {name for each in by_path[path].params for name in names_of(each)}
-        terms = " ".join(part for rule in rules for part in rule).split()
+    assert RULES.keys() <= by_path.keys()
+    for path, command in by_path.items():
+        known = {name for each in command.params for name in names_of(each)}
+        terms = " ".join(part for rule in rules_of(command, path) for part in rule).split()
         assert {term.partition("=")[0] for term in terms} <= known, path
 
 
@@ -120,7 +121,9 @@ def test_rules_name_only_existing_options() -> None:
         ("mtls orders --anyway", "--anyway"),
         ("serve --backup-dir backups", "--backup-dir"),
         ("serve --join 127.0.0.1:1", "--join"),
-        ("serve --without dns,eureka --dns-forward 127.0.0.1", "--dns-forward"),
+        ("serve --without dns,prometheus --dns-forward 127.0.0.1", "--dns-forward"),
+        ("serve --xds-port 0", "--with=xds"),
+        ("serve --with eureka --allow-query-token", "--with=consul"),
         ("list services --data-dir . --server 127.0.0.1:1", "--server"),
         ("sync diff --from consul://127.0.0.1:1 --hold 1s", "--hold"),
         ("sync diff --from consul://127.0.0.1:1?dc=a&dc=b", "dc"),

@@ -188,7 +188,7 @@ def test_banner_warns_about_memory_and_suggests_commands(cli: Cli) -> None:
 def test_banner_names_data_dir_and_xds_address(cli: Cli, tmp_path: Path) -> None:
     data = str(tmp_path / "data")
 
-    shown = serve_on_terminal(cli, "--data-dir", data, "--xds-port", "0").out
+    shown = serve_on_terminal(cli, "--data-dir", data, "--with", "xds").out
 
     assert f"on disk in {data}" in shown
     assert re.search(r", 127\.0\.0\.1:\d+ \(xDS\)", shown)
@@ -380,6 +380,8 @@ def test_foreign_listen_address_is_refused(cli: Cli) -> None:
         (("--dns-ttl", "orders=never"), "whole seconds"),
         (("--dns-forward", "resolver.example"), "IP address"),
         (("--without", "dsn"), "Unknown API 'dsn'"),
+        (("--without", "consul"), "disabled unless --with names it"),
+        (("--with", "dns"), "enabled by default"),
     ],
 )
 def test_invalid_configuration_is_refused(
@@ -398,7 +400,7 @@ def test_port_of_two_listeners_names_both_options(cli: Cli, tmp_path: Path) -> N
     (secret := tmp_path / "secret").touch(0o600)
     secret.write_text(generate_cluster_secret())
     port, data = str(free_port()), str(tmp_path / "data")
-    ports = *FREE_PORTS, "--xds-port", port, "--xds-tls-port", port
+    ports = *FREE_PORTS, "--with", "xds", "--xds-port", port, "--xds-tls-port", port
 
     refused = cli.spawn("serve", *ports, "--secret-file", str(secret), "--data-dir", data)
 

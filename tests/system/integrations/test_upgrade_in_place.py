@@ -1,13 +1,17 @@
 """A late import after an upgrade in place says to restart."""
 
+import json
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import httpx2
 import pytest
 
 import waypost
+from tests.support.processes import Cli
+from waypost._extensions import apis
 
 PROGRAM = """
 import os, pathlib, time
@@ -29,6 +33,12 @@ for _ in range(2):
     except ImportError as error:
         print(error)
 """
+NODE = """
+import waypost._cli.main, waypost._installation
+waypost._installation._STARTING_S = 0
+waypost._cli.main.main()
+"""
+TRUST_RULE = "trust add ci --issuer https://127.0.0.1:1 --audience a --subject {name} --resolve *"
 RESTART = "Restart the whole program"
 
 
@@ -81,3 +91,35 @@ def test_patch_does_not_blame_its_library(tmp_path: Path) -> None:
     (line,) = run(tmp_path, "1a", change).stderr.splitlines()
 
     assert RESTART in line
+
+
+def test_node_keeps_its_apis_and_reports_a_module_that_it_cannot_load(tmp_path: Path) -> None:
+    package = tmp_path / "waypost"
+    shutil.copytree(Path(waypost.__file__).parent, package)
+    (package / "_protocol/commit.txt").write_text("1a")
+    shared = {name: each.path for name, each in apis().items() if each.path}
+    options = "--port=0", "--http-port=0", "--dns-port=0", f"--with={','.join(shared)}"
+    command = [sys.executable, "-c", NODE, "serve", *options]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as node:
+        try:
+            assert node.stdout is not None
+            ready = json.loads(node.stdout.readline())
+            (package / "_protocol/commit.txt").write_text("2b")
+            cli = Cli(tmp_path)
+
+            def problems() -> list[str]:
+                status = cli.run("status", "--json", server=ready["native"]).out
+                return [each["message"] for each in json.loads(status)["problems"]]
+
+            with httpx2.Client(base_url=f"http://{ready['http']}") as client:
+                assert client.get("/metrics").status_code == 200
+                for path in shared.values():
+                    response = client.get(f"/{path}/nothing")
+                    assert response.status_code in (404, 501)
+                    assert "disabled" not in response.text
+            assert problems() == []
+
+            cli.run(*TRUST_RULE.split(), server=ready["native"])  # The first rule imports PyJWT.
+            assert [each for each in problems() if "Another build" in each]
+        finally:
+            node.kill()

@@ -31,7 +31,7 @@ from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.system.docs.runner import blocks_of
 from tests.system.platforms.machine import Machine
 from waypost._cli import exits
-from waypost._cli.main import COMMANDS
+from waypost._cli.main import declared_commands
 from waypost._net.host_port import split_host_port
 from waypost._os.open_files import raise_files_max
 
@@ -260,7 +260,7 @@ def test_client_commands_work(machine: Machine) -> None:
         *([name, "orders"] for name in ("resolve", "describe", "history", "split")),
         *(["list", "services"], ["list", "checks", "orders"], ["status"]),
         *([*name.split(), "orders", "a"] for name in ("drain", "drain --undo", "deregister")),
-        *([name, "--help"] for name in COMMANDS),
+        *([name, "--help"] for name in declared_commands()),
     ]
     code = f"""
 import sys

@@ -16,8 +16,10 @@ import pytest
 
 from tests.support.processes import Cli, Result
 from waypost._cli import exits
-from waypost._cli.main import COMMANDS, SERVER_COMMANDS
+from waypost._cli.main import declared_commands
 
+COMMANDS = declared_commands()
+SERVER_COMMANDS = [name for name, each in COMMANDS.items() if each.needs_server]
 PYTHON = os.environ.get("BASE_PYTHON", sys.executable)
 RESTRICTED_PYTHON = str(Path(__file__).with_name("restricted_python.py"))
 CLI_CODE = "import sys; from waypost._cli.main import main; sys.exit(main())"
