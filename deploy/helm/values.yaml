@@ -25,6 +25,8 @@ commonAnnotations: {}
 clusterDomain: cluster.local
 # More names for the certificate, such as that of a load balancer.
 publicNames: []
+# The APIs of other registries to serve, such as [consul, eureka]. Agents add consul by themselves.
+apis: []
 
 # The number of nodes, from 3 to 9. With etcd, any number works. Change it with "helm upgrade",
 # because "kubectl scale" does not remove members from the cluster.

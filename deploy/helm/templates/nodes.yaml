@@ -29,6 +29,9 @@ containers:
       - --advertise=$(POD).{{ $domain }}:8300
       - --public-name={{ include "waypost.serviceNames" (dict "root" . "name" $name) }}{{ range .Values.publicNames }},{{ . }}{{ end }}
       - --secret-file=/etc/waypost/secret
+      {{- with concat .Values.apis (ternary (list "consul") list .Values.agents.enabled) | uniq | sortAlpha }}
+      - --with={{ join "," . }}
+      {{- end }}
       {{- if $etcd.endpoints }}
       {{- include "waypost.etcdOptions" . | nindent 6 }}
       {{- else }}

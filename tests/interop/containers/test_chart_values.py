@@ -223,6 +223,22 @@ def test_agents_need_tokens_that_name_their_machine() -> None:
     assert helm_template({}, "--kube-version=1.29.0").returncode == 0
 
 
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, []),
+        (ADD_ONS, ["--with=consul"]),
+        (ADD_ONS | {"apis": ["eureka", "consul"]}, ["--with=consul,eureka"]),
+    ],
+)
+def test_nodes_serve_the_chosen_apis_and_those_of_the_agents(
+    values: dict[str, Any], expected: list[str]
+) -> None:
+    arguments = pods_of(render(values))["node"]["spec"]["containers"][0]["args"]
+
+    assert [each for each in arguments if each.startswith("--with")] == expected
+
+
 def test_certificate_covers_the_configured_names() -> None:
     pod = pods_of(render({"clusterDomain": "example.org", "publicNames": ["lb.example.com"]}))
 
