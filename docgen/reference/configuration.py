@@ -136,7 +136,7 @@ def page() -> Iterator[str]:
     for option in cli.options_of(cli.command_named("serve")):
         yield from _serve_option(option)
     yield "## waypost agent"
-    yield "The [agent](../how-to/agent.md) takes its options from the command line."
+    yield "The [agent](../compat/agent.md) takes its options from the command line."
     yield cli.option_table(cli.options_of(cli.command_named("agent")))
 
 

@@ -1,4 +1,4 @@
-"""Real frameworks use three secured nodes, with the settings in reference/apis/frameworks.md."""
+"""Real frameworks use three secured nodes, with the settings in compat/frameworks.md."""
 
 import contextlib
 import os

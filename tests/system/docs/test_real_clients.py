@@ -7,7 +7,11 @@ import pytest
 from tests.support.paths import ROOT
 
 PAGE = ROOT / "design/tested-clients.md"
-APIS = ROOT / "docs/reference/apis"
+
+
+def page_of(api: str) -> str:
+    folder = "reference/apis" if api in ("dns", "prometheus") else "compat"
+    return (ROOT / f"docs/{folder}/{api}.md").read_text()
 
 
 def test_named_tests_exist() -> None:
@@ -29,7 +33,7 @@ def test_every_client_has_a_test_for_each_column() -> None:
 
 @pytest.mark.parametrize("api", ["consul", "dns", "eureka", "nacos", "prometheus", "xds"])
 def test_api_has_one_compatibility_table(api: str) -> None:
-    _, section = (APIS / f"{api}.md").read_text().split("\n## Compatibility\n")
+    _, section = page_of(api).split("\n## Compatibility\n")
     rows = [line.split("|") for line in section.split("\n## ")[0].splitlines() if line[:1] == "|"]
 
     assert section.startswith("\nTested with ")
@@ -38,9 +42,9 @@ def test_api_has_one_compatibility_table(api: str) -> None:
 
 @pytest.mark.parametrize("api", ["eureka", "xds"])
 def test_page_names_the_installed_client_versions(api: str) -> None:
-    tests = "".join(p.read_text() for p in ROOT.glob(f"tests/**/{api}/*.py"))
+    tests = "".join(p.read_text() for p in ROOT.glob(f"tests/**/{api}/**/*.py"))
     pinned = re.findall(r'"[@\w/-]+(?:==|@)([\d.]+)"', tests)
-    page = (APIS / f"{api}.md").read_text()
+    page = page_of(api)
 
     assert pinned
     assert [version for version in pinned if version not in page] == []

@@ -150,7 +150,7 @@ def agent(server: str, verbose: bool, **options: Any) -> int:
             if error.errno == errno.EADDRINUSE:
                 warn(
                     "A node on this machine needs other ports than the agent. "
-                    "See docs/how-to/agent.md."
+                    "See docs/compat/agent.md."
                 )
             return exits.CANNOT_LISTEN
     return exits.OK

@@ -143,7 +143,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         if first in ("asg", "status", "lastn", "serverinfo"):
             return NotSupported(
                 f"Waypost does not support the Eureka resource {first!r}. See "
-                "docs/reference/apis/eureka.md for the supported features."
+                "docs/compat/eureka.md for the supported features."
             )
         if first == "peerreplication":
             return NotSupported(

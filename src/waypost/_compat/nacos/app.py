@@ -224,7 +224,7 @@ class NacosApi(HttpApi[_Route]):
     def unknown_route(self, path: str) -> NotServed:
         return NotServed(
             f"Waypost does not support the Nacos path {path[:200]!r}. "
-            "See docs/reference/apis/nacos.md for the supported features."
+            "See docs/compat/nacos.md for the supported features."
         )
 
     async def _log_in(self, given: NacosParameters) -> object:

@@ -276,7 +276,7 @@ def _read_metadata(metadata: bytes) -> Header:
     if name not in _TYPES:
         raise NotServed(
             f"The request type {name[:80]!r} is not supported. "
-            "See docs/reference/apis/nacos.md for the supported features."
+            "See docs/compat/nacos.md for the supported features."
         )
     pairs = [FieldValues(each, 2) for each in fields.repeated(_HEADERS)]
     headers = {pair.octets(_KEY).lower(): pair.octets(_VALUE) for pair in pairs}

@@ -1,4 +1,4 @@
-"""Run the ``consul`` commands of docs/how-to/migrate.md."""
+"""Run the ``consul`` commands of docs/compat/migrate.md."""
 
 import json
 import subprocess
@@ -13,7 +13,7 @@ from tests.support.processes import FREE_API_PORTS, Cli
 from tests.support.waiting import poll_until
 from tests.system.procedures.guides import blocks
 
-GUIDE = ["docs/how-to/migrate.md"]
+GUIDE = ["docs/compat/migrate.md"]
 
 
 def shell(cli: Cli, script: str, **variables: str) -> None:

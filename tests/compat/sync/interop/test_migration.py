@@ -1,4 +1,4 @@
-"""Migrate thirty services to Waypost and back under traffic, following docs/how-to/migrate.md.
+"""Migrate thirty services to Waypost and back under traffic, following docs/compat/migrate.md.
 
 Each service has one instance and calls are not retried, so any gap causes a failed request.
 """

@@ -89,7 +89,7 @@ def test_envoy_forwards_grpc(node: Node, tmp_path: Path) -> None:
 
 
 def test_documented_envoy_configuration_works(node: Node, tmp_path: Path) -> None:
-    page = (ROOT / "docs/reference/apis/xds.md").read_text()
+    page = (ROOT / "docs/compat/xds.md").read_text()
     (configuration,) = page.split("```yaml\n")[1:]
     node.register("orders", "a", http=True)
 

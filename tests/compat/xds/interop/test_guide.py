@@ -20,7 +20,7 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.support.waiting import poll_until
 
-PAGE = (ROOT / "docs/reference/apis/xds.md").read_text()
+PAGE = (ROOT / "docs/compat/xds.md").read_text()
 BLOCKS = dict(re.findall(r'^```\w+ title="(.*?)"\n(.*?)^```', PAGE, re.MULTILINE | re.DOTALL))
 SERVING = b"\x08\x01"
 

@@ -200,7 +200,7 @@ class SecuredDocumentedEnvoy(_Envoy):
         self, directory: Path, nodes: list[str], ca: Path, token: str, *listeners: object
     ) -> None:
         port, admin = free_ports(2)
-        page = (HERE.parents[3] / "docs/reference/apis/xds.md").read_text()
+        page = (HERE.parents[3] / "docs/compat/xds.md").read_text()
         configuration = yaml.safe_load(page.split("```yaml\n")[1].split("```")[0])
         resources = configuration["static_resources"]
         resources["listeners"][0] |= _address_of(f"127.0.0.1:{port}")

@@ -1,7 +1,7 @@
 """Replay the requests of frameworks, and read the responses by each framework's rules.
 
 The requests were written from these sources, not recorded. Other frameworks run for real in
-tests/interop/frameworks. The results are in docs/reference/apis/frameworks.md.
+tests/interop/frameworks. The results are in docs/compat/frameworks.md.
 
     go-kratos/kratos 3.0.0                contrib/registry/consul and nacos, selector
     zeromicro/zero-contrib dc194d0        zrpc/registry/consul

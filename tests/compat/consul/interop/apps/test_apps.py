@@ -96,7 +96,7 @@ def test_ttl_checks_outlast_the_failover_of_their_agent(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("grants", [each.GRANTS for each in (nomad, opentofu, rabbitmq, vault)])
 def test_documented_grants_are_the_tested_ones(grants: str) -> None:
-    assert f"`{grants}`" in (ROOT / "docs/how-to/agent.md").read_text()
+    assert f"`{grants}`" in (ROOT / "docs/compat/agent.md").read_text()
 
 
 def test_consul_command_makes_machines_leave(
