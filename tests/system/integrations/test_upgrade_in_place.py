@@ -38,7 +38,6 @@ import waypost._cli.main, waypost._installation
 waypost._installation._STARTING_S = 0
 waypost._cli.main.main()
 """
-TRUST_RULE = "trust add ci --issuer https://127.0.0.1:1 --audience a --subject {name} --resolve *"
 RESTART = "Restart the whole program"
 
 
@@ -99,7 +98,7 @@ def test_node_keeps_its_apis_and_reports_a_module_that_it_cannot_load(tmp_path: 
     (package / "_protocol/commit.txt").write_text("1a")
     shared = {name: each.path for name, each in apis().items() if each.path}
     options = "--port=0", "--http-port=0", "--dns-port=0", f"--with={','.join(shared)}"
-    command = [sys.executable, "-c", NODE, "serve", *options]
+    command = [sys.executable, "-c", NODE, "serve", "--data-dir=data", *options]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as node:
         try:
             assert node.stdout is not None
@@ -119,7 +118,8 @@ def test_node_keeps_its_apis_and_reports_a_module_that_it_cannot_load(tmp_path: 
                     assert "disabled" not in response.text
             assert problems() == []
 
-            cli.run(*TRUST_RULE.split(), server=ready["native"])  # The first rule imports PyJWT.
+            switch = "cluster", "switch", "--engine=etcd", "--etcd=http://127.0.0.1:1"
+            assert "Restart the node" in cli.run(*switch, server=ready["native"]).err
             assert [each for each in problems() if "Another build" in each]
         finally:
             node.kill()
