@@ -12,6 +12,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from waypost.errors import Rejected
+
 _PACKAGE: Final = "waypost._compat"
 
 
@@ -33,6 +35,8 @@ class Extension(NamedTuple):
     """The name in messages, as in "The Consul API is disabled"."""
     listener: str = ""
     """The ``ExtensionListener`` that ``serve --with NAME`` starts."""
+    extra: str = "server"
+    """The extra that installs the packages of the listener."""
     path: str = ""
     """The first segment of the API's paths on the HTTP port."""
     options: str = ""
@@ -56,10 +60,23 @@ def apis() -> dict[str, Extension]:
 
 
 def absolute(name: str, part: str) -> str:
-    """Return the ``module:name`` of a part of the extension ``name``, with its whole module."""
+    """Return the ``module:name`` of a part of the extension ``name``, with an absolute module."""
     return f"{_PACKAGE}.{name}.{part}"
 
 
 def load(name: str, part: str) -> Any:
-    """Import and return a part of the extension ``name``."""
-    return pkgutil.resolve_name(absolute(name, part))
+    """Import and return a part of the extension ``name``.
+
+    Raises:
+        Rejected: The part needs a package that is not installed.
+    """
+    module, _, attribute = absolute(name, part).partition(":")
+    try:
+        return getattr(import_module(module), attribute)
+    except ModuleNotFoundError as error:
+        extension = extensions()[name]
+        raise Rejected(
+            f"The {extension.title} API requires {error.name}, which is not installed. Run pip "
+            f"install './waypost[{extension.extra}]', where ./waypost is your clone of the "
+            "repository."
+        ) from None

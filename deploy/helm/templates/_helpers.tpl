@@ -179,3 +179,12 @@ spec:
   enableServiceLinks: false
   {{- toYaml $spec | nindent 2 }}
 {{- end }}
+
+{{/* The TLS port of each enabled API that does not only use the HTTPS port. */}}
+{{- define "waypost.apiPorts" -}}
+{{- range $api, $port := dict "nacos" 9501 "xds" 8503 }}
+{{- if has $api $.Values.apis }}
+{{ $api }}: {{ $port }}
+{{- end }}
+{{- end }}
+{{- end }}

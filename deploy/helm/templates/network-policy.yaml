@@ -29,7 +29,8 @@ spec:
     {{- /* Omit the rule for an empty list, which Kubernetes would read as "everyone". */}}
     {{- with $policy.clients }}
     - from: {{ toJson . }}
-      ports: [{port: 8300}, {port: 8501}, {port: 8600}, {port: 8600, protocol: UDP}]
+      ports: [{port: 8300}, {port: 8501}, {port: 8600}, {port: 8600, protocol: UDP}
+        {{- range include "waypost.apiPorts" $ | fromYaml }}, {port: {{ . }}}{{ end }}]
     {{- end }}
 {{- if and .Values.agents.enabled $policy.agentClients }}
 ---

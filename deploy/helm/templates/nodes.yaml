@@ -112,6 +112,9 @@ spec:
     - {name: https, port: 8501}
     - {name: dns, port: 8600, protocol: UDP}
     - {name: dns-tcp, port: 8600}
+    {{- range $api, $port := include "waypost.apiPorts" . | fromYaml }}
+    - {name: {{ $api }}, port: {{ $port }}}
+    {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

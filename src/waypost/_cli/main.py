@@ -107,7 +107,7 @@ _REMEDIES: Final = {
 
 @cache
 def command_groups() -> dict[str, dict[str, Command]]:
-    """Return all subcommands with their whole modules, including those of the extensions."""
+    """Return all subcommands with absolute modules, including those of the extensions."""
     groups = {
         title: {n: e._replace(target=f"{__package__}.{e.target}") for n, e in group.items()}
         for title, group in GROUPS.items()

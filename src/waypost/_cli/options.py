@@ -26,7 +26,7 @@ else:
 
 PORT: Final = click.IntRange(0, 65_535)
 TLS_PORT: Final = click.IntRange(0, 65_535)
-"""The type of a port on which a node presents its certificate."""
+"""A separate object, by which ``serve`` recognizes the ports that can use ``--tls-cert``."""
 
 
 class GroupedCommand(click.Command):

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from waypost._lifecycle.channel import ChannelAddress, connect, parent_owners
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.messages import Active, Phase, Poll, Report, State, decode_poll, encode
-from waypost._lifecycle.settings import BLOCKED_S, LOOK_S, STARTING, WARN_S, service_of
+from waypost._lifecycle.settings import BLOCKED_S, LOOK_S, STARTING, WARN_S, hook_key
 from waypost._lifecycle.sockets import Listening, preferred
 from waypost._lifecycle.stop_signal import StopSignal
 from waypost._os.forks import after_fork, close_in_children
@@ -84,7 +84,7 @@ class Observer:
         self._state = State(
             os.getpid(), hook.settings, phase, library, tuple(addresses), hook.is_in_code
         )
-        self._parent = parent_owners.get(service_of(hook.name))
+        self._parent = parent_owners.get(hook_key(hook.name))
         self.hold_signal: Callable[[], object] = (
             (lambda: None) if self._parent else stop_signal.hold
         )

@@ -71,7 +71,7 @@ def _with_absolute_path(registry: str) -> str:
     )
 
 
-def service_of(name: str) -> str:
+def hook_key(name: str) -> str:
     """Return the form of a name by which a hook and its owner find each other."""
     return name.lower()
 

@@ -1,10 +1,12 @@
 """The list of overrides, and the reason that shows an operator's maintenance in a record."""
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 from waypost.model import Cause, InstanceId, ServiceName
+from waypost.model._limits import WEIGHT_MAX
 
 WHY_OPERATOR: Final = "drained by an operator"
 REASON_CHARS_MAX: Final = 480
@@ -49,3 +51,14 @@ def maintenance_why(reason: str) -> str:
 def is_maintenance(cause: Cause) -> bool:
     """Return True if a record with this cause was drained by an operator."""
     return cause in ("maintenance", "maintenance_down")
+
+
+def weight_in(meta: Mapping[str, str]) -> float | None:
+    """Return the weight in the metadata, or None if it is missing or invalid."""
+    if "weight" not in meta:
+        return None
+    try:
+        weight = float(meta["weight"])
+    except ValueError:
+        return None
+    return weight if 0 <= weight <= WEIGHT_MAX else None

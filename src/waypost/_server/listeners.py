@@ -27,7 +27,7 @@ from waypost._server.registry.namespaces import DnsScope
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
-from waypost.errors import Rejected, Unavailable
+from waypost.errors import Unavailable
 
 if TYPE_CHECKING:
     from waypost._server.api.http_server.dispatcher import AnyApi
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _L = TypeVar("_L", bound="Listener")
 log = logging.getLogger("waypost.server")
 
-_HTTP_MODULES: Final = ("http_server.server", "rest.app", "prometheus.app")
+_HTTP_MODULES: Final = ("http_server.server", "http_server.operators", "rest.app", "prometheus.app")
 _NOT_RUNNING: Final = "This node is starting or stopping. Try another node."
 
 
@@ -147,7 +147,7 @@ class ExtensionListener(Listener):
         raise NotImplementedError
 
     def reserve(self, http_port: int) -> bool:  # noqa: ARG002
-        """Hold any port that follows from a free HTTP port. Return False to reject that port."""
+        """Reserve the ports derived from a free HTTP port. Return False if one is taken."""
         return True
 
     def release(self) -> None:
@@ -276,7 +276,7 @@ class OperatorListener(Listener):
 
 
 def client_listeners(context: ListenerContext) -> list[Listener]:
-    """Return the configured listeners for the clients of other protocols, in starting order."""
+    """Return the configured listeners of all APIs but the native one, in starting order."""
     config = context.config
     listeners = [] if config.http_port is None else http_listeners(context, config.http_port)
     if _serves_dns(config):
@@ -309,14 +309,7 @@ def load_apis(config: ServerConfig) -> dict[str, ExtensionListener]:
 
 
 def _load_listener(name: str, config: ServerConfig) -> ExtensionListener:
-    extension = _extensions.apis()[name]
-    try:
-        kind: type[ExtensionListener] = _extensions.load(name, extension.listener)
-    except ModuleNotFoundError as error:
-        raise Rejected(
-            f"The {extension.title} API requires {error.name}, which is not installed. Run pip "
-            "install './waypost[server]', where ./waypost is your clone of the repository."
-        ) from None
+    kind: type[ExtensionListener] = _extensions.load(name, _extensions.apis()[name].listener)
     return kind(config)
 
 

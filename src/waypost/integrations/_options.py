@@ -10,7 +10,7 @@ from waypost._client.settings.arguments import (
     validate_tags,
     validate_types,
 )
-from waypost._lifecycle.settings import given, service_of
+from waypost._lifecycle.settings import given, hook_key
 from waypost._os.concealed import conceal
 from waypost._protocol.routing.readiness import REASONS, is_readiness_url
 from waypost.errors import Invalid, did_you_mean
@@ -111,9 +111,7 @@ def checked_options(name: str, options: HookOptions) -> dict[str, Any]:
     """Validate a hook's options, and add those of ``waypost.instrument`` that it does not set."""
     validate_service(name)
     validate_hook_options(options)
-    defaults = (
-        values for each, values in automatic.items() if service_of(each) == service_of(name)
-    )
+    defaults = (values for each, values in automatic.items() if hook_key(each) == hook_key(name))
     return next(defaults, dict[str, Any]()) | given(options)
 
 

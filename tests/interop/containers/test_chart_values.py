@@ -291,6 +291,14 @@ def test_policies_open_only_the_client_ports() -> None:
     }
 
 
+def test_apis_with_their_own_ports_are_reachable() -> None:
+    objects = render({"apis": ["nacos", "xds"]})
+
+    for kind in "Service", "NetworkPolicy":
+        text = json.dumps([each for each in objects if each["kind"] == kind])
+        assert ('"port": 9501' in text, '"port": 8503' in text) == (True, True), kind
+
+
 def test_own_pods_reach_the_nodes_without_any_client() -> None:
     objects = render(ADD_ONS | {"networkPolicy": {"clients": [], "agentClients": []}})
 

@@ -46,7 +46,7 @@ def _names(text: str) -> tuple[str, ...]:
 def _with(text: str) -> set[str]:
     names = set(_names(text))
     if always := sorted(names.intersection(OPTIONAL_APIS)):
-        raise click.BadParameter(f"The {always[0]} API is enabled by default. Remove it here.")
+        raise click.BadParameter(f"{always[0]!r} is enabled by default. Remove it from --with.")
     return _known_apis(names, _extensions.apis())
 
 
@@ -54,7 +54,7 @@ def _without(text: str) -> set[str]:
     names = set(_names(text))
     if never := sorted(names.intersection(_extensions.apis())):
         raise click.BadParameter(
-            f"The {never[0]} API is disabled unless --with names it. Remove it here."
+            f"{never[0]!r} is disabled unless --with names it. Remove it from --without."
         )
     return _known_apis(names, OPTIONAL_APIS)
 

@@ -304,10 +304,13 @@ class ServiceCache:
 
     async def flush_once(self, service: ServiceName) -> None:
         """Write a service's first entry now, and wait up to ``FLUSH_S`` for the write."""
-        flushed = self._flushed
-        if service in flushed or service not in self._due or len(flushed) >= FLUSHED_MAX:
+        if (
+            service in self._flushed
+            or service not in self._due
+            or len(self._flushed) >= FLUSHED_MAX
+        ):
             return
-        flushed.add(service)
+        self._flushed.add(service)
         # Python raises RuntimeError for a new thread during shutdown. ``close`` writes the entry.
         with contextlib.suppress(TimeoutError, RuntimeError):
             async with asyncio.timeout(FLUSH_S):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from waypost import _extensions
 from waypost._compat.agent.cache import DNS_OWNER, XDS_SUBJECT, Cache, Entry
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.consul import ConsulProxy
@@ -21,7 +22,6 @@ from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.lookups import Lookups
 from waypost._compat.agent.namespace import AgentNamespace
 from waypost._compat.agent.session import REPORT_S, AgentSession
-from waypost._compat.xds.packages import require_xds
 from waypost._net.host_port import join_host_port
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.access.credentials import validate_token
@@ -123,7 +123,7 @@ class Agent:
         self._dns = DnsProxy(self.session, lookups, self._tracker)
         self._xds: XdsProxy | None = None
         if config.xds_port is not None:
-            require_xds()
+            _extensions.load("xds", "server:XdsServer")  # Its error names a missing package.
             from waypost._compat.agent import xds
 
             self._xds = xds.XdsProxy(self.session, lookups, self._tracker, clients, config.host)

@@ -22,8 +22,8 @@ from waypost._compat.consul.names import (
     with_extras,
     without_extras,
 )
+from waypost._compat.facts import from_addresses, own_weights, with_facts
 from waypost._protocol.durations import format_duration, parse_go_duration
-from waypost._protocol.facts import from_addresses, own_weights, with_facts
 from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.health_checks import (
     FRAMING,

@@ -31,9 +31,9 @@ from waypost._compat.consul.names import (
     shown_name,
     without_extras,
 )
+from waypost._compat.facts import added_tags, equivalent_weight, to_consul, whole_weight
 from waypost._net.host_port import split_host_port
 from waypost._net.name_caches import name_cache
-from waypost._protocol.facts import added_tags, equivalent_weight, to_consul, whole_weight
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.json_views import reason_of
 from waypost._protocol.overrides import WHY_OPERATOR, is_maintenance

@@ -14,7 +14,7 @@ from waypost._compat.consul.call import Call, encode_json
 from waypost._compat.consul.catalog_view import CatalogView, Render, is_passing
 from waypost._compat.consul.filters import Datum, Test
 from waypost._compat.consul.state import ConsulState
-from waypost._protocol.facts import default_weight
+from waypost._compat.facts import default_weight
 from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.offers import offers_for

@@ -33,8 +33,8 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 
 from waypost._compat.eureka.names import app_of, id_of, instance_id_of, service_of
+from waypost._compat.facts import facts_of, missing_facts, with_facts
 from waypost._net.host_port import join_host_port
-from waypost._protocol.facts import facts_of, missing_facts, with_facts
 from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, none_of
 from waypost.model import NO_PORT, Cause, Health, Instance, Record, validate_instance

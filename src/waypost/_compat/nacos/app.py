@@ -11,6 +11,7 @@ from typing import Final, Self
 
 import msgspec
 
+from waypost._compat.facts import without_additions
 from waypost._compat.nacos.admin_routes import AdminRoutes
 from waypost._compat.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
 from waypost._compat.nacos.config_routes import ConfigRoutes
@@ -27,7 +28,6 @@ from waypost._compat.nacos.payloads import Envelope, NoConfig, NotServed, messag
 from waypost._compat.nacos.registrations import Registrations
 from waypost._net.host_port import join_host_port
 from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.facts import without_additions
 from waypost._protocol.native.commands import OperatorValues, OverrideField
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
 from waypost._server.api.http_server.errors import (

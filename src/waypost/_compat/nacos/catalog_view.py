@@ -16,12 +16,12 @@ from weakref import WeakValueDictionary
 import msgspec
 from msgspec.structs import replace
 
+from waypost._compat.facts import default_weight, equivalent_weight
 from waypost._compat.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._compat.nacos.names import NacosName, name_of, read_name, read_part
 from waypost._compat.nacos.namespaces import namespace_for
 from waypost._compat.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._compat.nacos.registrations import owner_of
-from waypost._protocol.facts import default_weight, equivalent_weight
 from waypost._protocol.native import wire
 from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
 from waypost._protocol.routing.rules import RoutingRule

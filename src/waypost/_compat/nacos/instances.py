@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._compat.facts import additions, facts_of, own_weights, with_facts
 from waypost._compat.nacos.names import (
     BRACKETS_KEY,
     NAME_KEYS,
@@ -21,7 +22,6 @@ from waypost._compat.nacos.names import (
     PUBLIC,
     NacosName,
 )
-from waypost._protocol.facts import additions, facts_of, own_weights, with_facts
 from waypost._protocol.schemes import SCHEMES, scheme_of
 from waypost.model import (
     AS_OF_KEY,

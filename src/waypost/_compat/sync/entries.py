@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._compat.facts import facts_of, with_facts
 from waypost._net.host_port import join_host_port, parse_host_port
-from waypost._protocol.facts import facts_of, with_facts
 from waypost.errors import Invalid
 from waypost.model import (
     MTLS_KEY,

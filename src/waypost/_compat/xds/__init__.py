@@ -10,6 +10,7 @@ from waypost._extensions import Command, Extension
 EXTENSION = Extension(
     "xDS",
     listener="listener:XdsListener",
+    extra="xds",
     options="options:OPTIONS",
     metrics="metrics:METRICS",
     commands={

@@ -1,26 +1,22 @@
 """Connect the xDS API to a node."""
 
 import asyncio
-from functools import cached_property
-from typing import TYPE_CHECKING
 
 from waypost._compat.xds.options import XDS_PORT, XDS_TLS_PORT
-from waypost._compat.xds.packages import require_xds
+from waypost._compat.xds.server import XdsServer
 from waypost._server.config import ServerConfig
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.listeners import ExtensionListener
 from waypost._server.pki.server_certificate import ServerCertificate
 
-if TYPE_CHECKING:
-    from waypost._compat.xds.server import XdsServer
-
 
 class XdsListener(ExtensionListener):
     """Serves xDS over gRPC. The plaintext port is optional."""
 
+    server: XdsServer
+
     def __init__(self, config: ServerConfig) -> None:
         super().__init__(config)
-        require_xds()
         port, tls_port = map(config.api_options.get, ("xds_port", "xds_tls_port"))
         if port is None and tls_port is None:
             port = XDS_PORT if config.native_port else 0
@@ -28,13 +24,8 @@ class XdsListener(ExtensionListener):
         self.ports = {"--xds-port": port}
         self.tls_ports = {"--xds-tls-port": config.tls_port(tls_port, XDS_TLS_PORT, port)}
 
-    @cached_property
-    def server(self) -> "XdsServer":
-        from waypost._compat.xds.server import XdsServer
-
-        return XdsServer(self.context.node, self.context.features, self.config.host)
-
     async def start(self) -> None:
+        self.server = XdsServer(self.context.node, self.context.features, self.config.host)
         self.context.follow_auth_mode(self.server.set_auth_mode)
         if (port := self.ports["--xds-port"]) is not None:
             self.context.publish("xds", await self.server.start(port))

@@ -17,6 +17,7 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
+from waypost._compat.xds.client_certificates import ClientCertificates
 from waypost._compat.xds.client_view import ClientView
 from waypost._compat.xds.consumer import XdsConsumer
 from waypost._compat.xds.delta import DeltaStream
@@ -40,7 +41,6 @@ from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.container import Features
-from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import WATCHED, share_of

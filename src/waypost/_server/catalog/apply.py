@@ -127,8 +127,8 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
 
 def _anonymous_refusal(catalog: Catalog, commands: list[Command]) -> Refused | None:
     is_enforced = catalog.identities.is_enforced
-    has_admin = is_enforced or catalog.identities.has_admin or catalog.trust.is_secured
-    if has_admin and needs_identity(commands, is_enforced=is_enforced):
+    is_secured = is_enforced or catalog.identities.has_admin or catalog.trust.is_secured
+    if is_secured and needs_identity(commands, is_enforced=is_enforced):
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
     return None
 

@@ -135,7 +135,7 @@ def may(identity: Identity, command: Command | Operation) -> bool:
 
 
 def needs_identity(commands: list[Command], *, is_enforced: bool) -> bool:
-    """Return True if a registry that has an admin refuses the commands without an identity."""
+    """Return True if a registry with access control refuses the commands without an identity."""
     return not (_INTERNAL if is_enforced else _OPEN_UNTIL_ENFORCED).issuperset(map(type, commands))
 
 
@@ -449,8 +449,8 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
         "fire an event",
         lambda who, event: covers_namespace(who.grants.operate, namespace_of(event.name)),
     ),
-    EndLogin: Rule(_ADMIN_ACTION, lambda who, command: who.name == command.name),
-    LogOut: Rule(_ADMIN_ACTION, lambda who, command: who.name == command.name),
+    EndLogin: Rule("end this login", lambda who, command: who.name == command.name),
+    LogOut: Rule("end this login", lambda who, command: who.name == command.name),
     PutKey: Rule("write {}", _may_put_key),
     DropKey: Rule("delete {}", lambda who, command: _covers_key(who, who.grants.keys, command)),
     OpenLockSession: Rule(

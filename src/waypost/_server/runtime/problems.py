@@ -65,7 +65,7 @@ class ProblemEvent(msgspec.Struct, frozen=True):
 
 
 def installation_problems() -> list[NodeProblem]:
-    """Return a problem if this process has needed a module from before an upgrade in place."""
+    """Return a problem if this process could not import a module after an upgrade in place."""
     if not refused_modules:
         return []
     message = (

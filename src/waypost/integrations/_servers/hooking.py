@@ -14,7 +14,7 @@ from waypost._lifecycle.channel import parent_owners
 from waypost._lifecycle.hook import Hook, hooks_in
 from waypost._lifecycle.messages import State
 from waypost._lifecycle.observer import CallSoon, Link, Observer, leave_all, observers
-from waypost._lifecycle.settings import InstanceSettings, service_of
+from waypost._lifecycle.settings import InstanceSettings, hook_key
 from waypost._lifecycle.sockets import Listening
 from waypost._os.safe_logging import never_raises
 from waypost.errors import WaypostError
@@ -78,12 +78,12 @@ class Observed:
         """
         self.app, self.observers = app, list[Observer]()
         own = hooks_in(app) if declared or automatic else []
-        by_name = {service_of(each.name): each for each in reversed(own)}
+        by_name = {hook_key(each.name): each for each in reversed(own)}
         for name in automatic:
-            if service_of(name) not in by_name and (hook := _automatic_hook(name, library)):
-                self.app, by_name[service_of(name)] = add_hook(self.app, hook), hook
+            if hook_key(name) not in by_name and (hook := _automatic_hook(name, library)):
+                self.app, by_name[hook_key(name)] = add_hook(self.app, hook), hook
         for each in declared:
-            if service_of(each.name) in by_name:
+            if hook_key(each.name) in by_name:
                 each.on_served()
         if not is_called_by_test_client():
             self.observers = [Observer(each, library, addresses) for each in by_name.values()]
@@ -106,13 +106,13 @@ class Observed:
 
 def _automatic_hook(name: str, library: str) -> Hook | None:
     """Return a new hook, unless the name belongs to another server of this process."""
-    service, options = service_of(name), automatic[name]
-    in_code = [each for each in declared if service_of(each.name) == service]
+    service, options = hook_key(name), automatic[name]
+    in_code = [each for each in declared if hook_key(each.name) == service]
     # An owner in another process chooses among the servers by itself.
     if service not in parent_owners and "port" not in options:
         if in_code:
             return None
-        if any(service_of(each.hook.name) == service for each in observers):
+        if any(hook_key(each.hook.name) == service for each in observers):
             warn(
                 f"{name} is registered for the server that started first, and not for {library}. "
                 "Select a server with port=."
@@ -166,7 +166,7 @@ def running_loop() -> CallSoon | None:
 
 
 async def leave_async(some: Iterable[Observer], *, drain: bool) -> None:
-    if owning := [each for each in some if service_of(each.hook.name) not in parent_owners]:
+    if owning := [each for each in some if hook_key(each.hook.name) not in parent_owners]:
         is_trio = getattr(running_loop(), "__name__", "") == "run_sync_soon"
         in_thread = (
             sys.modules["trio"].to_thread.run_sync if is_trio else sys.modules["asyncio"].to_thread

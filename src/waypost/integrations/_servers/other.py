@@ -13,7 +13,7 @@ from waypost._lifecycle.channel import parent_owners
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.observer import Observer, stop_signal
 from waypost._lifecycle.processes import descendants
-from waypost._lifecycle.settings import WARN_S, given, read_variables, service_of
+from waypost._lifecycle.settings import WARN_S, given, hook_key, read_variables
 from waypost._lifecycle.sockets import Listening, listeners_of, own_listener
 from waypost._os.forks import running_uwsgi
 from waypost._os.threads import Flag, start_thread
@@ -59,7 +59,7 @@ class AppHook(Hook):
             observe_uwsgi(uwsgi, self)
             return
         patch_servers()
-        if service_of(name) in parent_owners:
+        if hook_key(name) in parent_owners:
             self._observer = Observer(self, "", phase="imported")
         else:
             stop_signal.prepare()

@@ -16,7 +16,7 @@ from typing import Any, Final
 from waypost._lifecycle.channel import parent_owners
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.observer import Observer, leave_all, observers
-from waypost._lifecycle.settings import service_of
+from waypost._lifecycle.settings import hook_key
 from waypost._lifecycle.sockets import Listening
 from waypost._lifecycle.stop_signal import c_handler, set_c_handler
 from waypost._os.forks import after_uwsgi_fork, running_uwsgi
@@ -81,7 +81,7 @@ def _values(uwsgi: Any, *options: str) -> list[str]:
 
 def _check_configuration(uwsgi: Any, hook: Hook) -> None:
     problem, port = "", hook.settings.get("port")
-    is_owner = service_of(hook.name) not in parent_owners
+    is_owner = hook_key(hook.name) not in parent_owners
     if not getattr(uwsgi, "has_threads", False):
         problem = "Waypost needs threads, which uWSGI has disabled. Add --enable-threads."
     elif _values(uwsgi, "cheap", "idle"):

@@ -5,7 +5,7 @@ from typing import Any, cast
 
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.observer import Observer
-from waypost._lifecycle.settings import service_of
+from waypost._lifecycle.settings import hook_key
 from waypost._lifecycle.sockets import Listening
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost.errors import WaypostError
@@ -21,7 +21,7 @@ def _setup(wrapped: Any, worker: Any, args: Any, kwargs: Any) -> Any:
     """Add the automatic hooks, after the worker has imported the tasks."""
     for name, options in automatic.items():
         try:
-            if service_of(name) not in _hooked_services(worker.app):
+            if hook_key(name) not in _hooked_services(worker.app):
                 add_hook(worker.app, Hook(name, options, is_in_code=False))
         except WaypostError as error:
             warn(f"{name} runs under Celery, but gets no hook. {error}")
@@ -34,7 +34,7 @@ def _hooked_services(app: Any) -> set[str]:
 
 def add_hook(app: Any, hook: Hook) -> None:
     """Observe each worker of an application."""
-    _hooked_services(app).add(service_of(hook.name))
+    _hooked_services(app).add(hook_key(hook.name))
     signals, observers = import_module("celery.signals"), list[Observer]()
 
     def starting(instance: Any, **_: object) -> None:

@@ -17,7 +17,7 @@ from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
 from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi, is_callable_with
 from waypost._lifecycle.observer import stop_signal
-from waypost._lifecycle.settings import InstanceSettings, read_variables, service_of
+from waypost._lifecycle.settings import InstanceSettings, hook_key, read_variables
 from waypost._lifecycle.sockets import Listening
 from waypost._lifecycle.stop_signal import StopSignal
 from waypost._os.threads import start_thread
@@ -63,7 +63,7 @@ def _start(wrapped: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
     for hook in hooks_in(arbiter.app.callable):
         hook.on_served()
         settings.append(hook.settings)
-    by_service = {service_of(each.name): each for each in settings}
+    by_service = {hook_key(each.name): each for each in settings}
     if unowned := [each for service, each in by_service.items() if service not in parent_owners]:
         _own(arbiter, unowned)
     # With socket activation, the sockets differ from the configuration.
@@ -74,7 +74,7 @@ def _own(arbiter: Any, settings: list[InstanceSettings]) -> None:
     from waypost._lifecycle.owner import Owner
     from waypost._lifecycle.workers import SoleWorker
 
-    owners = {service_of(each.name): Owner.start(each, SoleWorker()) for each in settings}
+    owners = {hook_key(each.name): Owner.start(each, SoleWorker()) for each in settings}
     parent_owners.update({service: each.address for service, each in owners.items()})
 
     def drain() -> None:

@@ -234,6 +234,7 @@ class ApiDispatcher:
             return ""
         token = ""
         if principal is None and identities.by_token_hash:
+            # This token grants nothing, so it may come from a place that ``token_of`` refuses.
             token = query_token(request.query_string) or sent_token(request.headers)
         return default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
 

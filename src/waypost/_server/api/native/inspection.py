@@ -77,7 +77,7 @@ async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict
             if size > _INSPECTED_BYTES_MAX:
                 raise Rejected(
                     f"The keys under this prefix exceed {_INSPECTED_BYTES_MAX} bytes. Read "
-                    "them through the Consul API."
+                    "them through the Consul API, which the nodes serve with --with consul."
                 )
             texts[pair.key] = pair.value.decode(errors="replace")
     features.keys.note_read(prefix, PRINCIPAL.get())

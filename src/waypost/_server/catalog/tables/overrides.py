@@ -5,9 +5,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.facts import weight_in
 from waypost._protocol.native.commands import OperatorValues, Override, Register
-from waypost._protocol.overrides import maintenance_why
+from waypost._protocol.overrides import maintenance_why, weight_in
 from waypost._server.catalog.overlay import overlay
 from waypost.model import InstanceKey
 

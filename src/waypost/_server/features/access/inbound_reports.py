@@ -131,7 +131,8 @@ class InboundReports:
         return True
 
     def _forget(self, key: InstanceKey) -> None:
-        discard_from(self._lost, service := key[0], key)
+        service = key[0]
+        discard_from(self._lost, service, key)
         if known := self._find(key):
             discard_from(self._reports, service, key)
             add_count(self._callers_by_tenant, tenant_of(known.owner), -len(known.report.callers))

@@ -15,9 +15,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._net.host_port import join_host_port
+from waypost._protocol.overrides import weight_in
 from waypost._protocol.schemes import SCHEMES, declares_tls, scheme_of
 from waypost.model import Instance
-from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX, WEIGHT_MAX
+from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX
 
 _ADDED_KEY: Final = "waypost-added"
 """The metadata key that lists the added keys and Consul fields, separated by commas.
@@ -174,17 +175,6 @@ def own_weights(weight: float | None, meta: Mapping[str, str | None]) -> list[fl
     except ValueError:
         return []
     return own if weight in (None, listed) and all(0 <= each < 2**31 for each in own) else []
-
-
-def weight_in(meta: Mapping[str, str]) -> float | None:
-    """Return the weight in the metadata, or None if it is missing or invalid."""
-    if "weight" not in meta:
-        return None
-    try:
-        weight = float(meta["weight"])
-    except ValueError:
-        return None
-    return weight if 0 <= weight <= WEIGHT_MAX else None
 
 
 def ports_in(meta: Mapping[str, str], prefix: str = _PORT_PREFIX) -> dict[str, int]:
