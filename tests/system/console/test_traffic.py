@@ -171,7 +171,7 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
         tally.add("fine", "fine-1", "", "", 10**6, 100)
         traffic.report("", *tally.take_reports("provider", "", 1))
         for _ in range(25):
-            tally.count_failure(("page", "page-1", "", False, "500", FAILED), "GET /<b>/*")
+            tally.count_failure(("page", "page-1", "", "500", FAILED), "GET /<b>/*")
         tally.add("fine", "fine-1", "", "404", 10**6, 50)
         tally.calls["ratings", "no_instance"] += 100
         traffic.report("", *tally.take_reports("envoy", "edge", 1))

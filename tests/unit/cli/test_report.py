@@ -75,7 +75,7 @@ def test_line_becomes_its_attempts(line: dict[str, Any], expected: list[Any]) ->
     ended_s, attempts = LogParser().parse(*encoded(line))
 
     assert ended_s == pytest.approx(NOW_S, abs=1)
-    assert attempts == [("orders", *each, False) for each in expected]
+    assert attempts == [("orders", *each) for each in expected]
 
 
 def test_default_log_format_is_explained_as_not_json() -> None:
@@ -88,7 +88,7 @@ def test_traefik_503_without_a_server_counts_for_the_service_of_its_router() -> 
     parser = LogParser()
     before, _, after = (parser.parse(line)[1] for line in encoded(empty, TRAEFIK, empty))
 
-    assert (before, after) == ([], [("orders", "", 503, None, False, False)])
+    assert (before, after) == ([], [("orders", "", 503, None, False)])
 
 
 def test_only_recent_valid_lines_are_reported() -> None:

@@ -130,7 +130,7 @@ async def test_resolved_entry_keeps_the_cached_rule(tmp_path: Path) -> None:
 
     resolved = resolver.known("orders", "c1", 2_000, [record("o1")], 5)
     resolver.remember(resolved)
-    assert resolver.routing_of(resolved) == (RULE, (), NO_CALL_SETTINGS)
+    assert resolver.routing_of(resolved) == (RULE, NO_CALL_SETTINGS)
     await resolver.close()
 
     recalled = ServiceCache(tmp_path, "r:1").recall("orders")

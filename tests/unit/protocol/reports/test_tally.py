@@ -25,7 +25,7 @@ def test_statuses_decide_which_attempts_are_errors() -> None:
     assert tally.take_reports("log", "edge", 5_000) == []
 
 
-ROW = "orders", "o-1", "1", False
+ROW = "orders", "o-1", "1"
 
 
 def requests_and_errors(tally: Tally) -> tuple[int, int]:

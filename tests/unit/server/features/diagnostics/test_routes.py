@@ -28,7 +28,7 @@ def fail(
 ) -> None:
     tally = Tally()
     for _ in range(count):
-        tally.count_failure(("orders", "o-1", "1", False, status, FAILED), route)
+        tally.count_failure(("orders", "o-1", "1", status, FAILED), route)
     tally.calls["orders", "failed"] += count
     harness.traffic.accept(None, *tally.take_reports(source, "shop", 1))
 
