@@ -84,11 +84,11 @@ def test_diff_predicts_apply_and_a_second_run_writes_nothing(site: Site) -> None
     assert (shown.code, shown.out.splitlines()[:-1]) == (
         5,
         [
-            "+ [services.cart]",
-            "+     min_instances = 2",
             "~ [services.orders]",
             '-     rollout.hold = "5m"',
             '+     rollout.hold = "1m30s"',
+            "+ [services.cart]",
+            "+     min_instances = 2",
         ],
     )
     assert site.send("diff", changed, "--json").json == site.apply(changed, "--json").json

@@ -118,7 +118,8 @@ def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path
     ):
         assert cli.run(*arguments, server=admin).code == 0
     reader = cli.run("allow", "reader", "--resolve", "orders", server=admin).out.strip()
-    poll_until(lambda: describe(cli, admin, "orders")["problems"])
+    # The service was down between its declaration and its first instance.
+    poll_until(lambda: "ServiceDegraded" in str(describe(cli, admin, "orders")["problems"]))
 
     full, limited = describe(cli, admin, "orders"), describe(cli, reader, "orders")
     assert (full["state"], full["declared"]["source"]) == ("degraded", "shop")
