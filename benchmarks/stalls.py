@@ -23,6 +23,7 @@ from benchmarks.operations import ApiClients, Operations, contents
 from tests.support.nodes import running_server
 from waypost._net.event_loop import new_event_loop
 from waypost._protocol.native import wire
+from waypost._extensions import apis
 from waypost._protocol.native.commands import Command, PutKey, Register
 from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.app import Server
@@ -190,7 +191,7 @@ async def stalls(
     """Return the longest iteration of each operation whose name contains ``only``."""
     server = Server(
         ServerConfig(
-            node=NodeConfig(), native_port=0, http_port=0, dns_port=0, xds_port=0, nacos=True
+            node=NodeConfig(), native_port=0, http_port=0, dns_port=0, apis=tuple(apis())
         )
     )
     await server.start()

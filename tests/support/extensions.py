@@ -42,4 +42,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if missing := names - extensions().keys():
         assert missing <= _ACROSS, f"The marker names unknown extensions: {missing}"
         pytest.skip(f"_compat/ lacks {', '.join(sorted(missing))}")
+    if "xds" in names and item.get_closest_marker("virtual_time"):
+        pytest.fail("xDS needs grpcio. Use real time.")
     os.environ[_VARIABLE] = ",".join(sorted(names & apis().keys()))

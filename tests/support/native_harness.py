@@ -5,15 +5,16 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 from tests.support.native_peer import Peer
 from waypost._server.api.native.connection import NativeConnection
+from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import build_features
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import engine_in_memory
-from waypost._server.listeners import AgentListeners
 from waypost._server.registry.engine import Engine, EngineStatus
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
@@ -97,7 +98,7 @@ class NativeHarness:
         self.node.ticker.stop()  # Timers fire only during ``advance``.
         self.features = build_features(NodeRegistry(self.node), Dialer(), None)
         self.node.sessions.test_port = None  # A real connection would race with the fake clock.
-        self.server = NativeServer(self.node, self.features, AgentListeners((), ()), "127.0.0.1", 0)
+        self.server = NativeServer(self.node, self.features, Mock(AgentApis), "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
         self.fatal_errors: list[dict[str, Any]] = []

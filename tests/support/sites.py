@@ -26,9 +26,7 @@ class SiteNetwork(contextlib.AsyncExitStack):
     async def relay(self, site: LocalServer | None = None) -> Relay:
         return await self.enter_async_context(relay_to(site.native_address if site else ""))
 
-    async def site(
-        self, name: str, *, secured: bool = False, xds: bool = False, **sites: str
-    ) -> LocalServer:
+    async def site(self, name: str, *, secured: bool = False, **sites: str) -> LocalServer:
         return await self.enter_async_context(
             running_server(
                 secured_config(self.folder / name) if secured else None,
@@ -36,7 +34,6 @@ class SiteNetwork(contextlib.AsyncExitStack):
                 sites=sites,
                 dns_port=0,
                 dns=DnsSettings(datacenter=name),
-                xds_port=0 if xds else None,
             )
         )
 

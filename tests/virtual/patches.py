@@ -31,13 +31,12 @@ from waypost._cli import options
 from waypost._client import core
 from waypost._client.consumer import consumer_core
 from waypost._client.provider import own_host
-from waypost._compat.agent import app as agent_app
 from waypost._consensus.storage import disk
 from waypost._net import free_ports as ports
 from waypost._net.host_names import is_ip_address
 from waypost._os import rng
 from waypost._os.client_thread import ClientLoop
-from waypost._server import app, listeners
+from waypost._server import app
 from waypost._server.api.rest import console_handlers
 from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.watched_disk import WatchedDisk
@@ -74,8 +73,6 @@ def apply(undo: ExitStack, seed: int) -> None:
     replace(ports, "_reserve", _reserve_port)
     patch.setattr(own_host, "_socket", socket)
     patch.setattr(app, "HAS_OPERATOR_SOCKET", False)
-    for module in (listeners, agent_app):
-        replace(module, "require_xds", lambda _: pytest.fail("xDS needs grpcio. Use real time."))
 
     replace(os, "urandom", lambda process, size: process.rng.randbytes(size))
     patch.setattr(random, "_urandom", os.urandom)

@@ -75,7 +75,7 @@ async def test_remote_localhost_check_does_not_probe_the_node() -> None:
 
 @pytest.mark.parametrize("is_allowed", [False, True])
 async def test_query_token_needs_the_option_and_tls(*, is_allowed: bool) -> None:
-    async with running_server(allow_query_token=is_allowed, **PROXIED) as server:
+    async with running_server(api_options={"allow_query_token": is_allowed}, **PROXIED) as server:
         await enforce(server)
         by_tls = {**REMOTE, "x-forwarded-proto": "https"}
 

@@ -141,7 +141,7 @@ def test_new_grants_apply_to_an_open_stream(registry: Registry) -> None:
 
 def test_streams_of_one_connection_count_separately(tmp_path: Path) -> None:
     options = {"node": secured_config(tmp_path), "limits": Limits(connections=1)}
-    with xds_registry(xds_tls_port=0, **options) as registry, ExitStack() as stack:
+    with xds_registry(api_options=BOTH_PORTS, **options) as registry, ExitStack() as stack:
         server = registry.server
         tokens = [registry.thread.submit(allow_new(server, name)).result() for name in "ab"]
         credentials = grpc.ssl_channel_credentials(server.node.certificate)
@@ -165,7 +165,7 @@ def test_other_machines_need_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     node = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(secret))
     token = ("x-consul-token", token_for("ann"))
     with ExitStack() as stack:
-        secured = stack.enter_context(xds_registry(host="127.0.0.2", xds_tls_port=0, node=node))
+        secured = stack.enter_context(xds_registry(host="127.0.0.2", api_options=BOTH_PORTS, node=node))
         allow(secured, "ann", Grants(admin=True))
         request(secured, AccessRequest("enforce", anyway=True))
         local = Stream(secured, SOTW, token)
