@@ -21,9 +21,9 @@ import msgspec
 
 from benchmarks.operations import ApiClients, Operations, contents
 from tests.support.nodes import running_server
+from waypost._extensions import apis
 from waypost._net.event_loop import new_event_loop
 from waypost._protocol.native import wire
-from waypost._extensions import apis
 from waypost._protocol.native.commands import Command, PutKey, Register
 from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.app import Server
@@ -190,9 +190,7 @@ async def stalls(
 ) -> dict[str, float]:
     """Return the longest iteration of each operation whose name contains ``only``."""
     server = Server(
-        ServerConfig(
-            node=NodeConfig(), native_port=0, http_port=0, dns_port=0, apis=tuple(apis())
-        )
+        ServerConfig(node=NodeConfig(), native_port=0, http_port=0, dns_port=0, apis=tuple(apis()))
     )
     await server.start()
     try:

@@ -16,12 +16,19 @@ from waypost._extensions import apis, extensions
 
 _COMPAT: Final = Path(__file__).parents[1] / "compat"
 _ACROSS: Final = {"agent", "consul", "eureka", "nacos", "sync", "xds"}
+_BY_SEGMENT: Final = {"v1": "consul", "eureka": "eureka", "nacos": "nacos"}
 _VARIABLE: Final = "WAYPOST_SERVE_WITH"
 
 
 def enabled_apis() -> tuple[str, ...]:
     """Return the APIs that the nodes of the current test serve."""
     return tuple(filter(None, os.environ.get(_VARIABLE, "").split(",")))
+
+
+def marks_for(request: str) -> list[pytest.MarkDecorator]:
+    """Return the marks of a case that requests a path, as in "/v1/kv/a" or "PUT /v1/kv/a"."""
+    name = _BY_SEGMENT.get(request.split("/")[1])
+    return [pytest.mark.needs(name)] if name else []
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 from unittest.mock import Mock
 
 from tests.support.native_peer import Peer
-from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.agent_apis import AgentApis
+from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import build_features
 from waypost._server.catalog.history import History

@@ -54,7 +54,9 @@ def test_each_module_uses_the_logger_of_its_area() -> None:
     }
 
     assert used == {(path, expected_logger(path)) for path, _ in used}
-    assert {name for _, name in used} == set(LOGGERS.values())
+    assert {name for _, name in used} == {
+        name for prefix, name in LOGGERS.items() if (PACKAGE / prefix).exists()
+    }
 
 
 def test_docs_list_every_logger() -> None:

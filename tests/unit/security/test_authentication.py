@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import threading
+from typing import Any
 
 import httpx2
 import pytest
@@ -27,7 +28,12 @@ from waypost.errors import Invalid, Rejected
 
 pytestmark = pytest.mark.slow
 
-SERVICES = "/v1/catalog/service/orders"
+SERVICES = "/api/v1/services/orders"
+
+
+async def put_key(server: LocalServer, key: str, status: int = 200, **options: Any) -> None:
+    body = {"key": key, "value": "", "revision": 0}
+    await server.request("/api/v1/keys", status, method="POST", json=body, **options)
 
 
 async def audit_log(server: LocalServer, kind: int = wire.AUDIT) -> list[dict[str, object]]:
@@ -36,12 +42,12 @@ async def audit_log(server: LocalServer, kind: int = wire.AUDIT) -> list[dict[st
 
 
 async def test_request_through_a_local_proxy_is_not_local(server: LocalServer) -> None:
-    await server.request(SERVICES, 403)
+    await server.request(SERVICES, 401)
     await administer(server, "allow", "local", Grants(resolve=("*",)))
 
     await server.request(SERVICES)
-    await server.request(SERVICES, 403, headers={"X-Forwarded-For": "127.0.0.1"})
-    await server.request(SERVICES, 403, headers={"Host": "evil.example"})
+    await server.request(SERVICES, 401, headers={"X-Forwarded-For": "127.0.0.1"})
+    await server.request(SERVICES, 401, headers={"Host": "evil.example"})
     await server.request(
         SERVICES, headers={"Host": "any.example", **bearer(await allow(server, "pay"))}
     )
@@ -52,10 +58,8 @@ async def test_request_through_a_local_proxy_is_not_local(server: LocalServer) -
 async def test_trusted_proxy_supplies_client_address_and_scheme(server: LocalServer) -> None:
     pay = bearer(await allow(server, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
 
-    await server.request("/v1/kv/a", method="PUT", headers={**pay, "X-Forwarded-Proto": "https"})
-    await server.request(
-        "/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"}
-    )
+    await put_key(server, "a", headers={**pay, "X-Forwarded-Proto": "https"})
+    await put_key(server, "b", 403, headers={**pay, "X-Forwarded-Proto": "http"})
 
     assert [line["address"] for line in await audit_log(server) if line["by"] == "pay"] == [
         "10.0.0.7"
@@ -63,6 +67,7 @@ async def test_trusted_proxy_supplies_client_address_and_scheme(server: LocalSer
     assert "sent in plaintext by 10.0.0.7" in server.registry.status().problems[0].message
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 @pytest.mark.usefixtures("operator_socket_access")
 async def test_script_check_is_accepted_only_on_the_unix_socket(server: LocalServer) -> None:
@@ -86,16 +91,16 @@ async def test_operator_token_needs_the_cluster_secret(server: LocalServer) -> N
     real = operator_token(server.node.operator_keys[0], 1_000)
 
     await server.request(SERVICES, headers=bearer(real))
-    await server.request(SERVICES, 403, headers=bearer("0" * 8 + real[8:]))
-    await server.request(SERVICES, 403, headers=bearer(operator_token(b"", 1_000)))
+    await server.request(SERVICES, 401, headers=bearer("0" * 8 + real[8:]))
+    await server.request(SERVICES, 401, headers=bearer(operator_token(b"", 1_000)))
 
 
 async def test_request_does_not_inherit_the_previous_token(server: LocalServer) -> None:
     await administer(server, "open")
     admin = bearer(await allow(server, "ann", admin=True))
 
-    await server.request("/v1/kv/by-admin", method="PUT", headers=admin)
-    await server.request("/v1/kv/anonymous", method="PUT")
+    await put_key(server, "by-admin", headers=admin)
+    await put_key(server, "anonymous")
 
     assert "by-admin" in str(await audit_log(server))
     assert "anonymous" not in str(await audit_log(server))
@@ -110,6 +115,7 @@ async def test_enforcement_closes_anonymous_connections(server: LocalServer) -> 
         assert "Reconnect with a token" in (await unauthenticated.fault(0)).message
 
 
+@pytest.mark.needs("consul")
 async def test_revocation_removes_instances_and_locks(server: LocalServer) -> None:
     pay = bearer(await allow(server, "pay", keys=("pay/",)))
     await server.request(
@@ -147,11 +153,12 @@ async def test_watch_shows_the_author_only_to_operators(server: LocalServer) -> 
                 assert change.by == by
 
 
+@pytest.mark.needs("consul")
 async def test_access_log_has_logins_refusals_and_key_reads(server: LocalServer) -> None:
     token = await allow(server, "pay", keys_read=("pay/",))
     await server.request("/v1/kv/pay/a", 404, headers=bearer(token))
     await server.request("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
-    await server.request(SERVICES, 403, headers=bearer(token[::-1]))
+    await server.request("/v1/catalog/service/orders", 403, headers=bearer(token[::-1]))
 
     entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(server, wire.ACCESS_LOG)}
 

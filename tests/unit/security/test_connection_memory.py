@@ -1,7 +1,6 @@
 """The memory that a client's connections hold is limited on every listener."""
 
 import asyncio
-import contextlib
 import socket
 import ssl
 import struct
@@ -9,12 +8,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from tests.support.nacos_peer import UNARY, framed, payload
-from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
-from waypost._compat.xds import server as xds
 from waypost._net.host_port import split_host_port
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import PutKey
@@ -66,7 +62,8 @@ async def first_line(streams: list[Stream]) -> bytes:
     [
         GET + b"a: b\r\n" * (HEADER_FIELDS_MAX + 1),
         GET + b"a: b\r\n" * (HEADER_FIELDS_MAX + 1) + b"\r\n",
-        b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n0\r\na: "
+        b"POST /api/v1/keys HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+         b"0\r\na: "
         + b"b" * 100_000,
     ],
     ids=["unfinished", "finished", "trailer"],
@@ -84,8 +81,9 @@ async def test_slow_head_gets_408(send: Send, monkeypatch: pytest.MonkeyPatch) -
 
 async def test_trailers_are_not_headers(server: LocalServer, send: Send) -> None:
     token = await allow(server, "pay", keys=("*",))
-    head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
-    body = b"1\r\nx\r\n0\r\nAuthorization: Bearer %b\r\n\r\n" % token.encode()
+    head = b"POST /api/v1/keys HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+    key = b'{"key": "a", "value": "x", "revision": 0}'
+    body = b"%x\r\n%b\r\n0\r\nAuthorization: Bearer %b\r\n\r\n" % (len(key), key, token.encode())
 
     assert b" 200 " not in await first_line([await send(server.http_address, head + body)])
 
@@ -94,9 +92,14 @@ async def test_trailers_are_not_headers(server: LocalServer, send: Send) -> None
     "request_bytes",
     [
         GET + b"a: " + b"b" * 30_000,
-        b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 30001\r\n\r\n"
+        b"POST /api/v1/keys HTTP/1.1\r\nHost: localhost\r\nContent-Length: 30001\r\n\r\n"
         + bytes(30_000),
-        b"GET /v1/kv/a?index=1 HTTP/1.1\r\nHost: localhost\r\na: " + b"b" * 30_000 + b"\r\n\r\n",
+        pytest.param(
+            b"GET /v1/kv/a?index=1 HTTP/1.1\r\nHost: localhost\r\na: "
+            + b"b" * 30_000
+            + b"\r\n\r\n",
+            marks=pytest.mark.needs("consul"),
+        ),
     ],
     ids=["head", "body", "blocking query"],
 )
@@ -120,11 +123,14 @@ async def test_slow_uploads_do_not_count_for_another_identity(
         await allow(server, "pay", keys=("*",)),
         await allow(server, "orders", keys=("*",)),
     )
-    head = b"PUT /v1/kv/a HTTP/1.1\r\nAuthorization: Bearer %b\r\nContent-Length: 60001\r\n\r\n"
+    head = (
+        b"POST /api/v1/keys HTTP/1.1\r\nAuthorization: Bearer %b\r\nContent-Length: 60001\r\n\r\n"
+    )
     streams = [await send(server.http_address, head % pay.encode() + bytes(60_000)) for _ in "ab"]
     assert b" 429 " in await first_line(streams)
 
-    await server.request("/v1/kv/b", method="PUT", headers=bearer(orders), content=bytes(60_000))
+    key = {"key": "b", "value": "x" * 60_000, "revision": 0}
+    await server.request("/api/v1/keys", method="POST", headers=bearer(orders), json=key)
 
 
 async def test_unfinished_dns_queries_count_for_their_sender(
@@ -195,15 +201,7 @@ async def test_watch_names_count_in_bytes(server: LocalServer) -> None:
         await peer.receive(wire.SNAPSHOT, peer.request(wire.WATCH, wire.Watch("b" * 2_000)))
 
 
-async def test_nacos_subscriptions_count_in_bytes() -> None:
-    async with running_server(limits=Limits(bytes=4_000)) as server:
-        peer = await NacosPeer.connect(server.addresses["nacos"])
-        with contextlib.closing(peer.transport):
-            for code, cluster in ((0, "a"), (503, "b")):
-                fields = {"serviceName": "orders", "clusters": cluster * 1_000}
-                await peer.request("SubscribeServiceRequest", code, **fields)
-
-
+@pytest.mark.needs("consul")
 async def test_locked_keys_are_limited_per_minute(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -216,34 +214,3 @@ async def test_locked_keys_are_limited_per_minute(
     await server.request(
         f"/v1/kv/{'b' * 1_000}", 429, method="PUT", headers=headers, params=acquire
     )
-
-
-async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unread, "STALLED_BYTES_MAX", 1)
-    monkeypatch.setattr(unread, "STALLED_NS", 0)
-    async with running_server() as server, contextlib.AsyncExitStack() as stack:
-        peers = [await NacosPeer.connect(server.addresses["nacos"]) for _ in range(2)]
-        await peers[0].request("ConfigPublishRequest", dataId="big", content="x" * 400_000)
-        for peer in peers:
-            stack.callback(peer.transport.abort)
-            peer.transport.pause_reading()
-            query = framed(payload("ConfigQueryRequest", {"dataId": "big"}))
-            peer.send(peer.open(UNARY), query, ends=True)
-
-        await wait_until(
-            lambda: len(server.registry.connection_tracker.present) == 1,
-            "only one connection remains",
-        )
-
-
-async def test_large_xds_response_waits_for_room() -> None:
-    async with running_server() as server:
-        client_info = server.registry.connection_tracker.enter("xds", "127.0.0.1")
-        second = xds.room_for(unread.UNREAD_BYTES_MAX, client_info)
-        async with xds.room_for(unread.UNREAD_BYTES_MAX, client_info):
-            entering = asyncio.ensure_future(second.__aenter__())
-            await asyncio.sleep(0)
-            assert not entering.done()
-
-        await entering
-        await second.__aexit__(None, None, None)

@@ -1,10 +1,8 @@
 """Clients with the same grants share nothing across namespaces, including the unnamed one."""
 
 import asyncio
-import re
-import tomllib
 from collections.abc import AsyncIterator
-from itertools import permutations, product
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -14,17 +12,14 @@ import pytest
 
 import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
-from tests.support.paths import ROOT
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._compat.eureka.catalog_view import CatalogView, Form
 from waypost._server.registry.auth.principals import origin_of, principal_of
 from waypost._server.transport.allowed_addresses import ANYWHERE
 
 pytestmark = pytest.mark.slow
 
 NAMESPACES = "", "a", "ab"
-CONFIG = "/nacos/v1/cs/configs?dataId=db&group=G"
 
 
 class Node:
@@ -50,6 +45,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
         yield node
 
 
+@pytest.mark.needs("consul")
 async def test_no_key_or_prefix_leaves_its_environment(node: Node) -> None:
     keys = ["/k", "a/k", "b/k", "k"]
     for flags, name in enumerate(NAMESPACES):
@@ -69,6 +65,7 @@ async def test_no_key_or_prefix_leaves_its_environment(node: Node) -> None:
         await node.send(name, "GET /v1/kv/k", 404)
 
 
+@pytest.mark.needs("consul")
 async def test_selecting_the_keys_of_a_namespace_needs_a_grant(node: Node) -> None:
     body = {"key": "k", "value": "v", "revision": 0}
     for name, other in ("", "a"), ("a", ""):
@@ -79,6 +76,7 @@ async def test_selecting_the_keys_of_a_namespace_needs_a_grant(node: Node) -> No
         assert (await node.send(name, f"GET {path}"))["keys"] == []
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.parametrize(("name", "other"), [("", "a"), ("a", "ab")])
 async def test_other_environment_wakes_no_query(node: Node, name: str, other: str) -> None:
     path = f"GET /v1/kv/?keys&index={node.server.node.revision}"
@@ -91,6 +89,7 @@ async def test_other_environment_wakes_no_query(node: Node, name: str, other: st
     assert await query == ["own"]
 
 
+@pytest.mark.needs("consul")
 async def test_each_environment_has_its_own_locks(node: Node) -> None:
     ids: dict[str, str] = {}
     for name in NAMESPACES:
@@ -110,6 +109,7 @@ async def test_each_environment_has_its_own_locks(node: Node) -> None:
         await node.send(name, f"PUT /v1/session/renew/{own}")
 
 
+@pytest.mark.needs("consul")
 async def test_event_stays_in_its_environment(node: Node) -> None:
     ids = {name: (await node.send(name, "PUT /v1/event/fire/go"))["ID"] for name in NAMESPACES}
 
@@ -117,23 +117,6 @@ async def test_event_stays_in_its_environment(node: Node) -> None:
         for query in "", "?name=go":
             events = await node.send(name, f"GET /v1/event/list{query}")
             assert [(each["Name"], each["ID"]) for each in events] == [("go", own)]
-
-
-async def test_nacos_configuration_stays_in_its_environment(node: Node) -> None:
-    for name in NAMESPACES:
-        await node.send(name, f"POST {CONFIG}&content=of-{name}")
-    for name in "", "ab":
-        for method in "GET", "POST", "DELETE":
-            await node.send(name, f"{method} {CONFIG}&tenant=a&content=stolen", 403)
-        await node.send(name, "PUT /v1/kv/nacos/a/G/db", content="forged")
-        assert not (await node.send(name, f"GET {CONFIG}&search=blur&tenant=a"))["pageItems"]
-
-    for name in NAMESPACES:
-        assert await node.send(name, "GET /v1/kv/nacos/public/G/db?raw") == f"of-{name}"
-        for who, tenant in (name, "public"), (name, name), ("admin", name):
-            assert await node.send(who, f"GET {CONFIG}&tenant={tenant}") == f"of-{name}"
-            found = await node.send(who, f"GET {CONFIG}&search=blur&tenant={tenant}")
-            assert [each["content"] for each in found["pageItems"]] == [f"of-{name}"]
 
 
 @pytest.mark.parametrize(("name", "other", "own"), [("", "a", "web"), ("a", "", "a/web")])
@@ -152,36 +135,7 @@ async def test_watch_of_all_services_has_one_environment(
         assert (await anext(aiter(watch))).record.instance.service == own
 
 
-async def test_staging_from_the_guide_changes_nothing_in_production(node: Node) -> None:
-    host, port = node.server.host_and_port("dns")
-    lists = "/v1/catalog/services", "/v1/catalog/nodes", "/prometheus/sd", "/v1/kv/?recurse"
-
-    async def deploy(name: str, address: str) -> None:
-        service = {"Service": "ratings", "Port": 1}
-        body = {"Node": f"m{name}", "Address": address, "Service": service}
-        await node.send(name, "PUT /v1/catalog/register", json=body)
-        await node.send(name, f"POST {CONFIG}&content={address}")
-
-    async def production() -> list[object]:
-        seen: list[object] = []
-        for name in "ratings.service", "ratings.service.staging.ns", "mstaging.node":
-            query = dns.message.make_query(f"{name}.consul", "A")
-            reply = await dns.asyncquery.udp(query, host, port=port, timeout=TIMEOUT_S)
-            seen.append([str(each[0]) for each in reply.answer])
-        return seen + [await node.send("", f"GET {path}") for path in lists]
-
-    await deploy("", "127.1.0.1")
-    before = await production()
-    guide = (ROOT / "docs/how-to/environments.md").read_text()
-    (text,) = re.findall(r'title="access.toml"\n(.*?)```', guide, re.DOTALL)
-    for name, grants in tomllib.loads(text)["identities"].items():
-        node.tokens[name] = await allow(node.server, name, keys=["*"], **grants)
-    await deploy("staging", "127.1.0.2")
-
-    assert before[0] == ["127.1.0.1"]
-    assert await production() == before
-
-
+@pytest.mark.needs("consul")
 async def test_staging_cannot_hide_a_registered_machine(node: Node) -> None:
     body = {"Node": "db", "Address": "127.1.0.1"}
     await node.send("admin", "PUT /v1/catalog/register", json=body)
@@ -195,6 +149,7 @@ async def test_staging_cannot_hide_a_registered_machine(node: Node) -> None:
     assert (await node.send("", "GET /v1/catalog/node/db"))["Services"] == {}
 
 
+@pytest.mark.needs("consul")
 async def test_denied_change_of_a_machine_names_the_grant(node: Node) -> None:
     body = {"Node": "db", "Address": "127.1.0.1"}
     step = {"Node": {"Verb": "set", "Node": body}}
@@ -221,27 +176,3 @@ async def test_watch_has_authors_if_it_may_operate_all(node: Node, resolve: str,
         await node.send("", "PUT /api/v1/services/web/instances/i", 201, json=body)
 
         assert bool((await anext(aiter(watch))).by) is by
-
-
-async def test_eureka_builds_one_list_per_environment(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    body = {"host": "127.1.0.1", "port": 1, "ttl": 600}
-    for name in NAMESPACES:
-        await node.send(name, f"PUT /api/v1/services/web{name}/instances/i", 201, json=body)
-        node.tokens[f"{name}2"] = await allow(
-            node.server, f"{name}2", namespace=name, register=("x",), resolve=("*",)
-        )
-    built, build = list[object](), CatalogView._all
-
-    async def counted(view: CatalogView, form: Form) -> list[bytes]:
-        built.append(view)
-        return await build(view, form)
-
-    monkeypatch.setattr(CatalogView, "_all", counted)
-    for name in NAMESPACES:
-        for who, path in product((name, f"{name}2"), ("apps", "apps/delta")):
-            text = await node.send(who, f"GET /eureka/{path}")
-            assert re.findall("<app>(.*?)<", text) == [f"WEB{name.upper()}"]
-
-    assert len(set(built)) == len(NAMESPACES)

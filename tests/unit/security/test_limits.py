@@ -32,6 +32,7 @@ async def put(server: LocalServer, token: str, path: str, **body: object) -> htt
     return await server.client.put(url, headers=bearer(token), json=INSTANCE | body)
 
 
+@pytest.mark.needs("consul", "eureka")
 @pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
 async def test_instance_limit_applies_to_every_api(server: LocalServer) -> None:
     pay, orders = await allow(server, "pay"), await allow(server, "orders")
@@ -72,7 +73,8 @@ async def test_memory_stops_at_the_limit(server: LocalServer) -> None:
     meta = {str(n): "x" * 500 for n in range(60)}
 
     large = [(await put(server, pay, f"pay/{n}", meta=meta)).is_success for n in range(5)]
-    key = await server.client.put("/v1/kv/pay/a", headers=bearer(pay), content=bytes(30_000))
+    body = {"key": "pay/a", "value": "x" * 30_000, "revision": 0}
+    key = await server.client.post("/api/v1/keys", headers=bearer(pay), json=body)
 
     assert large == [True, True, True, False, False]
     assert "--limit bytes=N" in key.text

@@ -1,13 +1,12 @@
 """A change of grants fails only the open requests that need a removed grant."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer
-from tests.support.secured import administer, allow, bearer, connected, connection_string_for
+from tests.support.secured import administer, allow, bearer, connected
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.commands import PutIdentity
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
@@ -26,10 +25,8 @@ async def narrow(server: LocalServer, *names: str) -> None:
     await administer(server, "allow", "web", grants, replaces=True, anyway=True)
 
 
-@pytest.mark.parametrize("api", ["native", "http", "agent"])
-async def test_writes_survive_a_series_of_changes(
-    server: LocalServer, token: str, api: str
-) -> None:
+async def write_during_changes(server: LocalServer, write: Callable[[], Awaitable[object]]) -> None:
+    """Repeat a write while the grants of the identity "web" keep changing."""
     changes = [Grants(("web", f"unused-{number}"), keys=("*",)) for number in range(15)]
 
     def change() -> None:
@@ -39,23 +36,29 @@ async def test_writes_survive_a_series_of_changes(
             with using_principal(OperatorPrincipal(server.node.writes)):
                 server.registry.submit([PutIdentity("web", changes.pop(), b"", replaces=True)])
 
-    own = connection_string_for(server, await allow(server, "m1", agent=("m1",)))
-    native = connected(server, token)
-    async with running(own) as agent, native as peer:
-        client, path = (agent.client, "kv/a") if api == "agent" else (server.client, "/v1/kv/a")
+    await write()
+    change()
+    while changes:
+        await write()
+
+
+@pytest.mark.parametrize("api", ["native", "http"])
+async def test_writes_survive_a_series_of_changes(
+    server: LocalServer, token: str, api: str
+) -> None:
+    path, body = "/api/v1/services/web/instances/1", {"host": "127.0.0.1", "port": 1, "ttl": 0}
+    async with connected(server, token) as peer:
 
         async def write() -> None:
             if api == "native":
                 await peer.register("web", "1")
             else:
-                (await client.put(path, content="1", headers=bearer(token))).raise_for_status()
+                (await server.client.put(path, json=body)).raise_for_status()
 
-        await write()
-        change()
-        while changes:
-            await write()
+        await write_during_changes(server, write)
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.usefixtures("token")
 @pytest.mark.parametrize(("kept", "is_allowed"), [("web", True), ("other", False)])
 async def test_slow_body_gets_the_new_grants(
@@ -74,6 +77,7 @@ async def test_slow_body_gets_the_new_grants(
     assert response.is_success if is_allowed else response.is_client_error
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.usefixtures("token")
 async def test_blocking_query_keeps_its_deadline(server: LocalServer) -> None:
     index = (await server.request("/v1/health/service/web")).headers["x-consul-index"]

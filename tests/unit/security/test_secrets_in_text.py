@@ -22,7 +22,6 @@ from waypost._cli.terminal import warn
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.login import _read_jwt
 from waypost._client.settings.options import connect_options
-from waypost._compat.sync.location import parse_location
 from waypost._os.concealed import conceal, reveal
 from waypost._protocol.access.connection_string import parse_connection_string, without_token
 from waypost._protocol.access.credentials import without_misplaced_secret
@@ -119,29 +118,28 @@ def test_concealed_strings_stay_distinct_and_can_be_pickled() -> None:
     assert reveal(pickle.loads(pickle.dumps(conceal("a")))) == "a"
 
 
+MALFORMED = [
+    "static:a=127.0.0.1:1,{}@" + REGISTRY,
+    "static:a=127.0.0.1:1,jwt:{}@" + REGISTRY,
+    "{}@static:a=127.0.0.1:1",
+    "{}",
+    "{}#" + "0" * 32,
+    "@{}",
+    "127.0.0.1:1,{}",
+    "@{}@" + REGISTRY,
+    "http://{}@" + REGISTRY,
+    "consul://user:{}@127.0.0.1",
+    "'{}@" + REGISTRY + "'",
+]
+
+
 @pytest.mark.parametrize("secret", [TOKEN, OWN_TOKEN, JWT])
-@pytest.mark.parametrize(
-    "form",
-    [
-        "static:a=127.0.0.1:1,{}@" + REGISTRY,
-        "static:a=127.0.0.1:1,jwt:{}@" + REGISTRY,
-        "{}@static:a=127.0.0.1:1",
-        "{}",
-        "{}#" + "0" * 32,
-        "@{}",
-        "127.0.0.1:1,{}",
-        "@{}@" + REGISTRY,
-        "http://{}@" + REGISTRY,
-        "consul://user:{}@127.0.0.1",
-        "'{}@" + REGISTRY + "'",
-    ],
-)
+@pytest.mark.parametrize("form", MALFORMED)
 def test_malformed_address_is_refused_without_its_secret(secret: str, form: str) -> None:
     text = form.format(secret)
-    for parse in connect_options, parse_location:
-        with pytest.raises(WaypostError) as refused:
-            parse(text)
-        assert not reveals("".join(traceback.format_exception(refused.value)), secret)
+    with pytest.raises(WaypostError) as refused:
+        connect_options(text)
+    assert not reveals("".join(traceback.format_exception(refused.value)), secret)
     assert not reveals(without_token(text), secret)
 
 
@@ -181,10 +179,7 @@ def test_secret_in_place_of_its_file_is_not_printed(
 
 
 def test_readers_of_files_do_not_reveal_a_misplaced_secret() -> None:
-    def read_for_sync(file: Path) -> None:
-        parse_location(f"consul://127.0.0.1?token-file={file}")
-
-    for read in read_cluster_secret, _read_jwt, read_for_sync:
+    for read in read_cluster_secret, _read_jwt:
         with pytest.raises((WaypostError, OSError)) as refused:
             read(Path(OWN_TOKEN))
         assert not reveals(str(refused.value), OWN_TOKEN)

@@ -82,6 +82,7 @@ async def blocked(server: LocalServer, connection: Connection, token: str) -> No
     await wait_until(lambda: len(watches), "the query is blocked")
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=1)}])
 async def test_connection_counts_for_a_tenant_only_during_its_request(
     server: LocalServer, connect: Connect
@@ -103,8 +104,14 @@ async def test_connection_counts_for_a_tenant_only_during_its_request(
 @pytest.mark.parametrize(
     ("start", "more"),
     [
-        ("POST /v1/acl/login", "content-length: 8000\r\n"),
-        ("POST /nacos/v1/auth/login", "content-length: 8000\r\n"),
+        pytest.param(
+            "POST /v1/acl/login", "content-length: 8000\r\n", marks=pytest.mark.needs("consul")
+        ),
+        pytest.param(
+            "POST /nacos/v1/auth/login",
+            "content-length: 8000\r\n",
+            marks=pytest.mark.needs("nacos"),
+        ),
         ("POST /api/v1/session", "content-length: 8000\r\nx-waypost-console: 1\r\n"),
     ],
 )
@@ -113,7 +120,7 @@ async def test_unauthenticated_body_does_not_count_for_the_previous_user(
 ) -> None:
     monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 1_000)
     connection = await connect()
-    await connection.request("GET /v1/catalog/services", await allow(server, "pay"))
+    await connection.request("GET /api/v1/services", await allow(server, "pay"))
 
     refusal = await connection.request(start, body=bytes(7_999), more=more)
 
@@ -121,6 +128,7 @@ async def test_unauthenticated_body_does_not_count_for_the_previous_user(
     assert b"pay" not in refusal.body
 
 
+@pytest.mark.needs("nacos")
 async def test_slow_anonymous_bodies_give_way_to_a_new_request(
     server: LocalServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,10 +143,11 @@ async def test_slow_anonymous_bodies_give_way_to_a_new_request(
 
     token, cookie = await allow(server, "pay"), f"cookie: {'x' * 9_000}\r\n"
 
-    assert (await tenant.request("GET /v1/catalog/services", token, more=cookie)).status == 200
+    assert (await tenant.request("GET /api/v1/services", token, more=cookie)).status == 200
     assert (await slow.receive()).status == 429
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
 async def test_anonymous_clients_at_their_limit_do_not_lock_out_their_address(
     server: LocalServer, connect: Connect
@@ -168,7 +177,7 @@ async def test_idle_connections_of_the_largest_address_give_way(
         flood.append(
             Connection(*await asyncio.open_connection(*address, local_addr=("127.0.0.9", 0)))
         )
-        assert (await flood[-1].request("GET /v1/catalog/services", token)).status == 200
+        assert (await flood[-1].request("GET /api/v1/services", token)).status == 200
 
     assert await flood[0].reader.read() == b""
     assert (await modest.request("GET /healthz")).status == 200
@@ -176,6 +185,7 @@ async def test_idle_connections_of_the_largest_address_give_way(
         connection.writer.close()
 
 
+@pytest.mark.needs("consul")
 async def test_revoked_query_gets_a_response_and_leaves_the_connection_open(
     server: LocalServer, connect: Connect
 ) -> None:
@@ -191,7 +201,7 @@ async def test_revoked_query_gets_a_response_and_leaves_the_connection_open(
 async def test_revoked_upload_gets_a_response(server: LocalServer, connect: Connect) -> None:
     pay, connection = await allow(server, "pay", keys=("*",)), await connect()
     more = "content-length: 1\r\nexpect: 100-continue\r\n"
-    assert (await connection.request("PUT /v1/kv/a", pay, more=more)).status == 100
+    assert (await connection.request("POST /api/v1/keys", pay, more=more)).status == 100
 
     await administer(server, "revoke", "pay")
 
@@ -213,9 +223,9 @@ async def test_response_to_an_unread_body_announces_the_close(
 ) -> None:
     connection = await connect()
 
-    response = await connection.request("PUT /v1/kv/a", body=body, more=more)
+    response = await connection.request("POST /api/v1/keys", body=body, more=more)
 
-    assert (response.status, b"Connection: close" in response.head) == (403, True)
+    assert (response.status, b"Connection: close" in response.head) == (401, True)
     assert await connection.reader.read() == b""
 
 
@@ -236,6 +246,7 @@ async def test_basic_credentials_that_are_not_ascii_are_refused(connect: Connect
     assert (await (await connect()).request("GET /api/v1/services", more=more)).status == 401
 
 
+@pytest.mark.needs("consul")
 async def test_response_during_shutdown_announces_the_close(
     server: LocalServer, connect: Connect
 ) -> None:
@@ -247,6 +258,7 @@ async def test_response_during_shutdown_announces_the_close(
     assert b"Connection: close" in (await connection.receive()).head
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.parametrize(
     "path",
     [

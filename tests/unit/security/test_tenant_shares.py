@@ -1,6 +1,5 @@
 """A tenant gains nothing from more subjects or addresses, and leaves room for other tenants."""
 
-import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
 from unittest.mock import Mock
@@ -12,7 +11,6 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, subject
 from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
-from waypost._compat.consul import blocking_queries
 from waypost._server.api.dns.forwarder import AT_ONCE_MAX, Forwarder
 from waypost._server.features.access import refused_logins
 from waypost._server.registry.auth import limits, seen_clients
@@ -197,30 +195,15 @@ def test_slow_host_names_of_a_tenant_leave_forwarded_queries_at_the_same_address
     assert forwarder.reserve("127.0.0.9")
 
 
-@pytest.fixture
-def four_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking_queries, "WAITING_MAX", 4)
-    monkeypatch.setattr(blocking_queries, "CROWDED_WAIT_S", 0)
-
-
-@pytest.mark.usefixtures("four_waiting")
-async def test_tenant_has_a_share_of_the_blocking_queries(server: LocalServer) -> None:
-    tokens = [await subject(server, name) for name in SUBJECTS[:4]]
-    path = f"/v1/health/service/web?index={server.node.revision}&wait=1m"
-    queries = [asyncio.create_task(server.client.get(path, headers=bearer(t))) for t in tokens]
-
-    await wait_until(lambda: sum(each.done() for each in queries) == 2, "two queries have returned")
-    await server.client.put(
-        "/v1/agent/service/register", headers=bearer(tokens[0]), json={"Name": "web", "Port": 9}
-    )
-    assert sorted(len(each.json()) for each in await asyncio.gather(*queries)) == [0, 0, 1, 1]
-
-
 async def test_tenant_has_a_share_of_the_key_value_store(server: LocalServer) -> None:
     tokens = [await subject(server, name, keys=("*",)) for name in ("a@guest", "b@guest", "a@web")]
     server.node.settings = replace(server.node.settings, keys_bytes_max=100_000)
     responses = [
-        await server.client.put(f"/v1/kv/{number}", headers=bearer(token), content=bytes(size))
+        await server.client.post(
+            "/api/v1/keys",
+            headers=bearer(token),
+            json={"key": str(number), "value": "x" * size, "revision": 0},
+        )
         for number, (token, size) in enumerate(zip(tokens, (45_000, 20_000, 20_000), strict=True))
     ]
 

@@ -5,13 +5,10 @@ import asyncio
 import httpx2
 import pytest
 
-from tests.support.nacos_peer import Peer
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
-from waypost._compat.nacos.logins import login_token
 from waypost._net.host_port import split_host_port
-from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import wire
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.runtime.scheduler import Callback, Priority, Scheduler
@@ -54,9 +51,7 @@ async def test_pooled_request_waits_in_the_turn_of_its_token(
             ({}, "127.0.0.1@*"),
         ):
             accounts.clear()
-            await http.get(
-                f"http://{server.addresses['http']}/v1/catalog/services", headers=headers
-            )
+            await http.get(f"http://{server.addresses['http']}/api/v1/services", headers=headers)
             assert set(accounts) == {account}
 
 
@@ -68,20 +63,6 @@ async def test_native_request_waits_in_the_turn_of_its_identity(
         await peer.receive(wire.CHECKED, peer.request(wire.CHECKS, "web"))
 
     assert accounts[:2] == ["web", "web"]  # The frame has waited, and so has its task.
-
-
-async def test_nacos_request_waits_in_the_turn_of_its_identity(
-    server: LocalServer, accounts: list[str]
-) -> None:
-    token = await allow(server, "web")
-    peer = await Peer.connect(server.addresses["nacos"])
-    peer.token = login_token(server.node, "web", sha256_of(token))
-    await peer.find("web")
-    accounts.clear()
-    await peer.find("web")
-    peer.transport.abort()
-
-    assert set(accounts) == {"web"}
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
@@ -101,7 +82,7 @@ async def test_waiting_request_is_evicted_last_and_gets_a_response(
     (reader, writer), (idle, other) = [await asyncio.open_connection(*address) for _ in range(2)]
     await wait_until(lambda: len(present) == 2, "both connections are accepted")
     monkeypatch.setattr(Scheduler, "defer", hold)
-    writer.write(b"GET /v1/catalog/services HTTP/1.1\r\nx: %s\r\n\r\n" % (b"x" * 5_000))
+    writer.write(b"GET /api/v1/services HTTP/1.1\r\nx: %s\r\n\r\n" % (b"x" * 5_000))
     await wait_until(lambda: waiting, "the request waits for a slice")
 
     _, third = await asyncio.open_connection(*address)

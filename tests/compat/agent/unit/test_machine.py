@@ -17,7 +17,7 @@ from waypost._server.api.dns.message import Question, read_query
 from waypost._server.features.agents import machines
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
-from waypost._server.listeners import AgentListeners
+from waypost._server.listeners import ListenerContext
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -170,10 +170,10 @@ async def test_blocking_query_ends_when_its_client_leaves(server: LocalServer) -
 async def test_agent_is_no_open_resolver(
     server: LocalServer, client: str, may_recurse: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def echo(_: AgentListeners, request: AgentQuery, *rest: object) -> AgentReply:
+    async def echo(_: ListenerContext, request: AgentQuery, *rest: object) -> AgentReply:
         return AgentReply(request.query)
 
-    monkeypatch.setattr(AgentListeners, "answer_dns", echo)
+    monkeypatch.setattr(ListenerContext, "answer_dns", echo)
     query, replies = dns.message.make_query("example.com", "A").to_wire(), asyncio.Queue[bytes]()
     question = read_query(query)
     assert isinstance(question, Question)

@@ -76,6 +76,7 @@ async def endpoints(agent: RunningAgent, token: str = "", cluster: str = "") -> 
         return ports(await client.receive())
 
 
+@pytest.mark.needs("xds")
 @pytest.mark.parametrize("source", ["option", "connection string", "identity", "default token"])
 async def test_agent_has_one_namespace_for_all_apis(
     source: str, server: LocalServer, relay: Relay, default_file: Path
@@ -101,6 +102,7 @@ async def test_agent_has_one_namespace_for_all_apis(
         assert len(await health(agent, "consul")) == 1
 
 
+@pytest.mark.needs("xds")
 async def test_own_token_ranks_above_the_agent_and_the_default_token_below(
     server: LocalServer, relay: Relay, default_file: Path
 ) -> None:
@@ -221,6 +223,7 @@ async def test_cached_keys_stay_in_their_namespace(
         assert await flags() == [1, 2]
 
 
+@pytest.mark.needs("xds")
 @pytest.mark.usefixtures("no_hold")
 async def test_cache_keeps_namespaces_apart(
     server: LocalServer, relay: Relay, default_file: Path, monkeypatch: pytest.MonkeyPatch
@@ -297,6 +300,7 @@ async def test_saved_state_is_used_only_in_its_namespace(
         assert not server.node.catalog.service("prod/details")
 
 
+@pytest.mark.needs("xds")
 async def test_clients_follow_a_change_of_the_identity(
     server: LocalServer, relay: Relay, default_file: Path
 ) -> None:

@@ -45,7 +45,7 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.features.agents import sessions as agent_sessions
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
-from waypost._server.listeners import AgentListeners
+from waypost._server.listeners import ListenerContext
 from waypost._server.registry.auth.limits import UNFINISHED, WATCHED
 from waypost._server.runtime.scheduler import ACCOUNT, TIME_SLICE_S, Scheduler
 from waypost._server.runtime.slots import Slots
@@ -503,10 +503,10 @@ async def test_reads_are_repeated_in_slices_after_a_failover(
 async def test_slow_external_names_delay_neither_heartbeats_nor_services(
     server: LocalServer, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer, waiting = AgentListeners.answer_dns, list[bytes]()
+    answer, waiting = ListenerContext.answer_dns, list[bytes]()
 
     async def hang(
-        self: AgentListeners, request: agent_wire.AgentQuery, sender: str, scope: None
+        self: ListenerContext, request: agent_wire.AgentQuery, sender: str, scope: None
     ) -> agent_wire.AgentReply:
         if b"invalid" in request.query:
             if not request.may_forward:
@@ -515,7 +515,7 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
             await asyncio.Event().wait()
         return await answer(self, request, sender, scope)
 
-    monkeypatch.setattr(AgentListeners, "answer_dns", hang)
+    monkeypatch.setattr(ListenerContext, "answer_dns", hang)
     monkeypatch.setattr("waypost._server.api.native.handler.TASKS_MAX", 2)
     monkeypatch.setattr(dns, "SENT_MAX", 4)
     monkeypatch.setattr(dns, "AT_ONCE_MAX", 4)
@@ -634,7 +634,7 @@ async def test_query_outlasts_a_failover(start: Start, monkeypatch: pytest.Monke
 
         old = own.connection
         with monkeypatch.context() as patch:
-            patch.setattr(AgentListeners, "answer_dns", fail_over)
+            patch.setattr(ListenerContext, "answer_dns", fail_over)
             assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
         assert old is not None
         old.abort("replaced")

@@ -23,6 +23,7 @@ from waypost._compat.agent import forwarding, lookups, xds
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.tunnels import NO_TOKEN
 from waypost._compat.xds import front, tunnel
+from waypost._compat.xds.listener import XdsListener
 from waypost._compat.xds.resources import EDS, LDS, RDS
 from waypost._compat.xds.server import SERVICE
 from waypost._net.host_port import split_host_port
@@ -33,7 +34,6 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.listeners import XdsListener
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
@@ -42,7 +42,7 @@ from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Unauthenticated
 from waypost.model import Instance
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("xds")]
 
 ADS = f"/{SERVICE}/StreamAggregatedResources"
 
@@ -214,8 +214,11 @@ async def test_unknown_method_is_unimplemented(agent: RunningAgent) -> None:
 
 @pytest.mark.usefixtures("no_hold")
 async def test_node_without_xds_is_reported() -> None:
-    async with running_server() as node, running(node.native_address, xds_port=0) as agent:
-        assert "Start the nodes with --xds-port" in await refusal(agent)
+    async with (
+        running_server(apis=("consul",)) as node,
+        running(node.native_address, xds_port=0) as agent,
+    ):
+        assert "Start the nodes with '--with consul,xds'" in await refusal(agent)
 
 
 @pytest.mark.usefixtures("no_hold", "no_wait")

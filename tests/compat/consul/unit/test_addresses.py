@@ -73,6 +73,7 @@ async def test_remote_localhost_check_does_not_probe_the_node() -> None:
         assert "10.0.0.7" in check["Output"]
 
 
+@pytest.mark.needs("eureka")
 @pytest.mark.parametrize("is_allowed", [False, True])
 async def test_query_token_needs_the_option_and_tls(*, is_allowed: bool) -> None:
     async with running_server(api_options={"allow_query_token": is_allowed}, **PROXIED) as server:

@@ -80,6 +80,6 @@ async def test_pretty_is_indented(server: LocalServer) -> None:
 
 
 async def test_disabled_api_gets_501() -> None:
-    async with running_server(without={"consul"}) as server:
+    async with running_server(apis=()) as server:
         response = await server.request("/v1/kv/state", 501)
-        assert "--without consul" in response.text
+        assert "--with consul" in response.text

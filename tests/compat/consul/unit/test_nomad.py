@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tests.support.nodes import running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
+from tests.unit.server.api.direct import mounted_api
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
 from waypost._compat.consul import former_owners
 from waypost._compat.consul.call import Call
@@ -176,7 +177,10 @@ async def test_former_owners_are_bounded_and_expire(
     evicted = RESTORED | {"Name": "api", "ID": "_nomad-task-0"}
     assert await client.put("nomad", "service/register", evicted) == 403
 
-    owners, later_ns = client.node.features.former_owners, client.node.node.clock() + 10**12
+    owners, later_ns = (
+        mounted_api(client.node, "v1").state.former_owners,
+        client.node.node.clock() + 10**12,
+    )
     monkeypatch.setattr(owners, "_node", SimpleNamespace(clock=lambda: later_ns))
     await wait_until(lambda: not owners._owners)
 
@@ -219,7 +223,7 @@ async def test_only_the_ids_of_removed_checks_are_forgotten(
         assert await client.put("api", "service/register", body) == 200
         await client.put("api", "service/deregister/api")
 
-    owners = client.node.features.former_owners
+    owners = mounted_api(client.node, "v1").state.former_owners
     assert owners.first_with_check("m1", CHECK)
     assert not owners.first_with_check("m1", "_nomad-check-0")
 
@@ -285,7 +289,9 @@ async def test_forgotten_check_id_goes_to_a_passing_check(client: Client) -> Non
     await client.register("api", "_nomad-task-2-group-api-api-http")
     await client.register("web")
     await client.put("web", f"check/pass/{CHECK}")
-    client.node.features.former_owners._checks.clear()  # As after a restart of the node.
+    mounted_api(
+        client.node, "v1"
+    ).state.former_owners._checks.clear()  # As after a restart of the node.
 
     assert (await client.get("nomad", "checks"))[CHECK]["ServiceName"] == "web"
 

@@ -216,8 +216,8 @@ async def test_unsupported_resource_gets_501(server: LocalServer) -> None:
 
 
 async def test_disabled_api_gets_501() -> None:
-    async with running_server(without={"eureka"}) as server:
-        assert "--without eureka" in (await server.request("/eureka/apps/ORDERS", 501)).text
+    async with running_server(apis=()) as server:
+        assert "--with eureka" in (await server.request("/eureka/apps/ORDERS", 501)).text
 
 
 async def test_heartbeat_with_newer_timestamp_gets_404(

@@ -4,6 +4,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.nacos.unit.harness import NacosHarness
+from tests.support.node_fixtures import server, server_options  # noqa: F401
 from tests.support.nodes import running_server, secured_config
 
 

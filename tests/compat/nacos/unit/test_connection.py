@@ -13,8 +13,8 @@ from tests.support.nacos_peer import UNARY, framed, payload, read
 from tests.support.nodes import running_server, secured_config, server_in_thread
 from tests.support.ports import free_port, free_ports
 from tests.support.waiting import wait_until
+from waypost._compat.nacos.listener import NacosListener
 from waypost._compat.nacos.server import NacosServer
-from waypost._server.listeners import NacosListener
 
 pytestmark = pytest.mark.slow
 

@@ -227,6 +227,7 @@ async def test_each_push_has_a_later_timestamp(
     assert [push["serviceInfo"]["lastRefTime"] for push in pushes] == [1_000, 1_001, 1_002]
 
 
+@pytest.mark.needs("consul")
 async def test_config_cas_has_one_winner_and_notifies_listeners(nacos: NacosHarness):
     peer, config = await nacos.connect(), {"dataId": "Hello", "group": "mapping", "tenant": ""}
     listen = {"configListenContexts": [config]}

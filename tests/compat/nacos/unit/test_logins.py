@@ -153,7 +153,7 @@ async def test_login_token_is_scoped_unforgeable_and_expires(nacos: NacosHarness
     await nacos.server.request("/nacos/v1/ns/instance", method="POST", data=form)
     assert await peer.find("shop") == [1]
 
-    await nacos.server.request("/v1/catalog/services", 403, headers=bearer(peer.token))
+    await nacos.server.request("/api/v1/services", 401, headers=bearer(peer.token))
     for wrong in (password, peer.token.replace("shop", "ann"), peer.token.replace(".", ".9", 1)):
         await nacos.http(LIST, 403, **SHOP, accessToken=wrong)
     for wrong in (password, peer.token, ""):

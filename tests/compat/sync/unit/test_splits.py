@@ -18,6 +18,7 @@ from waypost._compat.sync.location import parse_location
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.needs("consul")
 async def test_consul_backend_ignores_split_weights() -> None:
     async with running_server() as server:
         await server.register("web", "a", version="1", weight=7)
@@ -30,6 +31,7 @@ async def test_consul_backend_ignores_split_weights() -> None:
     assert [(each.weight, each.meta) for each in instances] == [(7, {}), (3, {})]
 
 
+@pytest.mark.needs("eureka")
 async def test_eureka_spare_is_healthy_but_its_copy_is_not() -> None:
     """A sync would otherwise copy a spare as healthy, or keep rewriting its own copy."""
     async with running_server() as server:

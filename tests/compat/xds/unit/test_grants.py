@@ -22,6 +22,7 @@ from waypost.errors import Rejected
 
 pytestmark = pytest.mark.slow
 
+BOTH_PORTS = {"xds_port": 0, "xds_tls_port": 0}
 SOTW = "StreamAggregatedResources"
 
 
@@ -165,7 +166,9 @@ def test_other_machines_need_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     node = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(secret))
     token = ("x-consul-token", token_for("ann"))
     with ExitStack() as stack:
-        secured = stack.enter_context(xds_registry(host="127.0.0.2", api_options=BOTH_PORTS, node=node))
+        secured = stack.enter_context(
+            xds_registry(host="127.0.0.2", api_options=BOTH_PORTS, node=node)
+        )
         allow(secured, "ann", Grants(admin=True))
         request(secured, AccessRequest("enforce", anyway=True))
         local = Stream(secured, SOTW, token)

@@ -15,6 +15,7 @@ from tests.compat.xds.unit.records import record
 from tests.support.nodes import running_server
 from tests.support.waiting import poll_until
 from waypost._compat.xds import streams
+from waypost._compat.xds.limits import XDS_REQUEST_BYTES_MAX
 from waypost._compat.xds.messages import decode_delta, decode_sotw
 from waypost._compat.xds.resources import CDS, EDS, LDS, ResourceCache
 from waypost._compat.xds.server import XdsServer, _StreamHandler
@@ -28,7 +29,6 @@ from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import Instance
-from waypost.model._limits import XDS_REQUEST_BYTES_MAX
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from waypost.errors import WaypostError
 def mounted_api(server: LocalServer, segment: str) -> Any:
     """Return the API that serves the paths with this first segment, such as "v1"."""
     listener: Any = server.listener(HttpListener)
-    return listener.server.dispatcher.mounted(segment)
+    return listener.server.dispatcher.mounted[segment]
 
 
 async def count_iterations(server: LocalServer, path: str) -> tuple[Any, int]:

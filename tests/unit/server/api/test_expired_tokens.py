@@ -59,6 +59,7 @@ async def expire_tokens(server: LocalServer) -> None:
     await wait_until(lambda: not node.catalog.identities.by_token_hash, "the tokens have expired")
 
 
+@pytest.mark.needs("consul", "eureka", "nacos")
 async def test_every_api_reports_an_expired_token(node: LocalServer) -> None:
     token = await allow(node, "ci")
     login = {"username": "ci", "password": token}
@@ -94,6 +95,7 @@ async def test_every_api_reports_an_expired_token(node: LocalServer) -> None:
     assert (view.tokens, view.ends_in_ms, view.is_expired) == (0, 0, True)
 
 
+@pytest.mark.needs("consul", "eureka", "nacos")
 async def test_single_provider_of_each_api_outlives_its_token(node: LocalServer) -> None:
     token, catalog = await allow(node, "ci"), node.node.catalog
     put = partial(node.request, method="PUT", headers=bearer(token))

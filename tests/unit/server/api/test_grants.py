@@ -15,12 +15,11 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
 from tests.unit.server.api.tokens import act_as, enforce, token_for
-from waypost._compat.consul.routes import ROUTES
-from waypost._compat.eureka.app import EurekaApi
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.commands import OpenLockSession, PutKey
+from waypost._server.api.http_server.app import HttpApi
 from waypost._server.api.prometheus.app import PrometheusApi
 from waypost._server.api.rest.openapi import Access
 from waypost._server.api.rest.routes import OPERATIONS
@@ -147,155 +146,19 @@ HTTP: dict[str, Sequence[Attempt]] = {
         for path in ("/api/v1/status", "/healthz", "/readyz", "/metrics", "/openapi.json", "/")
     },
 }
-TAKEOVER = {"Name": "orders", "ID": "o-1", "Address": "127.6.6.6", "Port": 1}
-MACHINE = {"Node": "machine", "Address": "127.6.6.6"}
-KEYS = [
-    {"Verb": "set", "Key": "orders/a", "Value": ""},
-    {"Verb": "delete-tree", "Key": ""},
-    {"Verb": "get", "Key": "orders/a"},
-    {"Verb": "get-tree", "Key": "orders/"},
-]
-PARTS = [
-    *({"KV": each} for each in KEYS),
-    {"Node": {"Verb": "set", "Node": MACHINE}},
-    {"Service": {"Verb": "set", "Node": "machine", "Service": TAKEOVER}},
-    {"Service": {"Verb": "delete", "Node": "machine", "Service": {"ID": "o-1"}}},
-    {"Check": {"Verb": "delete", "Check": {"Node": "machine", "CheckID": "web"}}},
-    {"Check": {"Verb": "get", "Check": {"Node": "machine", "CheckID": "web", "ServiceID": "o-1"}}},
-]
-CONSUL: dict[str, Sequence[Attempt]] = {
-    "GET agent/services": [Attempt("list", "agent/services")],
-    "GET agent/service/{rest}": [Attempt("list", "agent/service/o-1")],
-    "GET agent/checks": [Attempt("list", "agent/checks")],
-    "GET agent/health/service/id/{rest}": [Attempt("list", "agent/health/service/id/o-1")],
-    "GET agent/health/service/name/{rest}": [Attempt("list", "agent/health/service/name/orders")],
-    "PUT agent/service/register": [
-        Attempt("change", "agent/service/register", TAKEOVER),
-        Attempt("change", "agent/service/register?replace-existing-checks", TAKEOVER),
-    ],
-    "PUT agent/service/deregister/{rest}": [Attempt("change", "agent/service/deregister/o-1")],
-    "PUT agent/service/maintenance/{rest}": [
-        Attempt("change", "agent/service/maintenance/o-1?enable=true")
-    ],
-    "PUT agent/maintenance": [Attempt("change", "agent/maintenance?enable=true")],
-    # These need an agent. See agent/test_machine_id.py.
-    **{operation: [] for operation in ("PUT agent/leave", "PUT agent/force-leave/{rest}")},
-    "PUT agent/check/register": [
-        Attempt("change", "agent/check/register", {"Name": "x", "TTL": "1s", "ServiceID": "o-1"}),
-        Attempt("change", "agent/check/register", {"Name": "x", "TTL": "1s"}),
-        Attempt("change", "agent/check/register", {"Name": "web", "TTL": "1s"}),
-    ],
-    "PUT agent/check/deregister/{rest}": [Attempt("change", "agent/check/deregister/web")],
-    **{
-        f"PUT agent/check/{operation}/{{rest}}": [
-            Attempt("change", f"agent/check/{operation}/beat")
-        ]
-        for operation in ("pass", "warn", "fail")
-    },
-    "PUT agent/check/update/{rest}": [
-        Attempt("change", "agent/check/update/beat", {"Status": "critical"})
-    ],
-    "GET catalog/services": [
-        Attempt("list", "catalog/services"),
-        Attempt("list", "catalog/services?filter=ServicePort+!=+1"),
-    ],
-    "GET catalog/service/{rest}": [
-        Attempt("see", "catalog/service/orders"),
-    ],
-    "GET catalog/nodes": [Attempt("list", "catalog/nodes")],
-    "GET catalog/node/{rest}": [Attempt("list", "catalog/node/machine")],
-    "GET catalog/node-services/{rest}": [Attempt("list", "catalog/node-services/machine")],
-    "PUT catalog/register": [
-        Attempt("change", "catalog/register", {**MACHINE, "Service": TAKEOVER}),
-        Attempt("change", "catalog/register", MACHINE),
-        Attempt("change", "catalog/register", {**MACHINE, "Check": {"Name": "x"}}),
-    ],
-    "PUT catalog/deregister": [
-        Attempt("change", "catalog/deregister", {"Node": "machine", **more})
-        for more in ({}, {"ServiceID": "o-1"}, {"CheckID": "web"})
-    ],
-    "GET health/service/{rest}": [
-        Attempt("see", "health/service/orders"),
-        Attempt("see", "health/service/orders?passing=true"),
-        Attempt("see", "health/service/orders?tag=x"),
-    ],
-    "GET health/node/{rest}": [Attempt("list", "health/node/machine")],
-    "GET health/checks/{rest}": [Attempt("see", "health/checks/orders")],
-    "GET health/state/{rest}": [
-        Attempt("list", "health/state/any"),
-        Attempt("list", "health/state/critical"),
-    ],
-    "GET kv/{rest}": [
-        Attempt("change", "kv/orders/a"),
-        Attempt("change", "kv/orders/a?raw"),
-        Attempt("list", "kv/?recurse"),
-        Attempt("list", "kv/?keys"),
-    ],
-    "PUT kv/{rest}": [
-        Attempt("change", "kv/orders/a", "x"),
-        Attempt("change", "kv/orders/a?release={lock}", "x"),
-        Attempt("change", "kv/pay/a?acquire={lock}", "x"),
-    ],
-    "DELETE kv/{rest}": [Attempt("change", "kv/orders/a"), Attempt("change", "kv/?recurse")],
-    "PUT session/destroy/{rest}": [Attempt("change", "session/destroy/{lock}")],
-    "PUT session/renew/{rest}": [Attempt("change", "session/renew/{lock}")],
-    "GET session/info/{rest}": [Attempt("list", "session/info/{lock}")],
-    "GET session/node/{rest}": [Attempt("list", "session/node/machine")],
-    "GET session/list": [Attempt("list", "session/list")],
-    "PUT txn": [Attempt("change", "txn", [each]) for each in PARTS],
-    "PUT event/fire/{rest}": [Attempt("change", "event/fire/orders", "x")],
-    "GET event/list": [Attempt("list", "event/list")],
-    # These need no grant. See features/access/test_workload_logins.py.
-    **{operation: [] for operation in ("POST acl/login", "POST acl/logout", "GET acl/token/self")},
-    # These describe the registry itself. Any grant for keys allows opening a lock session.
-    **{
-        f"GET {path}": [Attempt("open", path)]
-        for path in ("agent/self", "agent/members", "agent/version", "status/leader")
-    },
-    "GET status/peers": [Attempt("open", "status/peers")],
-    "GET catalog/datacenters": [Attempt("open", "catalog/datacenters")],
-    "PUT session/create": [Attempt("open", "session/create", {"Node": ""})],
-}
-INSTANCE = {
-    "instanceId": "o-1",
-    "app": "ORDERS",
-    "hostName": "127.6.6.6",
-    "ipAddr": "127.6.6.6",
-    "port": {"$": 1, "@enabled": "true"},
-    "dataCenterInfo": {"name": "MyOwn"},
-    "status": "UP",
-}
-AS_PAY = {**INSTANCE, "app": "PAY", "vipAddress": "pay,orders"}
-EUREKA: dict[str, Sequence[Attempt]] = {
-    "GET apps": [Attempt("list", "apps")],
-    "GET apps/delta": [Attempt("list", "apps/delta")],
-    "GET apps/{app}": [Attempt("see", "apps/ORDERS")],
-    "POST apps/{app}": [
-        Attempt("change", "apps/ORDERS", {"instance": INSTANCE}),
-        Attempt("change", "apps/PAY", {"instance": AS_PAY}),
-    ],
-    "GET apps/{app}/{instance}": [Attempt("see", "apps/ORDERS/o-1")],
-    "PUT apps/{app}/{instance}": [Attempt("change", "apps/ORDERS/o-1")],
-    "DELETE apps/{app}/{instance}": [Attempt("change", "apps/ORDERS/o-1")],
-    "PUT apps/{app}/{instance}/status": [
-        Attempt("change", "apps/ORDERS/o-1/status?value=OUT_OF_SERVICE")
-    ],
-    "DELETE apps/{app}/{instance}/status": [Attempt("change", "apps/ORDERS/o-1/status?value=UP")],
-    "PUT apps/{app}/{instance}/metadata": [
-        Attempt("change", "apps/ORDERS/o-1/metadata?a=b"),
-    ],
-    "GET instances/{instance}": [Attempt("list", "instances/o-1")],
-    "GET vips/{address}": [Attempt("list", "vips/orders")],
-    "GET svips/{address}": [Attempt("list", "svips/orders")],
-}
 PROMETHEUS: dict[str, Sequence[Attempt]] = {
     "GET /prometheus/sd": [
         Attempt("list", "/prometheus/sd"),
         Attempt("see", "/prometheus/sd?service=orders"),
     ],
 }
-APIS = {"http": HTTP, "consul": CONSUL, "eureka": EUREKA, "prometheus": PROMETHEUS}
-PREFIXES = {"http": "", "consul": "/v1/", "eureka": "/eureka/", "prometheus": ""}
+APIS = {"http": HTTP, "prometheus": PROMETHEUS}
+
+
+def operations_of(api: HttpApi[Any]) -> Iterator[str]:
+    """Yield all operations in the router of an API."""
+    for path, routes in api.router.resources.items():
+        yield from (f"{method} {path}" for method in routes.methods if method != "HEAD")
 
 
 def operations(api: str, server: LocalServer) -> Iterator[str]:
@@ -304,17 +167,8 @@ def operations(api: str, server: LocalServer) -> Iterator[str]:
         one = "/api/v1/services/{service}/instances/{id}"
         for each in OPERATIONS:
             yield f"{each.method} {each.path.replace(one, '{one}')}"
-    elif api == "consul":
-        for route in ROUTES:
-            if route.handler.__module__ != "waypost._compat.consul.unsupported":
-                yield f"{route.method} {route.path}"
     else:
-        reads = server.registry.unfiltered
-        router = (
-            EurekaApi(server.features, reads) if api == "eureka" else PrometheusApi(reads)
-        ).router
-        for path, routes in router.resources.items():
-            yield from (f"{method} {path}" for method in routes.methods if method != "HEAD")
+        yield from operations_of(PrometheusApi(server.registry.unfiltered))
 
 
 @pytest.mark.parametrize("api", APIS)
@@ -404,21 +258,26 @@ def is_refused(status: int, text: str) -> bool:
     )
 
 
-@pytest.mark.parametrize("api", APIS)
-async def test_token_cannot_change_or_read_another_service(server: LocalServer, api: str) -> None:
+async def assert_no_violations(
+    server: LocalServer, table: dict[str, Sequence[Attempt]], prefix: str
+) -> None:
+    """Send all attempts of an API whose paths start with ``prefix``."""
     target = Target(server)
     await enforce(server, GRANTS)
     await target.reset()
     wrong: list[str] = []
-    for operation, attempts in APIS[api].items():
+    for operation, attempts in table.items():
         for attempt in attempts:
             wrong += [
                 f"{operation} {attempt.path} {attempt.body}: {each}"
-                for each in await violations_of(
-                    target, operation.split()[0], PREFIXES[api], attempt
-                )
+                for each in await violations_of(target, operation.split()[0], prefix, attempt)
             ]
     assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_token_cannot_change_or_read_another_service(server: LocalServer, api: str) -> None:
+    await assert_no_violations(server, APIS[api], "")
 
 
 async def test_documented_permissions_match_the_responses(server: LocalServer) -> None:
@@ -447,29 +306,6 @@ async def test_documented_permissions_match_the_responses(server: LocalServer) -
                 wrong.append(f"{key} without a token: {anonymous.status_code}")
 
     assert not wrong, "\n".join(wrong)
-
-
-async def test_registered_service_named_consul_needs_a_grant(server: LocalServer) -> None:
-    target = Target(server)
-    await enforce(server, GRANTS)
-    await server.registry.register(Instance("consul", "hidden-1", "127.1.0.1", 80), ttl_ms=0)
-
-    async def get(name: str, path: str) -> tuple[int, str]:
-        return await target.request(name, "GET", path, Attempt("see", path))
-
-    assert "hidden-1" in (await get("pay", "/api/v1/services/consul"))[1]
-    assert (await get("bob", "/api/v1/services/consul"))[0] == 403
-    # The Consul API still lists the registry's own nodes under this name.
-    for path, expected in {
-        "health/service/consul": server.node.name,
-        "health/service/consul?passing": server.node.name,
-        "catalog/service/consul": server.node.name,
-        "catalog/services": "consul",
-        "catalog/services?filter=ServicePort+!=+1": "consul",
-        "health/checks/consul": "[]",
-    }.items():
-        status, text = await get("bob", f"/v1/{path}")
-        assert (status, expected in text, "hidden-1" in text) == (200, True, False), path
 
 
 async def violations_of(target: Target, method: str, prefix: str, attempt: Attempt) -> list[str]:

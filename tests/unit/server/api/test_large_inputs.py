@@ -8,12 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.nacos_peer import Peer as NacosPeer
-from tests.support.nacos_peer import framed, payload
 from tests.support.nodes import LocalServer
 from tests.support.secured import connected
-from tests.support.waiting import wait_until
-from waypost._compat.nacos.connected_client import ConnectedClient
 from waypost._protocol import field_limits
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native import wire
@@ -21,7 +17,7 @@ from waypost._protocol.native.commands import PutCheck, PutKey, Register, Regist
 from waypost._server.features import keys
 from waypost.errors import Invalid
 from waypost.model import Instance
-from waypost.model._limits import COMMANDS_PER_WRITE_MAX, EUREKA_BODY_BYTES_MAX, JSON_VALUES_MAX
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, JSON_VALUES_MAX
 
 CHECK = Check("c", kind="manual")
 TEXTS = st.text('a,[{"\\', max_size=6)
@@ -63,19 +59,17 @@ async def test_checks_are_counted_before_they_are_converted(server: LocalServer)
     assert response.json()["field"] == "checks"
 
 
-@pytest.mark.parametrize("path", ["/api/v1/services/web/instances/a", "/v1/agent/service/register"])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/api/v1/services/web/instances/a",
+        pytest.param("/v1/agent/service/register", marks=pytest.mark.needs("consul")),
+    ],
+)
 async def test_http_body_with_too_many_values_is_rejected(server: LocalServer, path: str) -> None:
     response = await server.request(path, 400, method="PUT", json={"x": [0] * JSON_VALUES_MAX})
 
     assert "JSON values. Shorten 'x'" in response.text
-
-
-async def test_nacos_message_with_too_many_values_is_rejected(server: LocalServer) -> None:
-    peer = await NacosPeer.connect(server.addresses["nacos"])
-    try:
-        await peer.request("HealthCheckRequest", 400, x=[0] * JSON_VALUES_MAX)
-    finally:
-        peer.transport.abort()
 
 
 @pytest.mark.slow
@@ -89,12 +83,7 @@ def test_punctuation_in_json_strings_is_not_counted(pairs: dict[str, str]) -> No
         field_limits.validate_json_size(body[:-1] + b",0" * (room + 1) + b"]")
 
 
-async def test_large_eureka_registration_is_rejected(server: LocalServer) -> None:
-    body = b"<instance/>".ljust(EUREKA_BODY_BYTES_MAX + 1)
-
-    await server.request("/eureka/apps/WEB", 413, method="POST", content=body)
-
-
+@pytest.mark.needs("consul")
 @pytest.mark.parametrize(
     "names",
     [
@@ -121,25 +110,3 @@ async def test_large_tree_is_deleted_in_bounded_writes(
     stop()
     assert [pair.key[1:] for pair in node.catalog.keys.under("")] == others
     assert max(before - after for before, after in pairwise(counts)) <= limit
-
-
-async def test_nacos_backlog_is_handled_in_steps(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    peer = await NacosPeer.connect(server.addresses["nacos"])
-    ack, count = framed(payload("ErrorResponse", {"requestId": "x" * 1_000})), 200
-    await peer.request("HealthCheckRequest")
-    held: list[int] = []
-    monkeypatch.setattr(ConnectedClient, "hold_unread", lambda _, size: held.append(size))
-    with monkeypatch.context() as slow:
-        slow.setattr(ConnectedClient, "is_slow", lambda _: True)
-        peer.send(peer.stream, ack * count)
-        await wait_until(
-            lambda: held[-1:] == [len(ack) * count], "the server has buffered all messages"
-        )
-
-    await peer.request("HealthCheckRequest")
-
-    peer.transport.abort()
-    assert held[-1] == 0
-    assert max(before - after for before, after in pairwise(held)) < len(ack) * count / 4

@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 import pytest
 
+from tests.support.extensions import marks_for
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.native_harness import native_harness
 from tests.support.nodes import LocalServer
@@ -200,7 +201,10 @@ async def sent(server: LocalServer, request: bytes) -> AsyncIterator[asyncio.Str
 
 
 @values
-@pytest.mark.parametrize(("line", "query", "body"), REQUESTS, ids=[each[0] for each in REQUESTS])
+@pytest.mark.parametrize(
+    ("line", "query", "body"),
+    [pytest.param(*each, id=each[0], marks=marks_for(each[0])) for each in REQUESTS],
+)
 async def test_http_apis_never_respond_with_500(
     server: LocalServer, line: str, query: dict[str, Any], body: Any, values: list[Any]
 ) -> None:
@@ -226,6 +230,7 @@ NACOS_HOST = {"ip": "127.0.0.1", "port": 1, "weight": 1, "clusterName": "c", "me
 CONFIG = {"tenant": "", "group": "g", "dataId": "d"}
 
 
+@pytest.mark.needs("nacos")
 @values
 @pytest.mark.parametrize(
     ("kind", "body"),

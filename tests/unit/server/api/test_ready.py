@@ -1,14 +1,11 @@
-"""The readiness URL of nodes and agents."""
+"""The readiness URL of a node."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.compat.agent.running import running
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer
-from tests.support.tcp import relay_to
-from waypost._compat.agent import forwarding
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.declarations import DeclaredService
@@ -58,25 +55,6 @@ async def test_check_that_waits_for_itself_is_reported(server: LocalServer) -> N
     await server.registry.register(Instance("orders", "a", "127.0.0.1", 1), ttl_ms=0, checks=checks)
 
     await expect(server, "instance=a", "circular")
-
-
-async def test_agent_applies_its_namespace_and_caches_nothing(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(forwarding, "HOLD_S", 0)
-    async with (
-        relay_to(server.native_address) as relay,
-        running(relay.address, namespace="shop") as agent,
-    ):
-        await agent.wait_for_sync()
-        url = f"http://{agent.agent.addresses['http']}{PATH}?version=1"
-        assert REASONS["unregistered"] in (await agent.get(url, 503)).text
-        await agent.register("orders", Meta={"version": "1"})
-        await agent.get(url)
-
-        relay.cut()
-        await agent.wait_for_sync(is_in_sync=False)
-        await agent.get(url, 500)
 
 
 @pytest.mark.virtual_time

@@ -91,8 +91,8 @@ ATTACKS = (
     put_over_http,
     registered_over_http,
     registered_in_a_batch,
-    registered_as_with_consul,
-    put_as_with_consul,
+    pytest.param(registered_as_with_consul, marks=pytest.mark.needs("consul")),
+    pytest.param(put_as_with_consul, marks=pytest.mark.needs("consul")),
 )
 
 

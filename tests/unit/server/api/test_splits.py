@@ -177,6 +177,7 @@ async def test_client_cannot_write_or_displace_a_rollout(server: LocalServer) ->
     peer.close()
 
 
+@pytest.mark.needs("consul")
 async def test_rule_change_ends_a_blocking_query(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     path, watches = "/v1/health/service/orders", server.node.observers.watches

@@ -7,6 +7,7 @@ import pytest
 from tests.support.nodes import LocalServer
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.virtual_time
 async def test_every_chunk_of_a_response_has_data(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch

@@ -9,6 +9,7 @@ import pytest
 
 import waypost
 from tests.support.clusters import Cluster
+from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server
 from waypost._protocol.native.commands import Attach, Command, Expire, Register, SetHealth
 from waypost._server.engine.member_engine import MemberEngine
@@ -71,7 +72,13 @@ def usable_ports(server: LocalServer) -> list[int]:
     return [record.instance.port for record in records if is_resolvable(record)]
 
 
-@pytest.mark.parametrize("api", STARTS_AND_STOPS)
+@pytest.mark.parametrize(
+    "api",
+    [
+        pytest.param(api, marks=marks_for(start[0][1]))
+        for api, (start, _) in STARTS_AND_STOPS.items()
+    ],
+)
 async def test_restarts_never_empty_a_service(api: str) -> None:
     start, stop = STARTS_AND_STOPS[api]
     were_removed: list[bool] = []

@@ -4,21 +4,18 @@ import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
 
-import dns.rcode
 import pytest
 
 import waypost
 from tests.support.nodes import LocalServer, running_server
 from tests.support.routing import canary_rule, write_rule
-from tests.support.sites import SiteNetwork, dig, ids
+from tests.support.sites import SiteNetwork, ids
 from tests.support.tcp import tcp_server
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.sites.test_apis import hosts
 from tests.unit.server.registry.sites.test_splits import picks, split, watched
 from waypost._client.consumer import live_views
-from waypost._compat.xds.streams import XdsStreams
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Attach, Expire, Register
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
@@ -27,7 +24,6 @@ from waypost._server.cluster import site_link
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.registry import restores
 from waypost.errors import Unavailable
 from waypost.model import Instance, Record
 
@@ -102,6 +98,7 @@ async def test_each_kind_of_provider_confirms_its_instance(server: LocalServer) 
     ]
 
 
+@pytest.mark.needs("consul")
 async def test_probe_with_an_unchanged_result_confirms_an_instance(server: LocalServer) -> None:
     async with tcp_server(ignore) as port:
         check = {"TCP": f"127.0.0.1:{port}", "Interval": "1s"}
@@ -113,27 +110,6 @@ async def test_probe_with_an_unchanged_result_confirms_an_instance(server: Local
 
         assert unconfirmed(server)
         await wait_until(lambda: not records(server)[0].suspect, "the probe confirms the instance")
-
-
-async def test_eureka_and_nacos_heartbeats_confirm_instances(server: LocalServer) -> None:
-    instance: dict[str, object] = {
-        "instanceId": "e",
-        "app": "ORDERS",
-        "hostName": "127.0.0.1",
-        "ipAddr": "127.0.0.1",
-    }
-    instance["dataCenterInfo"] = {"name": "MyOwn"}
-    body = {"instance": instance | {"status": "UP", "port": {"$": 80, "@enabled": "true"}}}
-    await server.request("/eureka/apps/ORDERS", 204, method="POST", json=body)
-    nacos = "?serviceName=orders&ip=127.0.0.2&port=80"
-    await server.request(f"/nacos/v1/ns/instance{nacos}", method="POST")
-    await mark(server)
-    assert len(unconfirmed(server)) == 2
-
-    await server.request("/eureka/apps/ORDERS/e", method="PUT")
-    await server.request(f"/nacos/v1/ns/instance/beat{nacos}", method="PUT")
-
-    assert [each.suspect for each in records(server)] == [False, False]
 
 
 async def test_unconfirmed_instances_leave_beside_a_heard_one(server: LocalServer) -> None:
@@ -151,49 +127,6 @@ async def test_node_accepts_no_write_before_the_mark(server: LocalServer) -> Non
     assert not server.node.is_ready()[0]
     with pytest.raises(Unavailable, match="restored"):
         await lease(server, 1)
-
-
-async def test_lookups_fail_briefly_without_a_confirmed_instance(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await lease(server, 1)
-    await server.request(CONSUL)
-    monkeypatch.setattr(restores, "RETURN_MS", 3_600_000)
-    await mark(server)
-
-    for service in ("orders", "newer-than-the-backup"):
-        await server.request(f"/v1/health/service/{service}?passing", 500)
-        assert (await dig(server, f"{service}.service.waypost")).rcode() == dns.rcode.SERVFAIL
-        await server.request(f"/nacos/v1/ns/instance/list?serviceName={service}", 503)
-        await server.request(f"/eureka/apps/{service}", 503)
-    for path in ("apps", "apps/delta", "vips/orders"):
-        await server.request(f"/eureka/{path}", 503)
-    with pytest.raises(Unavailable, match="restored"):
-        XdsStreams(server.registry.unfiltered).begin(Mock())
-
-    monkeypatch.setattr(restores, "RETURN_MS", 0)
-    assert [await hosts(server, name) for name in (CONSUL, DNS)] == ["1", "1"]
-    assert await usable_hosts(server, "/eureka/apps/ORDERS") == "1"
-    await server.request("/eureka/apps")
-
-
-@pytest.mark.parametrize("shares", [{"old": 100}, {"old": 100, "new": 0}, {"old": 90, "new": 10}])
-async def test_confirmed_instance_of_any_version_precedes_unconfirmed_ones(
-    server: LocalServer,
-    network: SiteNetwork,
-    shares: dict[str, float],
-) -> None:
-    await lease(server, 1, "old")
-    await split(server, **shares)
-    await mark(server)
-
-    await lease(server, 2, "new")
-
-    for name in (CONSUL, DNS, "/api/v1/services/orders", "/eureka/apps/ORDERS"):
-        assert await usable_hosts(server, name) == "2", name
-    nacos = await server.request("/nacos/v1/ns/instance/list?serviceName=orders&healthyOnly=true")
-    assert [each["ip"] for each in nacos.json()["hosts"]] == ["127.0.0.2"]
-    assert set(picks(await watched(await network.client(server), "orders"))) == {"2"}
 
 
 async def test_expired_unconfirmed_instance_stays_behind_other_versions(
@@ -216,14 +149,6 @@ async def test_expired_unconfirmed_instance_stays_behind_other_versions(
 
         await wait_until(is_removed, "the consumer has seen the expiry")
         assert await is_removed()
-
-
-async def usable_hosts(server: LocalServer, name: str) -> str:
-    if not name.startswith("/eureka"):
-        return await hosts(server, name)
-    response = await server.request(name, headers={"accept": "application/json"})
-    listed = response.json()["application"]["instance"]
-    return "".join(each["ipAddr"][-1] for each in listed if each["status"] == "UP")
 
 
 async def test_consumers_and_sites_keep_the_instances_that_they_knew(

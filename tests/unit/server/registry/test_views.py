@@ -5,12 +5,12 @@ import gc
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-import waypost._server.api
+from tests.support.paths import ROOT
+from waypost._extensions import apis
 from waypost._protocol.access.identities import Grants, Identity
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native.commands import Apply, Deregister, FireEvent, OpenLockSession, PutKey
@@ -320,11 +320,17 @@ def test_only_reviewed_api_modules_reach_unfiltered_state() -> None:
         is_on_node = ast.unparse(node.value).endswith("node")
         return node.attr == "unfiltered" or (is_on_node and node.attr in ("catalog", "observers"))
 
-    root = Path(waypost._server.api.__file__).parent
+    package = ROOT / "src/waypost"
+    folders = [
+        *(package / "_server/api").iterdir(),
+        *(package / "_compat" / name for name in apis()),
+    ]
     modules = {
-        path.relative_to(root).as_posix()
-        for path in root.rglob("*.py")
+        path.relative_to(folder.parent).as_posix()
+        for folder in folders
+        for path in (folder.rglob("*.py") if folder.is_dir() else [folder])
         if any(map(is_unfiltered, ast.walk(ast.parse(path.read_text(encoding="utf-8")))))
     }
 
-    assert modules == set(MAY_READ_UNFILTERED)
+    present = {folder.name for folder in folders}
+    assert modules == {each for each in MAY_READ_UNFILTERED if each.split("/")[0] in present}

@@ -14,10 +14,10 @@ from tests.unit.server.api.native.large_instances import fill
 from tests.unit.server.runtime.work import most_per_iteration, work
 from waypost._protocol.native import wire
 from waypost._server.api.native import server
+from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
-from waypost._server.listeners import AgentListeners
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.runtime.scheduler import (
     TIME_SLICE_S,
@@ -30,7 +30,7 @@ from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE
 
 
 async def test_port_zero_binds_a_free_port(native: NativeHarness) -> None:
-    another = NativeServer(native.node, native.features, AgentListeners((), ()), "127.0.0.1", 0)
+    another = NativeServer(native.node, native.features, Mock(AgentApis), "127.0.0.1", 0)
 
     host, port = await another.start()
 
@@ -40,7 +40,7 @@ async def test_port_zero_binds_a_free_port(native: NativeHarness) -> None:
 
 
 async def test_port_in_use_raises(native: NativeHarness) -> None:
-    another = NativeServer(native.node, native.features, AgentListeners((), ()), *native.address)
+    another = NativeServer(native.node, native.features, Mock(AgentApis), *native.address)
 
     with pytest.raises(OSError, match="ddress already in use"):
         await another.start()

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server
 from waypost._server.api.http_server.errors import UnknownHost
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
@@ -45,22 +46,22 @@ UNKNOWN = [
     "evil.com:",
     "evil.ex ample",
 ]
-PATHS = [
-    ("GET", "/"),
-    ("GET", "/healthz"),
-    ("GET", "/metrics"),
-    ("GET", "/openapi.json"),
-    ("GET", "/nowhere"),
-    ("GET", "/api/v1/services/web"),
-    ("GET", "/api/v1/services/web?consistency=linearizable"),
-    ("GET", "/api/v1/watch"),
-    ("PUT", "/api/v1/services/web/instances/evil"),
-    ("GET", "/v1/health/service/web?passing"),
-    ("GET", "/v1/kv/?recurse"),
-    ("PUT", "/v1/agent/service/register"),
-    ("GET", "/eureka/apps"),
-    ("POST", "/eureka/apps/WEB"),
-    ("GET", "/prometheus/sd"),
+REQUESTS = [
+    "GET /",
+    "GET /healthz",
+    "GET /metrics",
+    "GET /openapi.json",
+    "GET /nowhere",
+    "GET /api/v1/services/web",
+    "GET /api/v1/services/web?consistency=linearizable",
+    "GET /api/v1/watch",
+    "PUT /api/v1/services/web/instances/evil",
+    "GET /v1/health/service/web?passing",
+    "GET /v1/kv/?recurse",
+    "PUT /v1/agent/service/register",
+    "GET /eureka/apps",
+    "POST /eureka/apps/WEB",
+    "GET /prometheus/sd",
 ]
 
 
@@ -92,24 +93,25 @@ def test_every_host_in_a_list_must_be_known() -> None:
         Hosts().check({"host": "localhost:8500, evil.example"})
 
 
-async def test_every_api_rejects_a_rebound_host_name(server: LocalServer) -> None:
+@pytest.mark.parametrize("line", [pytest.param(each, marks=marks_for(each)) for each in REQUESTS])
+async def test_every_api_rejects_a_rebound_host_name(server: LocalServer, line: str) -> None:
     await server.register("web", "web-1")
     port = server.http_address.rpartition(":")[2]
     own = {"host": f"evil.example:{port}", "origin": f"http://evil.example:{port}"}
 
-    for method, path in PATHS:
-        response = await server.request(path, 403, method=method, headers=own)
+    method, path = line.split()
+    response = await server.request(path, 403, method=method, headers=own)
 
-        assert "evil.example" in response.text
-        assert "--public-name" in response.text
-        assert "10.0.0.1" not in response.text
+    assert "evil.example" in response.text
+    assert "--public-name" in response.text
+    assert "10.0.0.1" not in response.text
 
 
 async def test_public_name_is_accepted_and_forwarded_host_is_ignored() -> None:
     async with running_server(public_names=["registry.example.com"]) as server:
         named = {"host": "registry.example.com"}
         await server.request("/api/v1/services", headers=named)
-        await server.request("/v1/catalog/services", headers=named)
+        await server.request("/prometheus/sd", headers=named)
         forwarded = {"host": "evil.example", "x-forwarded-host": "registry.example.com"}
         await server.request("/api/v1/services", 403, headers=forwarded)
 
@@ -130,15 +132,16 @@ async def test_own_machine_names_are_accepted() -> None:
     ],
     ids=str,
 )
+@pytest.mark.parametrize(
+    "line", [pytest.param(each, marks=marks_for(each)) for each in REQUESTS if "GET" not in each]
+)
 async def test_every_api_rejects_cross_origin_writes(
-    server: LocalServer, headers: dict[str, str]
+    server: LocalServer, line: str, headers: dict[str, str]
 ) -> None:
-    for method, path in PATHS:
-        if method != "GET":
-            response = await server.request(
-                path, 403, method=method, headers=headers, content=b"{}"
-            )
-            assert "cross-origin writes are not allowed" in response.text
+    method, path = line.split()
+
+    response = await server.request(path, 403, method=method, headers=headers, content=b"{}")
+    assert "cross-origin writes are not allowed" in response.text
 
 
 async def test_same_origin_write_is_accepted_behind_a_proxy(
@@ -147,5 +150,9 @@ async def test_same_origin_write_is_accepted_behind_a_proxy(
     own = {"origin": "https://registry.example.com", "sec-fetch-site": "same-origin"}
 
     await server.request(
-        "/v1/agent/service/register", method="PUT", headers=own, json={"Name": "web", "Port": 80}
+        "/api/v1/services/web/instances/a",
+        201,
+        method="PUT",
+        headers=own,
+        json={"host": "127.0.0.1", "port": 80},
     )

@@ -50,6 +50,7 @@ def client_of(
     )
 
 
+@pytest.mark.needs("consul", "eureka")
 async def test_every_http_api_is_served_over_tls(tmp_path: Path) -> None:
     async with secured(tmp_path) as server, client_of(server) as client:
         await server.register("orders", "o-1")
@@ -63,6 +64,7 @@ async def test_every_http_api_is_served_over_tls(tmp_path: Path) -> None:
         assert "waypost_certificate_left_seconds 7.77" in (await client.get("/metrics")).text
 
 
+@pytest.mark.needs("consul", "eureka")
 async def test_remote_plaintext_request_is_refused_despite_its_token(
     tmp_path: Path,
 ) -> None:
@@ -136,9 +138,15 @@ async def test_certificate_renewal_interrupts_no_request_or_stream(
         assert sum(task.result() for task in tasks) > 10
 
 
-@pytest.mark.parametrize("options", [{"https_port": 0}, {"xds_tls_port": 0}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"https_port": 0},
+        pytest.param({"api_options": {"xds_tls_port": 0}}, marks=pytest.mark.needs("xds")),
+    ],
+)
 async def test_tls_port_without_certificate_names_the_fix(
-    options: dict[str, int],
+    options: dict[str, Any],
 ) -> None:
     with pytest.raises(Invalid, match="--secret-file"):
         async with running_server(**options):

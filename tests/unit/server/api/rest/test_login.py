@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.commands import PutKey
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
 from waypost._server.features.access import console_logins as logins
@@ -57,10 +59,7 @@ async def test_cookie_is_valid_only_for_console_requests(server: LocalServer) ->
     await server.request("/api/v1/audit", headers=session | {"Authorization": "Basic YTpi"})
     await server.request(f"{INSTANCE_PATH}/drain", method="DELETE", headers=session)
 
-    for path in (
-        *("/api/v1/snapshot", "/api/v1/watch", "/metrics", "/prometheus/sd", "/eureka/apps"),
-        *("/v1/catalog/nodes", "/nacos/v1/ns/service/list"),
-    ):
+    for path in ("/api/v1/snapshot", "/api/v1/watch", "/metrics", "/prometheus/sd"):
         assert (await server.client.get(path, headers=session)).status_code in (401, 403), path
     for path in (f"{INSTANCE_PATH}/renew", f"{INSTANCE_PATH}/health", "/api/v1/batch"):
         await server.request(path, 401, method="POST", headers=session)
@@ -75,6 +74,19 @@ async def test_cookie_is_valid_only_for_console_requests(server: LocalServer) ->
         await server.request("/api/v1/audit", 403, headers=session | foreign)
         assert not await attempt(server, token, 403, CONSOLE | foreign)
     assert not await attempt(server, token, 401, {})
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        pytest.param(each, marks=marks_for(each))
+        for each in ("/v1/catalog/nodes", "/eureka/apps", "/nacos/v1/ns/service/list")
+    ],
+)
+async def test_cookie_is_not_valid_for_other_apis(server: LocalServer, path: str) -> None:
+    session = await log_in(server, await allow(server, "ann", admin=True))
+
+    assert (await server.client.get(path, headers=session)).status_code in (401, 403)
 
 
 @pytest.mark.parametrize("disguise", [b"a=1,", b"a=1, ", b"\xa0", b"\x85"])
@@ -149,7 +161,7 @@ async def test_login_needs_https_and_is_logged(server: LocalServer) -> None:
 
 async def test_browser_gets_a_page_instead_of_a_problem_document(server: LocalServer) -> None:
     browser = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
-    page = await server.request("/v1/catalog/nodes", 401, headers=browser)
+    page = await server.request("/api/v1/services", 401, headers=browser)
     assert '<a href="../../">' in page.text
     page = await server.request("/metrics", 403, headers=browser | REMOTE)
     assert page.headers["content-type"].startswith("text/html")
@@ -177,8 +189,7 @@ async def test_viewer_cannot_write_or_read_keys_and_backups(
     assert "put-key" in await lines(server, token, wire.AUDIT)
     assert (await request_cluster(address, admin_wire.ClusterRequest("status"))).members
 
-    for path in ("/api/v1/snapshot", "/v1/kv/db"):
-        await server.request(path, 403, headers=bearer(token))
+    await server.request("/api/v1/snapshot", 403, headers=bearer(token))
     await server.request(INSTANCE_PATH, 403, method="DELETE", headers=session)
     await server.request(f"{INSTANCE_PATH}/drain", 403, method="PUT", headers=session)
     await server.request("/api/v1/keys", 403, method="POST", json=key, headers=session)
@@ -196,7 +207,24 @@ async def test_viewer_cannot_write_or_read_keys_and_backups(
             await request_access(address, admin_wire.AccessRequest(change, "vic"))
 
 
-async def test_viewer_sees_check_results_but_not_credentials(server: LocalServer) -> None:
+@pytest.mark.needs("consul")
+async def test_viewer_cannot_read_a_key_through_consul(server: LocalServer) -> None:
+    await server.registry.write_as_node([PutKey("/db", b"hunter2")])
+    token = await allow(server, "vic", viewer=True, register=(), resolve=())
+
+    await server.request("/v1/kv/db", 403, headers=bearer(token))
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        f"{INSTANCE_PATH}/checks",
+        pytest.param("/v1/health/service/orders", marks=pytest.mark.needs("consul")),
+    ],
+)
+async def test_viewer_sees_check_results_but_not_credentials(
+    server: LocalServer, path: str
+) -> None:
     admin = bearer(await allow(server, "ann", admin=True))
     viewer = bearer(await allow(server, "vic", viewer=True, register=(), resolve=()))
     consumer = bearer(await allow(server, "shop", register=(), resolve=("*",)))
@@ -212,7 +240,6 @@ async def test_viewer_sees_check_results_but_not_credentials(server: LocalServer
         f"{INSTANCE_PATH}/checks/beat/report", method="POST", json=report, headers=admin
     )
 
-    for path in f"{INSTANCE_PATH}/checks", "/v1/health/service/orders":
-        texts = [(await server.request(path, headers=h)).text for h in (admin, viewer, consumer)]
-        assert ["disk full" in text for text in texts] == [True, True, False]
-        assert ["hunter2" in text for text in texts] == [True, False, False]
+    texts = [(await server.request(path, headers=h)).text for h in (admin, viewer, consumer)]
+    assert ["disk full" in text for text in texts] == [True, True, False]
+    assert ["hunter2" in text for text in texts] == [True, False, False]

@@ -6,6 +6,7 @@ from base64 import b64encode
 import httpx2
 import pytest
 
+from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, ORDERS_TOKEN, enforce
@@ -21,23 +22,25 @@ def basic(token: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-async def test_enforced_registry_requires_a_token_on_every_api(server: LocalServer) -> None:
+@pytest.mark.parametrize("path", [pytest.param(each, marks=marks_for(each)) for each in PATHS])
+async def test_enforced_registry_requires_a_token_on_every_api(
+    server: LocalServer, path: str
+) -> None:
     await server.register("orders", "o-1")
     await server.request(PATHS[0])
     await enforce(server)
 
-    for path in PATHS:
-        status = 403 if path.startswith("/v1/") else 401
-        for method in ("GET", "PUT"):
-            await server.request(path, status, method=method)
-            await server.request(path, status, method=method, headers={"X-Consul-Token": "unknown"})
-            await server.request(path, status, method=method, headers={"Authorization": "Basic %"})
-    await server.request("/v1/catalog/services", headers=basic(ORDERS_TOKEN))
-    await server.request("/v1/kv/a", 403, headers=basic(ORDERS_TOKEN))
+    status = 403 if path.startswith("/v1/") else 401
+    for method in ("GET", "PUT"):
+        await server.request(path, status, method=method)
+        await server.request(path, status, method=method, headers={"X-Consul-Token": "unknown"})
+        await server.request(path, status, method=method, headers={"Authorization": "Basic %"})
+    await server.request(path, 403 if path == "/v1/kv/a" else 200, headers=basic(ORDERS_TOKEN))
     await server.request("/healthz")
     await server.request("/readyz")
 
 
+@pytest.mark.needs("consul")
 @pytest.mark.parametrize(
     "headers",
     [
@@ -63,6 +66,7 @@ async def test_admin_token_is_accepted_in_every_header(
     assert "orders" in (await server.request("/v1/catalog/services", headers=headers)).json()
 
 
+@pytest.mark.needs("consul")
 async def test_token_in_url_is_rejected(server: LocalServer) -> None:
     await enforce(server)
 
@@ -72,6 +76,7 @@ async def test_token_in_url_is_rejected(server: LocalServer) -> None:
     assert ADMIN_TOKEN not in refused.text
 
 
+@pytest.mark.needs("consul")
 async def test_anonymous_grants_depend_on_client_address(
     server: LocalServer,
 ) -> None:
@@ -105,10 +110,11 @@ async def test_local_identity_needs_a_fixed_host(server: LocalServer) -> None:
         ("guest.team.svc", False),
         ("guest", False),
     ):
-        response = await server.client.get("/v1/health/service/pay", headers={"host": host})
+        response = await server.client.get("/api/v1/services/pay", headers={"host": host})
         assert response.is_success == is_local, host
 
 
+@pytest.mark.needs("consul")
 async def test_blocking_query_ends_when_its_token_is_revoked(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     await enforce(server)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 import waypost
 from tests.support.clusters import Cluster
 from tests.support.dns_client import DnsClient
+from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import (
     administer,
@@ -143,12 +144,15 @@ async def test_trust_rule_keeps_the_grants_of_its_workloads(server: Server) -> N
 @pytest.mark.parametrize(
     "path",
     [
-        "v1/health/service/web",
-        "v1/catalog/services",
-        "v1/kv/a",
-        "v1/kv/?recurse",
-        "eureka/apps",
-        "metrics",
+        pytest.param(each, marks=marks_for(f"/{each}"))
+        for each in (
+            "v1/health/service/web",
+            "v1/catalog/services",
+            "v1/kv/a",
+            "v1/kv/?recurse",
+            "eureka/apps",
+            "metrics",
+        )
     ],
 )
 async def test_poller_counts_until_it_has_stopped(server: Server, path: str) -> None:
@@ -170,9 +174,7 @@ async def test_poller_that_has_switched_tokens_does_not_count(server: Server) ->
     await administer(server, "rotate", "web", sha256=sha256_of("new"), ms=10**7)
     async with httpx.AsyncClient(verify=False, trust_env=False) as http:
         for token in old, "new":
-            await http.get(
-                f"http://{server.http_address}/v1/catalog/services", headers=bearer(token)
-            )
+            await http.get(f"http://{server.http_address}/api/v1/services", headers=bearer(token))
             assert is_alerting(server) == (token == old)
 
 

@@ -393,6 +393,7 @@ async def test_plaintext_caller_leaves_no_dependency_verified(server: LocalServe
     assert await verdict(verified, plain) == "verified"
 
 
+@pytest.mark.needs("consul", "eureka")
 async def test_no_api_lets_a_user_claim_mutual_tls(server: LocalServer) -> None:
     token, meta = await allow(server, "ann", admin=True), {MTLS_KEY: "1"}
     service = {"Service": "a", "ID": "a", "Port": 1, "Meta": meta}

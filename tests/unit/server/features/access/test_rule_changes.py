@@ -9,9 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
-from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, running_server, secured_config
-from tests.support.secured import administer, allow, connection_string_for
+from tests.support.secured import administer, connection_string_for
 from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed, instance
 from tests.unit.server.features.access.test_workload_logins import (
@@ -185,32 +184,6 @@ def test_change_keeps_only_the_tokens_that_are_known_to_match(
     assert bool(table.by_token_hash) == (state == "valid")
     assert bool(table.by_expired_hash) == (state == "expired")
     assert bool(feed.catalog.service("orders")) == (state != "revoked")
-
-
-@pytest.mark.virtual_time
-async def test_removal_ends_instances_and_locks_also_behind_an_agent(
-    node: LocalServer, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(trust_rules, "PURGE_MAX", 1)
-    await change(node, rule, grants=replace(rule.grants, keys=("locks/",)))
-    token, own = (await log_in(node, signed())).token, await allow(node, "m1", agent=("m1",))
-    async with running(connection_string_for(node, own)) as agent:
-        await agent.wait_for_sync()
-        await agent.register("orders", token=token)
-        await agent.register("m1", token=own)
-        session = (await agent.put("session/create", {}, token=token)).json()["ID"]
-        assert (await agent.put(f"kv/locks/a?acquire={session}", token=token)).json()
-
-        assert (await administer(node, "distrust", "prod")).ended == Ended(1, 1, 1, 1)
-
-        catalog = node.node.catalog
-        assert (len(catalog.lock_sessions), catalog.service("orders")) == (0, None)
-        # The agent repeats its whole journal when the registry has lost its machine.
-        await change(node, rule)
-        operator = await allow(node, "ann", admin=True)
-        await agent.put("catalog/deregister", {"Node": "m1"}, token=operator)
-        await wait_until(lambda: catalog.service("m1"), "the agent has repeated its journal")
-        assert not catalog.service("orders")
 
 
 def test_large_removal_takes_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:

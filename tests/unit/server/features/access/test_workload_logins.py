@@ -20,7 +20,6 @@ from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 from msgspec.structs import replace
 
 import waypost
-from tests.compat.agent.running import running
 from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.secured import (
@@ -35,7 +34,6 @@ from tests.unit.server.catalog.feed import Feed
 from waypost._client.admin import read_status, request_access
 from waypost._client.link.channel import Channel
 from waypost._client.registry import core_of
-from waypost._compat.agent import consul
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.credentials import SECRET_BYTES
 from waypost._protocol.access.identities import (
@@ -258,34 +256,6 @@ async def test_replicas_share_a_token_that_ends_with_its_rule(
         await read_status(connection_string_for(node, issued[0].token))
 
 
-@pytest.mark.virtual_time
-async def test_consul_logout_ends_only_its_own_token(node: Server, rule: TrustRule) -> None:
-    await administer(node, "trust", rule=replace(rule, claims=(("sub", "shop:{name}:{any}"),)))
-    url = f"http://{node.addresses['http']}/v1/"
-    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
-
-        async def login(subject: str) -> httpx2.Response:
-            return await http.post("acl/login", json={"BearerToken": signed(sub=subject)})
-
-        assert (await login("shop:orders:a:b")).status_code == 403
-        assert (await http.post("acl/login", content=b"{")).status_code == 400
-        one, other = [(await login("shop:orders:Task.1")).json()["SecretID"] for _ in range(2)]
-        for name, status in ("orders", 200), ("pay", 403):
-            path, body = "agent/service/register", {"Name": name}
-            assert (await http.put(path, json=body, headers=bearer(one))).status_code == status
-        static = await allow(node, "pay")
-        assert (await http.post("acl/logout", headers=bearer(static))).status_code == 403
-
-        assert (await http.post("acl/logout", headers=bearer(one))).status_code == 200
-
-        await wait_until(
-            lambda: sha256_of(one) not in node.node.catalog.identities.by_token_hash,
-            "the token is deleted",
-        )
-        assert (await http.get("acl/token/self", headers=bearer(one))).status_code == 403
-        assert (await http.get("acl/token/self", headers=bearer(other))).json()["SecretID"] == other
-
-
 async def test_revoked_token_is_never_issued_again(node: Server, rule: TrustRule) -> None:
     await administer(node, "trust", rule=rule)
     tokens = [(await log_in(node, signed())).token]
@@ -298,40 +268,6 @@ async def test_revoked_token_is_never_issued_again(node: Server, rule: TrustRule
     tokens.append((await log_in(node, signed())).token)
 
     assert len(set(tokens)) == 3
-
-
-async def test_one_login_cannot_end_the_tokens_of_others(
-    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(identities, "WORKLOAD_TOKENS_MAX", 1)
-    await administer(node, "trust", rule=rule)
-    shared = bearer((await log_in(node, signed())).token)
-    url = f"http://{node.addresses['http']}/v1/"
-    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
-        await http.post("acl/login", json={"BearerToken": signed()})
-        with mock.patch.object(node.registry, "write_as_node") as write:
-            at_limit = await http.post("acl/login", json={"BearerToken": signed()})
-        assert bearer(at_limit.json()["SecretID"]) == shared
-        write.assert_not_called()  # No quota limits these writes.
-        assert (await http.post("acl/logout", headers=shared)).json() is False
-    credentials = node.node.catalog.identities.by_name["orders@prod"].credentials
-    assert [each.is_logged_out for each in credentials] == [False, False]
-
-
-@pytest.mark.parametrize(("limit", "value"), [("WORKLOAD_TOKENS_MAX", 5), ("_TOKENS_MAX", 10)])
-async def test_forgotten_tokens_block_no_login_and_stay_valid(
-    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
-) -> None:
-    monkeypatch.setattr(identities, limit, value)
-    await administer(node, "trust", rule=replace(rule, lifetime_ms=86_400_000))
-    url, body = f"http://{node.addresses['http']}/v1/", {"BearerToken": signed()}
-    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
-        logins = await asyncio.gather(*(http.post("acl/login", json=body) for _ in range(12)))
-
-        tokens = {each.json()["SecretID"] for each in logins}
-        assert 1 < len(tokens) <= 6
-        for token in tokens:
-            assert (await http.get("acl/token/self", headers=bearer(token))).status_code == 200
 
 
 def login_problems(node: Server) -> list[str]:
@@ -545,6 +481,7 @@ async def test_expired_jwts_do_not_block_current_ones(node: Server, rule: TrustR
     await log_in(node, signed())
 
 
+@pytest.mark.needs("consul")
 async def test_full_queue_of_an_address_does_not_block_renewals(
     node: Server, rule: TrustRule
 ) -> None:
@@ -596,35 +533,6 @@ async def test_valid_login_does_not_wait_behind_forged_ones(node: Server, rule: 
     forged.cancel()
 
 
-@pytest.mark.parametrize("capacity", [4, 64], ids=["full", "crowded"])
-async def test_forged_logins_on_an_agent_do_not_hold_up_valid_ones(
-    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch, capacity: int
-) -> None:
-    await administer(node, "trust", rule=rule)
-    monkeypatch.setattr(consul, "REQUESTS_MAX", capacity)
-    monkeypatch.setattr(consul, "CROWDED", 1)
-    async with running(
-        connection_string_for(node, await allow(node, "m1", agent=("m1",)))
-    ) as agent:
-        await agent.wait_for_sync()
-        checks, tunnels = node.features.workload_logins.issuers._checks, agent.agent.session.tunnels
-        assert tunnels is not None
-        checks._paid_until_s = asyncio.get_running_loop().time() + 3_600
-        post, forged = partial(agent.client.post, "acl/login"), {"BearerToken": signed(OTHER_KEY)}
-        waiting = asyncio.create_task(post(json=forged))
-        await wait_until(lambda: checks._queue, "the forged JWT waits")
-        tunnels._opening._limit.add(account_at("127.0.0.1"), 4)  # The address's handshakes.
-
-        response = await post(json={"BearerToken": signed(padding="x" * 2_000)})
-
-        assert response.status_code == 200, response.text
-        if capacity == 4:
-            assert "the address 127.0.0.1" in (await post(json=forged)).text
-        checks._paid_until_s = 0
-        checks._run()
-        assert "not signed" in (await waiting).text
-
-
 @pytest.mark.parametrize("fault", ["stale", "missing", "binary", "no keys"])
 async def test_client_uses_its_caches_until_it_can_log_in_again(
     node: Server, rule: TrustRule, tmp_path: Path, fault: str
@@ -672,19 +580,6 @@ async def test_logins_that_wait_for_keys_are_throttled(
     )
 
     assert list(map(type, errors)).count(Overloaded) == 2
-
-
-async def test_open_registry_refuses_consul_logins(node: Server, rule: TrustRule) -> None:
-    await administer(node, "trust", rule=rule)
-    for _ in "mixed", "open":
-        await administer(node, "open")
-    async with httpx2.AsyncClient(timeout=30, verify=False) as http:
-        for path in "login", "logout":
-            url = f"http://{node.addresses['http']}/v1/acl/{path}"
-            response = await http.post(url, json={"BearerToken": signed()})
-            assert response.status_code == 401
-            assert response.text.startswith("ACL support disabled")
-    assert not node.node.catalog.identities.by_name
 
 
 async def test_rules_need_an_admin_and_token_files_an_operator(node: Server) -> None:

@@ -8,8 +8,6 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from tests.support.check_targets import hangs, ok, target
-from waypost._compat.agent.checks import LocalChecks
 from waypost._protocol.health_checks import ALIVE, Check, by_agent
 from waypost._protocol.native.agent_wire import AgentReport, AgentResults
 from waypost._protocol.native.commands import OpenLockSession, PutCheck, ReportCheck
@@ -215,35 +213,6 @@ async def test_agent_cannot_report_a_silence(machines: Machines) -> None:
     await machines.agents.store(AgentResults(AgentReport("m1", machines.addresses["m1"]), [result]))
 
     assert machines.usable() == []
-
-
-@pytest.mark.parametrize("is_connected", [True, False])
-@pytest.mark.parametrize(
-    ("steps", "is_kept"),
-    [("hang", True), ("503 hang", False), ("hang 503", False), ("hang 503 hang", False)],
-)
-async def test_timeout_on_an_agent_is_a_silence_unless_the_check_failed(
-    machines: Machines, steps: str, is_kept: bool, is_connected: bool
-) -> None:
-    await machines.add("m1", "web")
-    local, sender = LocalChecks(Dialer(), lambda: None), AgentReport("m1", machines.addresses["m1"])
-    async with target(ok()) as server:
-        url = f"http://127.0.0.1:{server.port}/"
-        check = Check("c", kind="http", target=url, registered_from=by_agent("m1", ""))
-        await machines.checks.put("web", "m1", check, status="passing")
-        local.update((await machines.agents.entries("m1")).probed)
-        for step in steps.split():
-            server.handler = hangs if step == "hang" else ok(status=step)
-            await machines.run(30)
-            if is_connected:
-                await machines.agents.store(AgentResults(sender, results := local.results()))
-                local.confirm(results)
-        await machines.agents.store(AgentResults(sender, local.results()))
-        local.update({})
-        await machines.run(1)
-
-    record = machines.node.catalog.services.record(("web", "m1"))
-    assert (record.suspect, bool(machines.usable())) == (is_kept, is_kept)
 
 
 async def test_alias_of_a_silent_neighbor_does_not_alternate(machines: Machines) -> None:

@@ -32,7 +32,9 @@ async def register_and_reset(server: LocalServer, protocol: str, port: int) -> N
     native.abort()
 
 
-@pytest.mark.parametrize("protocol", ["native", "nacos"])
+@pytest.mark.parametrize(
+    "protocol", ["native", pytest.param("nacos", marks=pytest.mark.needs("nacos"))]
+)
 async def test_providers_stay_registered_until_their_ports_close(protocol: str) -> None:
     ahead_ns = 0
 
@@ -61,7 +63,7 @@ async def test_providers_stay_registered_until_their_ports_close(protocol: str) 
 
             await advance(20)
             await wait_until(lambda: len(node.catalog.services.silent) == 3, "all are silent")
-            assert len((await server.request("/v1/health/service/orders?passing")).json()) == 3
+            assert len((await server.request("/api/v1/services/orders")).json()["instances"]) == 3
 
             listeners[0].close()
             await advance(5)

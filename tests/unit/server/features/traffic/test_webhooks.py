@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 import waypost
-from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_ports
 from tests.support.secured import allow, bearer, connection_string_for
@@ -285,20 +284,17 @@ async def test_secrets_in_urls_reach_no_reader(
 ) -> None:
     caplog.set_level(logging.DEBUG, "waypost")
     admin, reader = await allow(secured, "root", admin=True), await allow(secured, "reader")
-    machine = connection_string_for(secured, await allow(secured, "m1", agent=("m1",)))
     hook.status, body = 500, {"version": "2", "check_url": hook.url, "notify_url": hook.url}
     async with (
         waypost.connect(connection_string_for(secured, admin), cache_dir=tmp_path / "c") as client,
-        running(machine) as agent,
     ):
         await (service := client.service("web")).ready()
-        await agent.get("health/service/web", token=admin)
         started = await secured.request(PATH, method="PUT", json=body, headers=bearer(admin))
         assert started.json()["check_url"] == hook.url.replace(SECRET, "...")
         await ended(secured)
         await wait_until(lambda: "'rolled_back' of the rollout of web." in caplog.text)
         rule = await wait_until(lambda: service._live.live_view.rule)
-        seen = [repr(rule), (await agent.get("health/service/web", token=admin)).text]
+        seen = [repr(rule)]
 
     seen.append((await secured.request(PATH, headers=bearer(reader))).text)
     paths = "splits", "splits/web", "history", "releases/web", "audit", "overview", "status"

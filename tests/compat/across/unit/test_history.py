@@ -6,7 +6,7 @@ from benchmarks.operations import INFO, INFO_REST
 from tests.support.nodes import LocalServer
 from waypost._server.catalog.rows import unpack
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka")]
 
 
 async def test_history_distinguishes_apis_that_share_a_port(server: LocalServer) -> None:

@@ -27,7 +27,8 @@ from waypost._protocol.routing.offers import Offers
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import HEALTHS, Instance
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos", "xds")]
+
 
 VERSIONS = ("1", "2", "3")
 Weights = Mapping[int, float]
@@ -132,7 +133,7 @@ async def compare(
     await wait_until(lambda: synced() == fractions.keys(), "the sync agrees")
 
 
-@pytest.mark.parametrize("server_options", [{"dns_port": 0, "xds_port": 0}])
+@pytest.mark.parametrize("server_options", [{"dns_port": 0}])
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.prove) for n in range(2, 40))]
 )

@@ -23,6 +23,9 @@ from tests.support.nacos_peer import Peer
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.needs("consul", "nacos")
+
+
 HOST = "127.0.0.1"
 NAME = "orders.grpc"
 """Kratos appends the protocol in Nacos. The names of go-zero and Hertz usually have dots too."""

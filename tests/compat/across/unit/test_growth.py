@@ -20,7 +20,8 @@ from waypost._compat.eureka.app import EurekaApi
 from waypost._server.api.rest.app import RestApi
 from waypost._server.runtime import scheduler
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos")]
+
 
 FEW, MANY = 100, 6_400
 

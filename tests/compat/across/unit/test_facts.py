@@ -11,6 +11,9 @@ from tests.unit.server.api.tokens import enforce
 from waypost._protocol.schemes import scheme_of
 from waypost.model import Instance
 
+pytestmark = pytest.mark.needs("consul", "eureka", "nacos")
+
+
 HOST, PORT = "127.0.0.2", 8443
 META = {"version": "2", "zone": "east", "weight": "5", "secure": "true"}
 ALL_META = META | {"kind": "grpcs", "port.http": "8080"}

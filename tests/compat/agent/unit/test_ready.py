@@ -1,0 +1,31 @@
+"""The readiness URL of an agent."""
+
+import pytest
+
+from tests.compat.agent.running import running
+from tests.support.nodes import LocalServer
+from tests.support.tcp import relay_to
+from tests.unit.server.api.test_ready import PATH
+from waypost._compat.agent import forwarding
+from waypost._protocol.routing.readiness import REASONS
+
+pytestmark = pytest.mark.slow
+
+
+async def test_agent_applies_its_namespace_and_caches_nothing(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "HOLD_S", 0)
+    async with (
+        relay_to(server.native_address) as relay,
+        running(relay.address, namespace="shop") as agent,
+    ):
+        await agent.wait_for_sync()
+        url = f"http://{agent.agent.addresses['http']}{PATH}?version=1"
+        assert REASONS["unregistered"] in (await agent.get(url, 503)).text
+        await agent.register("orders", Meta={"version": "1"})
+        await agent.get(url)
+
+        relay.cut()
+        await agent.wait_for_sync(is_in_sync=False)
+        await agent.get(url, 500)
