@@ -250,7 +250,7 @@ class ConsulProxy:
                     if not (is_idempotent and is_outage(response)):
                         return response
                     failure = response.body.decode(errors="replace")
-            if not may_hold(session, began_s):
+            if not may_hold(session, "consul", began_s):
                 break
             await session.wait_for_change(forwarding.RETRY_S)
             await pause(Priority.INPUT)

@@ -107,7 +107,7 @@ class ConsulReads:
             if (cached := self._find(path, self._key_of(request), query)) is None:
                 if response is not None:
                     return response
-                if not may_hold(session, failed_s):
+                if not may_hold(session, "consul", failed_s):
                     raise unreachable(failure)
             elif left_s <= 0 or _index_of(cached) > query.index > 0:
                 return cached

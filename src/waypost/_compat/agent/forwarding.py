@@ -23,8 +23,10 @@ def is_ready_for(session: AgentSession, request: Request) -> bool:
     return session.is_in_sync or session.is_current_for(request)
 
 
-def may_hold(session: AgentSession, failed_s: float) -> bool:
+def may_hold(session: AgentSession, api: str, failed_s: float) -> bool:
     """Return True if a request that has been failing since ``failed_s`` should keep waiting."""
+    if api in session.missing_apis:
+        return False  # Waiting cannot help, and a client that timed out would not learn the fix.
     waited_s = time.monotonic() - failed_s if session.is_in_sync else session.outage_s
     return waited_s < HOLD_S and session.refusal is None and not session.is_leaving
 

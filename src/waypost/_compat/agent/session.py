@@ -99,8 +99,9 @@ class AgentSession:
         needed_apis: tuple[str, ...],
     ) -> None:
         self._needed_apis = needed_apis
-        self._missing_apis = ""
-        """The message if the latest node lacks one of ``needed_apis``, and otherwise ""."""
+        self.missing_apis: tuple[str, ...] = ()
+        """The ``needed_apis`` that the current node lacks."""
+        self._why_missing = ""
         self.namespace = namespace
         self.name = name
         self.address = self._advertise = advertise
@@ -183,7 +184,7 @@ class AgentSession:
     @property
     def problem(self) -> str:
         """The reason why the agent is not in sync or cannot use its node, or else ""."""
-        return self._missing_apis if self.is_in_sync else self._why
+        return self._why_missing if self.is_in_sync else self._why
 
     async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until the state may have changed, or until the timeout."""
@@ -276,7 +277,7 @@ class AgentSession:
         self.report_soon()
 
     def disconnected(self) -> None:
-        self._is_open = False
+        self._is_open, self.missing_apis = False, ()
         self._close_tunnels()
         self._lose_sync("The agent has lost its connection to the registry.")
 
@@ -414,14 +415,14 @@ class AgentSession:
 
     def _check_apis(self, connection: NodeConnection, apis: tuple[str, ...]) -> None:
         message = ""
-        if missing := [each for each in self._needed_apis if each not in apis]:
+        if missing := tuple(each for each in self._needed_apis if each not in apis):
             message = (
                 f"The node at {connection.address} does not serve {' and '.join(missing)}, which "
                 f"the agent needs. Start the nodes with '--with {','.join((*apis, *missing))}'."
             )
-            if message != self._missing_apis:
+            if message != self._why_missing:
                 log.error("%s", message)
-        self._missing_apis = message
+        self.missing_apis, self._why_missing = missing, message
 
     # Checks
 

@@ -179,7 +179,7 @@ class _Relay:
             try:
                 return await self._attempt(is_cut_off)
             except NotSent:
-                may_hold = forwarding.may_hold(session, began_s)
+                may_hold = forwarding.may_hold(session, "xds", began_s)
                 is_late = not may_hold or time.monotonic() - began_s >= lookups.STALE_AFTER_S
                 if is_late and await self._has_cached_response():
                     return await self._serve_cached(self._wait_for_node)
