@@ -10,7 +10,7 @@ pytestmark = pytest.mark.timeout(400)
 @pytest.mark.parametrize("queries", [500, pytest.param(10_000, marks=pytest.mark.prove)])
 def test_blocking_queries_miss_no_change_and_cost_no_lease(queries: int) -> None:
     # A busy machine can deny the leader its CPU or disk for a whole election timeout. This test
-    # therefore ignores elections. tests/unit/server/api/test_stalls.py limits the leader's stalls.
+    # therefore ignores elections. ../unit/test_stalls.py limits the leader's stalls.
     result = run(queries, 3)
 
     assert (result.lost_leases, result.outdated) == (0, 0)
