@@ -63,8 +63,7 @@ async def first_line(streams: list[Stream]) -> bytes:
         GET + b"a: b\r\n" * (HEADER_FIELDS_MAX + 1),
         GET + b"a: b\r\n" * (HEADER_FIELDS_MAX + 1) + b"\r\n",
         b"POST /api/v1/keys HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
-         b"0\r\na: "
-        + b"b" * 100_000,
+        b"0\r\na: " + b"b" * 100_000,
     ],
     ids=["unfinished", "finished", "trailer"],
 )

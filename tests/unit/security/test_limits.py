@@ -7,6 +7,7 @@ import struct
 import httpx2
 import pytest
 
+from tests.support.extensions import marks_for
 from tests.support.native_peer import refusal
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
@@ -32,9 +33,25 @@ async def put(server: LocalServer, token: str, path: str, **body: object) -> htt
     return await server.client.put(url, headers=bearer(token), json=INSTANCE | body)
 
 
-@pytest.mark.needs("consul", "eureka")
+EUREKA = {
+    "app": "PAY",
+    "hostName": "h",
+    "ipAddr": "127.1.0.1",
+    "port": 80,
+    "dataCenterInfo": {"name": "MyOwn"},
+}
+REGISTRATIONS: dict[str, object] = {
+    "PUT /api/v1/services/pay/instances/3": INSTANCE,
+    "PUT /v1/agent/service/register": {"Name": "pay"},
+    "POST /eureka/apps/PAY": {"instance": EUREKA},
+}
+
+
+@pytest.mark.parametrize(
+    "line", [pytest.param(each, marks=marks_for(each)) for each in REGISTRATIONS]
+)
 @pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
-async def test_instance_limit_applies_to_every_api(server: LocalServer) -> None:
+async def test_instance_limit_applies_to_every_api(server: LocalServer, line: str) -> None:
     pay, orders = await allow(server, "pay"), await allow(server, "orders")
     async with connected(server, pay) as peer:
         await peer.register("pay", "1")
@@ -42,24 +59,12 @@ async def test_instance_limit_applies_to_every_api(server: LocalServer) -> None:
 
         refused = refusal(await peer.write(Register(Instance("pay", "3", "127.1.0.1", 80))))
         assert "--limit instances=N" in refused.message
-        eureka = {
-            "app": "PAY",
-            "hostName": "h",
-            "ipAddr": "127.1.0.1",
-            "port": 80,
-            "dataCenterInfo": {"name": "MyOwn"},
-        }
-        for response in (
-            await put(server, pay, "pay/3"),
-            await server.client.put(
-                "/v1/agent/service/register", headers=bearer(pay), json={"Name": "pay"}
-            ),
-            await server.client.post(
-                "/eureka/apps/PAY", headers=bearer(pay), json={"instance": eureka}
-            ),
-        ):
-            assert response.is_error
-            assert "the limit is 2" in response.text
+        method, path = line.split()
+        response = await server.client.request(
+            method, path, headers=bearer(pay), json=REGISTRATIONS[line]
+        )
+        assert response.is_error
+        assert "the limit is 2" in response.text
 
         assert (await put(server, orders, "orders/1")).is_success
         assert (await put(server, pay, "pay/2", weight=5)).is_success

@@ -10,6 +10,7 @@ from typing import Any
 import httpx2
 import pytest
 
+from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
@@ -64,9 +65,15 @@ async def test_every_http_api_is_served_over_tls(tmp_path: Path) -> None:
         assert "waypost_certificate_left_seconds 7.77" in (await client.get("/metrics")).text
 
 
-@pytest.mark.needs("consul", "eureka")
+@pytest.mark.parametrize(
+    "listing",
+    [
+        pytest.param(each, marks=marks_for(each))
+        for each in ("/api/v1/services", "/v1/catalog/services", "/eureka/apps")
+    ],
+)
 async def test_remote_plaintext_request_is_refused_despite_its_token(
-    tmp_path: Path,
+    tmp_path: Path, listing: str
 ) -> None:
     address = min(addresses_of_this_machine() - {"127.0.0.1"}, default=None)
     if address is None:
@@ -76,13 +83,13 @@ async def test_remote_plaintext_request_is_refused_despite_its_token(
     async with secured(tmp_path) as server, client_of(server) as over_tls:
         url = f"http://{server.http_address}"
         async with httpx2.AsyncClient(base_url=url, transport=remote, timeout=None) as plain:
-            assert (await plain.get("/v1/catalog/services")).status_code == 200
+            assert (await plain.get(listing)).status_code == 200
             await enforce(server)
 
             assert (await plain.get("/healthz")).text == "alive\n"
             assert (await plain.get("/readyz")).text == "ready\n"
             port = server.addresses["https"].rpartition(":")[2]
-            for path in ("/api/v1/status", "/v1/catalog/services", "/eureka/apps", "/metrics"):
+            for path in ("/api/v1/status", listing, "/metrics"):
                 for method in ("GET", "PUT", "DELETE"):
                     refused = await plain.request(method, path, headers=BEARER)
                     assert refused.status_code == 403

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
+from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import (
     administer,
@@ -393,23 +394,38 @@ async def test_plaintext_caller_leaves_no_dependency_verified(server: LocalServe
     assert await verdict(verified, plain) == "verified"
 
 
-@pytest.mark.needs("consul", "eureka")
-async def test_no_api_lets_a_user_claim_mutual_tls(server: LocalServer) -> None:
-    token, meta = await allow(server, "ann", admin=True), {MTLS_KEY: "1"}
-    service = {"Service": "a", "ID": "a", "Port": 1, "Meta": meta}
-    eureka = {"app": "A", "hostName": "127.0.0.1", "ipAddr": "127.0.0.1", "port": {"$": 1}}
-    eureka |= {"instanceId": "a", "dataCenterInfo": {"name": "MyOwn"}}
-    requests: list[tuple[str, str, object]] = [
-        ("PUT", "/api/v1/services/a/instances/a", {"host": "127.0.0.1", "port": 1, "meta": meta}),
-        ("PUT", "/v1/agent/service/register", {"Name": "a", "Port": 1, "Meta": meta}),
-        ("PUT", "/v1/catalog/register", {"Node": "n", "Address": "127.0.0.1", "Service": service}),
-        ("PUT", "/v1/txn", [{"Service": {"Verb": "set", "Node": "n", "Service": service}}]),
-        ("POST", "/eureka/apps/A", {"instance": eureka | {"metadata": meta}}),
-    ]
+CLAIM = {MTLS_KEY: "1"}
+SERVICE = {"Service": "a", "ID": "a", "Port": 1, "Meta": CLAIM}
+EUREKA = {
+    "app": "A",
+    "instanceId": "a",
+    "hostName": "127.0.0.1",
+    "ipAddr": "127.0.0.1",
+    "port": {"$": 1},
+    "dataCenterInfo": {"name": "MyOwn"},
+    "metadata": CLAIM,
+}
+CLAIMS: dict[str, object] = {
+    "PUT /api/v1/services/a/instances/a": {"host": "127.0.0.1", "port": 1, "meta": CLAIM},
+    "PUT /v1/agent/service/register": {"Name": "a", "Port": 1, "Meta": CLAIM},
+    "PUT /v1/catalog/register": {"Node": "n", "Address": "127.0.0.1", "Service": SERVICE},
+    "PUT /v1/txn": [{"Service": {"Verb": "set", "Node": "n", "Service": SERVICE}}],
+    "POST /eureka/apps/A": {"instance": EUREKA},
+}
 
-    for method, path, body in requests:
-        response = await server.client.request(method, path, json=body, headers=bearer(token))
-        assert (response.status_code, "is reserved" in response.text) == (400, True), response.text
+
+@pytest.mark.parametrize("line", [pytest.param(each, marks=marks_for(each)) for each in CLAIMS])
+async def test_no_api_lets_a_user_claim_mutual_tls(server: LocalServer, line: str) -> None:
+    method, path = line.split()
+    headers = bearer(await allow(server, "ann", admin=True))
+
+    response = await server.client.request(method, path, json=CLAIMS[line], headers=headers)
+
+    assert (response.status_code, "is reserved" in response.text) == (400, True), response.text
+
+
+async def test_native_client_cannot_claim_mutual_tls(server: LocalServer) -> None:
+    token = await allow(server, "ann", admin=True)
     async with waypost.connect(connection_string_for(server, token), cache_dir=None) as registry:
         with pytest.raises(Invalid, match="is reserved"):
-            await registry.register("a", host="127.0.0.1", port=1, meta=meta)
+            await registry.register("a", host="127.0.0.1", port=1, meta=CLAIM)
