@@ -254,9 +254,12 @@ class ConsulProxy:
                 break
             await session.wait_for_change(forwarding.RETRY_S)
             await pause(Priority.INPUT)
-        failure = session.problem or failure
+        lacks_api = "consul" in session.missing_apis
+        if lacks_api or not session.is_in_sync:
+            failure = session.problem
         # A refusal that is no revocation may come from a node that lags or from an old backup.
         is_refused = session.is_revoked or isinstance(session.refusal, Invalid | Rejected)
+        is_refused |= lacks_api
         if entry is None or is_refused or session.is_leaving or session.replay.would_drop(entry):
             raise unreachable(failure)
         validate_checks(entry)

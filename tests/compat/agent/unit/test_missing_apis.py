@@ -76,16 +76,15 @@ async def test_registrations_outlast_a_node_without_consul(
             async with running_server(config, apis=()) as node:
                 relay.switch(node.native_address)
                 await wait_for_problem(agent, "'--with consul'")
-                await agent.register("new")
+                assert "'--with consul'" in await agent.register("new", 500)
                 for _ in range(60):  # The agent gives up a rejected request much sooner.
                     assert "'--with consul'" in (await readiness(agent, 503)).text
                     await asyncio.sleep(1)
-                assert not node.node.catalog.service("new")
 
             async with running_server(config) as node:
                 relay.switch(node.native_address)
                 await wait_until_ready(agent)
-                assert (await agent.get("agent/services")).json().keys() == {"old", "new"}
+                assert (await agent.get("agent/services")).json().keys() == {"old"}
 
 
 async def test_agent_serves_consul_until_its_node_also_has_xds(relay: Relay) -> None:
