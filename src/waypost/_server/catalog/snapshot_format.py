@@ -107,7 +107,7 @@ from waypost.model import (
 )
 
 MAGIC: Final = "waypost catalog"
-FORMAT: Final = 10
+FORMAT: Final = 11
 """The version of the snapshot format. Lower numbers belong to builds that were never released."""
 CHUNK_BYTES: Final = 128 * 1024
 """The target size of a snapshot chunk.
