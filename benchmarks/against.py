@@ -29,7 +29,7 @@ from typing import NamedTuple
 from benchmarks import apis, consul, dns, load, tls
 from benchmarks.clusters import etcd_cluster, our_cluster
 from benchmarks.etcd import posted, put_bodies, register_ten, wrk
-from benchmarks.servers import Ours, etcd, etcd_version, ours, processor_s
+from benchmarks.servers import WITH_CONSUL, Ours, etcd, etcd_version, ours, processor_s
 
 ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
@@ -200,7 +200,7 @@ def _dns(build: Build) -> Speeds:
 
 
 def _apis(build: Build) -> Speeds:
-    with ours(python=build.python) as server:
+    with ours(python=build.python, **WITH_CONSUL) as server:
         apis.register(server.http)
         return {"Consul: service health": apis.wrk_rate(f"http://{server.http}{apis.PATH}")}
 

@@ -40,7 +40,7 @@ def main() -> None:
     raise_files_max()
     logging.getLogger("waypost").setLevel(logging.CRITICAL)
     with contextlib.ExitStack() as stack:
-        cluster, directory, secret = start_cluster(stack)
+        cluster, directory, secret = start_cluster(stack, "--with", "consul")
         (directory / "apps.token").write_text(enforce(cluster.native("a"), secret))
         allow = ("allow", "agents", "--agent", "m*", "--resolve", "*", *secret)
         line = _start(stack, "waypost", *allow, "--server", cluster.native("a"))[1]

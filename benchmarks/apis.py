@@ -31,7 +31,7 @@ def main() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 2 * WAITING + 1000)), hard))
     with tempfile.TemporaryDirectory() as directory:
-        node = NodeProcess(name="a", directory=Path(directory) / "a")
+        node = NodeProcess("--with", "consul", name="a", directory=Path(directory) / "a")
         node.begin()
         node.wait_ready()
         try:

@@ -18,6 +18,7 @@ import httpx2
 
 import waypost
 from benchmarks.clusters import NAMES, OurCluster, our_cluster
+from benchmarks.servers import PYTHON
 from waypost._net.event_loop import new_event_loop
 
 INSTANCES = 20
@@ -197,7 +198,10 @@ def run(count: int, seconds: float) -> Result:
     """Run ``count`` queries for ``seconds``, and then disconnect all of them at once."""
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    with our_cluster("raft") as cluster, asyncio.Runner(loop_factory=new_event_loop) as runner:
+    with (
+        our_cluster("raft", PYTHON, "--with", "consul") as cluster,
+        asyncio.Runner(loop_factory=new_event_loop) as runner,
+    ):
         return runner.run(_measure(cluster, count, seconds))
 
 

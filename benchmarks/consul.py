@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 
 from benchmarks.clusters import wait_for
 from benchmarks.etcd import wrk
-from benchmarks.servers import PYTHON, ours
+from benchmarks.servers import PYTHON, WITH_CONSUL, ours
 from waypost._net.free_ports import free_ports
 
 PROGRAM = shutil.which(os.environ.get("WAYPOST_BENCH_CONSUL", "consul"))
@@ -84,7 +84,7 @@ def _transact(connection: http.client.HTTPConnection, operations: object) -> Non
 
 @contextlib.contextmanager
 def waypost_server(python: str = PYTHON) -> Iterator[str]:
-    with ours(python=python) as registry:
+    with ours(python=python, **WITH_CONSUL) as registry:
         yield registry.http
 
 

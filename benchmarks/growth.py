@@ -26,7 +26,7 @@ GROWTH_MAX = 2.0
 
 def main() -> None:
     with contextlib.ExitStack() as stack:
-        registries = [stack.enter_context(ours("--xds-port", "0")) for _ in SIZES]
+        registries = [stack.enter_context(ours("--with", "consul,eureka,xds")) for _ in SIZES]
         for registry, size in zip(registries, SIZES, strict=True):
             print(f"Registering {size:,} instances …", flush=True)
             with _api_clients(registry) as clients:

@@ -37,7 +37,7 @@ def main() -> None:
     raise_files_max()
     rates()
     for measure in (push, crowd):
-        with ours("--nacos") as node:
+        with ours("--with", "nacos") as node:
             uvloop.run(measure(node))
 
 
@@ -56,7 +56,7 @@ def rates() -> None:
 
 
 def _on_new_node(what, protocol: str) -> load.Loaded:
-    with ours("--nacos") as node:
+    with ours("--with", "consul,nacos") as node:  # The Consul API registers the queried service.
         return what(node, protocol)
 
 

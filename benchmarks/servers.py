@@ -20,6 +20,8 @@ from waypost._protocol.access.connection_string import parse_connection_string
 
 PYTHON = sys.executable
 ANY_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")
+WITH_CONSUL = {"WAYPOST_SERVE_WITH": "consul"}
+"""Enables the Consul API in any build. Older builds always serve it, and reject ``--with``."""
 
 
 class Ours:

@@ -51,7 +51,9 @@ def main() -> None:
         asyncio.run(_stress(cluster, admin, directory))
 
 
-def start_cluster(stack: contextlib.ExitStack) -> tuple[OurCluster, Path, tuple[str, str]]:
+def start_cluster(
+    stack: contextlib.ExitStack, *options: str
+) -> tuple[OurCluster, Path, tuple[str, str]]:
     """Start three Raft nodes that share a secret, and kill them when ``stack`` closes.
 
     Returns:
@@ -59,7 +61,7 @@ def start_cluster(stack: contextlib.ExitStack) -> tuple[OurCluster, Path, tuple[
     """
     secret = stack.enter_context(secret_option())
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    cluster = OurCluster("raft", directory, PYTHON, *secret)
+    cluster = OurCluster("raft", directory, PYTHON, *secret, *options)
     for name in NAMES:
         cluster.start(name)
         stack.callback(cluster.processes[name].wait)

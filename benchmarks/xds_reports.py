@@ -62,5 +62,8 @@ def measure_floods(cluster: SecuredCluster) -> None:
 
 def main() -> None:
     for measure in (measure_logs, measure_floods):
-        with tempfile.TemporaryDirectory() as name, SecuredCluster(Path(name)) as cluster:
+        with (
+            tempfile.TemporaryDirectory() as name,
+            SecuredCluster(Path(name), apis=("xds",)) as cluster,
+        ):
             measure(cluster)

@@ -96,10 +96,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_demo_passes_and_cleans_up[apis]",
     ),
     "system/api/test_rest_docs.py": ("test_examples_for_a_secured_registry",),
-    "system/clients/test_secured.py": (
-        "test_prometheus_discovers_only_granted_services",
-        "test_grpc_authenticates_with_a_certificate",
-    ),
+    "system/clients/test_secured.py": (),
+    "compat/across/system/test_secured_clients.py": ("test_grpc_authenticates_with_a_certificate",),
     # A killed leader of etcd, a killed node, and a restore
     "system/processes/test_cluster.py": (
         "test_acknowledged_writes_survive_the_loss_of_the_etcd_leader",

@@ -19,7 +19,7 @@ from benchmarks import against, consul, idle, load
 from benchmarks.against import Build
 from benchmarks.deployed import report, servers
 from benchmarks.deployed.report import BASELINE, ON_ETCD, OURS, UNSECURED, Figures, Key
-from benchmarks.servers import etcd_version, ours
+from benchmarks.servers import WITH_CONSUL, etcd_version, ours
 
 HTTPS_ROWS = ("register", "consul", "renew", "resolve")
 ROWS = (*HTTPS_ROWS, "native", "idle")
@@ -64,6 +64,8 @@ def measure(
     builds: Sequence[Build], etcds: dict[str, str], options: argparse.Namespace
 ) -> list[Figures]:
     """Return the figures of each round. This build is the last of ``builds``."""
+    if "consul" in options.rows:
+        os.environ.update(WITH_CONSUL)
     steps = _steps(builds, etcds, options)
     rounds: list[Figures] = [{} for _ in range(options.rounds)]
     began = time.monotonic()

@@ -47,7 +47,9 @@ def main() -> int:
     parser.add_argument("--minutes", type=int, default=120, help="the duration, at least 4")
     minutes = max(4, parser.parse_args().minutes)
     with (
-        our_cluster("raft", PYTHON, "--nacos", "--xds-port", "0", "--silent-hold=20s") as cluster,
+        our_cluster(
+            "raft", PYTHON, "--with=consul,eureka,nacos,xds", "--silent-hold=20s"
+        ) as cluster,
         tempfile.TemporaryDirectory() as directory,
         _client("provider", ",".join(map(cluster.native, NAMES)), directory) as provider,
         _client("consumer", ",".join(map(cluster.native, NAMES)), directory) as consumer,

@@ -58,14 +58,14 @@ Longer lines are truncated, so that a JSON response does not fill the screen.
 """
 NEXT: Final = """
 Next steps:
-  waypost serve --nacos                    Serve all APIs except xDS on their default ports
+  waypost serve --with consul,eureka,nacos,xds
   waypost run orders -- python3 -m http.server 8000
   dig @127.0.0.1 -p 8600 SRV orders.service.waypost                     DNS
   curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'         Consul
   curl http://127.0.0.1:8500/eureka/apps/ORDERS                         Eureka
   curl '127.0.0.1:8500/nacos/v1/ns/instance/list?serviceName=orders'    Nacos
   curl 'http://127.0.0.1:8500/prometheus/sd?service=orders'             Prometheus
-  waypost serve --xds-port 8502            Also serve xDS (see 'waypost xds-bootstrap')"""
+  waypost xds-bootstrap --server 127.0.0.1:8502                         xDS"""
 
 
 Names = frozenset[str]
@@ -167,7 +167,7 @@ class _ApisScenario:
         screen = self._screen
         screen.act("1. Start a registry with all APIs enabled, and a real client for each API")
         began = time.monotonic()
-        registry = await self._processes.start_registry("--nacos", "--xds-port", "0")
+        registry = await self._processes.start_registry("--with", "consul,eureka,nacos,xds")
         screen.narrate(f"The registry (pid {registry.process.pid}) was ready in {ms_since(began)}")
         self._addresses = {api.program: registry.ready[api.opens_at] for api in APIS}
         _print_table(

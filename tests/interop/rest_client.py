@@ -1,9 +1,12 @@
 """Helpers that change a registry through its HTTP API, using any node that responds."""
 
 import contextlib
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import httpx2
+import pytest
 
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import NodeProcess
@@ -54,3 +57,17 @@ class Api:
         response = poll_until(attempt, f"a node accepts {method} {path}")
         # A deregistration that was retried finds no instance.
         return response if response.status_code == 404 and not body else response.raise_for_status()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
+    """A three-node cluster with the APIs that the test needs."""
+    with ClusterProcesses(tmp_path) as processes:
+        yield processes
+
+
+@pytest.fixture
+def api(cluster: ClusterProcesses) -> Iterator[Api]:
+    """A REST client that uses any running node of the cluster."""
+    with contextlib.closing(Api(cluster)) as api:
+        yield api

@@ -9,11 +9,11 @@ import pytest
 from tests.interop.dns.programs import Backends, Proxy, dig, haproxy, nginx_with_srv
 from tests.support.clients.consul.programs import PY_CONSUL, python_program
 from tests.support.clients.nacos.programs import Client
+from tests.support.nodes import server_config
 from tests.support.ports import free_ports
 from tests.support.waiting import poll_until
 from waypost._net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.model import Instance
 
 HOSTS = {"127.0.0.2": "1", "127.0.0.3": "2", "127.0.0.4": "2", "127.0.0.5": "3"}
@@ -24,8 +24,7 @@ class Node:
     """A node at which the services ``web`` and ``shop`` have an instance on each of ``HOSTS``."""
 
     def __init__(self) -> None:
-        config = ServerConfig(native_port=0, http_port=0, dns_port=0)
-        self.thread = ServerThread(config, loop_factory=new_event_loop).start()
+        self.thread = ServerThread(server_config(dns_port=0), loop_factory=new_event_loop).start()
         self.addresses = self.thread.server.addresses
         self.places = list(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
         self.versions = {port: HOSTS[host] for host, port in self.places}
@@ -75,6 +74,7 @@ def test_proxy_follows_the_srv_weights(
     assert weights == pytest.approx({"1": 95, "2": 5}, abs=0.5)
 
 
+@pytest.mark.needs("consul")
 def test_py_consul_receives_the_weights_from_a_blocking_query(node: Node, tmp_path: Path) -> None:
     with python_program(PY_CONSUL)(tmp_path / "client", node.addresses["http"], "do") as client:
         index, _ = client.request("health.service", ["web"], {"passing": True})
@@ -87,6 +87,7 @@ def test_py_consul_receives_the_weights_from_a_blocking_query(node: Node, tmp_pa
 
 @pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 @pytest.mark.parametrize("kind", ["python", "java"])
+@pytest.mark.needs("nacos")
 def test_nacos_client_picks_by_the_pushed_weights(kind: str, node: Node, tmp_path: Path) -> None:
     with Client(kind, tmp_path, node.addresses["http"], 1) as client:
         client.expect(*node.versions)

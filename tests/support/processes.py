@@ -21,6 +21,7 @@ from typing import IO, Any, NamedTuple, Self, TypeVar
 
 import pytest
 
+from tests.support.extensions import enabled_apis
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._cli import main
@@ -382,6 +383,8 @@ class Cli:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.env = {name: text for name, text in os.environ.items() if name[:7] != "WAYPOST"}
+        if apis := enabled_apis():
+            self.env["WAYPOST_SERVE_WITH"] = ",".join(apis)
         self.env |= {"XDG_CACHE_HOME": str(directory / "cache"), "COLUMNS": "140", "TERM": "xterm"}
 
     def env_for(self, server: str | None) -> dict[str, str]:

@@ -40,7 +40,6 @@ from tests.virtual.programs import (
 )
 from tests.virtual.world import current_world
 from waypost._client.admin import request_access, request_cluster, request_configuration
-from waypost._compat.agent.app import REFRESH_S
 from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
@@ -156,7 +155,7 @@ class Deployment:
     ) -> None:
         """Start secured nodes. With ``logins``, Python clients use JWTs instead of tokens."""
         secret = self._write("secret", secrets.token_hex())
-        nodes = [Node(name) for name in names]
+        nodes = [Node(name, apis=("consul",)) for name in names]
         for node in nodes:
             node.config = NodeConfig(
                 name=node.name,
@@ -266,6 +265,8 @@ class Deployment:
         would be refused, because an identity has only a few tokens. For the same reason, a rotation
         that ends the oldest default token waits until the nodes no longer count its requests.
         """
+        from waypost._compat.agent.app import REFRESH_S
+
         if len(self._in_use_until_s) == CREDENTIALS_MAX - 1:
             await advance(max(0, self._in_use_until_s.pop(0) - self.world.elapsed_s))
         names, self._unrotated = [*self._unrotated, _APPS], []

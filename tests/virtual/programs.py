@@ -26,11 +26,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from jwt.algorithms import OKPAlgorithm
 
 import waypost
+from tests.support.extensions import enabled_apis
 from tests.support.waiting import wait_until
 from tests.virtual.world import Process, current_world, inside
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
-from waypost._compat.agent import app as agent_app
 from waypost._lifecycle.settings import CONFIRM_S, LINGER_S
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.native.provider_wire import Drained
@@ -95,6 +95,11 @@ class Node(Program):
     config: NodeConfig
     server: Server
 
+    def __init__(self, name: str, apis: tuple[str, ...] = ()) -> None:
+        """Describe a node that serves ``apis``, or those of the test's marker."""
+        super().__init__(name)
+        self._apis = apis or enabled_apis()
+
     @property
     def address(self) -> str:
         return f"{self.ip}:{NATIVE_PORT}"
@@ -115,7 +120,7 @@ class Node(Program):
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
         self.server = server = Server(
-            ServerConfig(node=self.config, host=self.ip, dns_port=8600),
+            ServerConfig(node=self.config, host=self.ip, dns_port=8600, apis=self._apis),
             on_fatal=lambda error: self.world.note(f"fails with {error!r}", is_error=True),
         )
         await server.start()
@@ -126,9 +131,14 @@ class Node(Program):
 
 
 class Agent(Program):
-    """The equivalent of ``waypost agent``."""
+    """The equivalent of ``waypost agent``.
+
+    It imports the agent late, because the tests of the core use this module without ``_compat/``.
+    """
 
     def __init__(self, machine: str, registry: str, data_dir: Path, default_token: Path) -> None:
+        from waypost._compat.agent import app as agent_app
+
         super().__init__(f"agent@{machine}", machine)
         data_dir.mkdir()
         self._config = agent_app.AgentConfig(
@@ -139,6 +149,8 @@ class Agent(Program):
         )
 
     async def _main(self, stop: asyncio.Event) -> None:
+        from waypost._compat.agent import app as agent_app
+
         agent = agent_app.Agent(self._config)
         try:
             await agent.start()

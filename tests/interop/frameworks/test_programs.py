@@ -19,7 +19,8 @@ from tests.support.ports import free_port
 from tests.support.processes import run_process
 from tests.support.waiting import TIMEOUT_S, poll_until
 
-pytestmark = pytest.mark.timeout(900)  # The first run downloads and compiles the programs.
+# The first run downloads and compiles the programs.
+pytestmark = [pytest.mark.timeout(900), pytest.mark.needs("consul")]
 HERE = Path(__file__).parent
 GO_KIT = "github.com/go-kit/kit@v0.13.0", "github.com/hashicorp/consul/api@v1.34.5"
 STORE_PASSWORD = "changeit"

@@ -10,6 +10,8 @@ from tests.support.waiting import poll_until
 from waypost._cli.report.formats import LogParser
 
 pytestmark = pytest.mark.timeout(400)
+ENVOY = pytest.param("envoy", marks=pytest.mark.needs("xds"))
+TRAEFIK_AGENT = pytest.param("traefik-agent", marks=pytest.mark.needs("agent"))
 
 
 def start(setup: Setup, gateway: str) -> None:
@@ -21,7 +23,7 @@ def start(setup: Setup, gateway: str) -> None:
         setup.start_traefik(uses_agent="agent" in gateway)
 
 
-@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent", "nginx"])
+@pytest.mark.parametrize("gateway", [ENVOY, "traefik", TRAEFIK_AGENT, "nginx"])
 def test_gateway_follows_a_split_and_survives_the_loss_of_any_node(
     setup: Setup, gateway: str
 ) -> None:
@@ -41,6 +43,7 @@ def test_gateway_follows_a_split_and_survives_the_loss_of_any_node(
         node.start()
 
 
+@pytest.mark.needs("agent")
 def test_traefik_leaves_a_hung_node_and_starts_in_an_outage_through_an_agent(setup: Setup) -> None:
     cluster = setup.cluster
     setup.add("old", "1")
@@ -74,7 +77,7 @@ def test_traefik_keeps_its_configuration_without_a_token_or_a_registry(setup: Se
 
 
 @pytest.mark.parametrize("fault", ["errors", "latency"])
-@pytest.mark.parametrize("gateway", ["envoy", "traefik", "nginx"])
+@pytest.mark.parametrize("gateway", [ENVOY, "traefik", "nginx"])
 def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> None:
     old, new = setup.add("old", "1"), setup.add("new", "2")
     old.delay_s = new.delay_s = 0.02

@@ -102,7 +102,7 @@ from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost._net.event_loop import new_event_loop
 
-config = ServerConfig(native_port=0, http_port=0, xds_port=0)
+config = ServerConfig(native_port=0, http_port=0, apis=("consul", "eureka", "xds"))
 node = ServerThread(config, loop_factory=new_event_loop).start()
 print(httpx.get(f"http://{node.server.http_address}/console/main.js").status_code, exact_version())
 node.stop()
@@ -156,6 +156,7 @@ def test_bundle_leaves_out_unused_libraries(tmp_path: Path) -> None:
     assert not modules & unused
 
 
+@pytest.mark.needs("consul", "eureka", "xds")
 def test_single_file_from_a_wheel_runs_servers_and_clients(tmp_path: Path) -> None:
     excluded = [f"--exclude-module={name}" for name in _UNUSED]
     options = "--onefile", "--collect-submodules=google.protobuf", *excluded

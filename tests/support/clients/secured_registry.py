@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.nodes import server_config
 from tests.support.processes import Cli
 from waypost._net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
 
 
 class Secured:
@@ -18,14 +18,9 @@ class Secured:
     def __init__(self, directory: Path) -> None:
         self.cli = Cli(directory)
         self._data = str(directory / "data")
-        ports = ("native", "http", "https", "dns", "xds_tls")
-        self.thread = ServerThread(
-            ServerConfig(
-                node=NodeConfig(data_dir=self._data, must_be_secured=True),
-                **{f"{name}_port": 0 for name in ports},
-            ),
-            loop_factory=new_event_loop,
-        ).start()
+        node = NodeConfig(data_dir=self._data, must_be_secured=True)
+        config = server_config(node, https_port=0, dns_port=0, api_options={"xds_tls_port": 0})
+        self.thread = ServerThread(config, loop_factory=new_event_loop).start()
         self.node = self.thread.server
         self.https, self.ca = self.node.addresses["https"], str(directory / "ca.pem")
         Path(self.ca).write_text(self.operate("ca"))

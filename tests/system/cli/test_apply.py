@@ -306,6 +306,7 @@ def test_last_admin_is_kept_and_nothing_else_changes(site: Site) -> None:
     site.apply("[identities.bob]\nadmin = true", "--prune")
 
 
+@pytest.mark.needs("consul")
 def test_changed_trust_rule_ends_only_the_logins_that_it_refuses(site: Site) -> None:
     (keys := site.cli.directory / "jwks").write_text(jwks(KEY))
     rule = (

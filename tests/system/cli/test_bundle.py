@@ -101,6 +101,7 @@ async def plant_data(server: LocalServer, texts: dict[str, str]) -> None:
     )
 
 
+@pytest.mark.needs("consul", "nacos")
 async def test_bundle_has_no_planted_secret(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

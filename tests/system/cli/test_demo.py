@@ -20,6 +20,7 @@ from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen
 
 APIS_DEMO = [sys.executable, "-m", "examples.apis"]
+NEEDS_APIS = pytest.mark.needs("consul", "eureka", "nacos", "xds")
 DEMO_TIMEOUT_S = 4 * TIMEOUT_S
 """A demo has a dozen steps, most of which start a process."""
 
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def cli(tmp_path: Path) -> Cli:
     cli = Cli(tmp_path)
     cli.env["TMPDIR"] = cli.env["DEMO_TEST"] = str(tmp_path)
+    cli.env.pop("WAYPOST_SERVE_WITH", None)  # A demo must enable its APIs itself.
     return cli
 
 
@@ -55,7 +57,7 @@ def demo_processes(cli: Cli) -> dict[int, str]:
             "Write pause when switching from raft to paxos",
             marks=pytest.mark.prove,
         ),
-        (APIS_DEMO, "Drain: fastest and slowest API"),
+        pytest.param(APIS_DEMO, "Drain: fastest and slowest API", marks=NEEDS_APIS),
     ],
     ids=["default", "cluster", "apis"],
 )
@@ -133,6 +135,7 @@ def test_cluster_demo_fails_without_a_majority(cli: Cli) -> None:
 
 
 @pytest.mark.prove
+@NEEDS_APIS
 def test_apis_demo_fails_if_a_client_misses_a_change(
     cli: Cli,
 ) -> None:
@@ -154,6 +157,7 @@ def test_apis_demo_fails_if_a_client_misses_a_change(
 
 
 @pytest.mark.prove
+@NEEDS_APIS
 def test_apis_demo_fails_if_its_registry_dies(cli: Cli) -> None:
     with cli.start(command=APIS_DEMO) as demo:
         demo.wait_for_stdout("4. Pass the health check")

@@ -83,6 +83,7 @@ def test_cluster_secret_and_invite_are_saved_privately(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize(("mode", "is_exposed"), [(0o644, True), (0o640, False)])
+@pytest.mark.needs("agent")
 def test_exposed_token_file_causes_warnings(
     cli: Cli, admin: str, mode: int, is_exposed: bool
 ) -> None:

@@ -1,6 +1,7 @@
 """Tests for ``waypost trust``."""
 
 import httpx2
+import pytest
 
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
@@ -8,6 +9,7 @@ from tests.support.secured import bearer
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
 
 
+@pytest.mark.needs("consul")
 def test_commands_report_the_instances_that_they_end(cli: Cli) -> None:
     data, keys = cli.directory / "data", cli.directory / "jwks"
     keys.write_text(jwks(KEY))

@@ -76,7 +76,7 @@ def async_runner(request: pytest.FixtureRequest) -> asyncio.Runner | ThreadedClu
 
 @pytest.fixture
 def fresh(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreadedCluster]:
-    """A cluster for one synchronous test. A shared one reports earlier tests' lost services."""
+    """A cluster for one test on real time. A shared one reports earlier tests' lost services."""
     for cluster in _run_cluster(engine, tmp_path_factory, FAULTY):
         yield cluster
         assert cluster.fatal_errors == []
@@ -91,6 +91,9 @@ def service() -> str:
 def _own_or_shared(request: pytest.FixtureRequest, shared_fixture: str) -> Iterator[Cluster]:
     if request.node.get_closest_marker("virtual_time"):
         yield request.getfixturevalue("virtual_cluster")
+        return
+    if request.node.get_closest_marker("needs"):  # A shared cluster lacks the test's APIs.
+        yield request.getfixturevalue("fresh")
         return
     cluster = request.getfixturevalue(shared_fixture)
     if shared_fixture == "shared_faulty":

@@ -88,6 +88,7 @@ async def renew_all(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[
 
 
 @on(REPLICATED)
+@pytest.mark.needs("consul", "eureka")
 async def test_cut_off_node_rejects_renewals_and_expires_nothing(
     faulty: Cluster, service: str
 ) -> None:
@@ -123,6 +124,7 @@ async def test_cut_off_node_rejects_renewals_and_expires_nothing(
 
 
 @on(REPLICATED)
+@pytest.mark.needs("consul")
 async def test_node_without_quorum_reports_it_on_every_api(faulty: Cluster, service: str) -> None:
     name = faulty.leader_or_any()
     node = faulty.up[name].node
@@ -158,6 +160,7 @@ async def test_node_without_quorum_reports_it_on_every_api(faulty: Cluster, serv
 
 
 @on(REPLICATED)
+@pytest.mark.needs("consul")
 async def test_cut_off_node_fails_queries_for_a_later_index(faulty: Cluster, service: str) -> None:
     name = faulty.leader_or_any()
     async with http_client(faulty, name) as http:
@@ -178,6 +181,7 @@ async def test_cut_off_node_fails_queries_for_a_later_index(faulty: Cluster, ser
     assert stream.status_code == 503
 
 
+@pytest.mark.needs("consul")
 async def test_index_from_an_earlier_registry_gets_current_index(
     cluster: Cluster, service: str
 ) -> None:

@@ -2,10 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.compat.agent.running import running
 from tests.system.contract.clusters import Cluster
 from waypost._protocol.health_checks import ALIVE
 from waypost._protocol.native.commands import ReportCheck
+
+pytestmark = pytest.mark.needs("agent")
 
 
 async def test_machine_has_one_copy_of_its_services(

@@ -9,6 +9,7 @@ from tests.system.deployment.command import main
 
 pytestmark = [
     pytest.mark.timeout(600),
+    pytest.mark.needs("agent", "xds"),
     pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces"),
 ]
 

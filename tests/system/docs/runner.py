@@ -8,7 +8,8 @@ The info string after the opening fence selects how a block runs:
 
 A block with another title is saved under that name if a ``console`` block runs or names the file.
 All other blocks are ignored. An in-memory registry listens at ``$WAYPOST``, ``$WAYPOST_HTTP`` and
-``$WAYPOST_DNS``. Each page starts in an empty working directory.
+``$WAYPOST_DNS``, and serves the APIs that the test needs. Each page starts in an empty working
+directory.
 """
 
 import contextlib
@@ -57,13 +58,14 @@ def environment(directory: Path) -> Iterator[dict[str, str]]:
     with server_in_thread(dns_port=0) as thread:
         yield {
             **os.environ,
+            "WAYPOST_SERVE_WITH": "",  # A page must enable the APIs of the nodes that it starts.
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             # The simulator is not installed, so its page must be able to import it from the clone.
             "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])),
             "WAYPOST": thread.server.native_address,
             "WAYPOST_HTTP": thread.server.http_address,
             "WAYPOST_DNS": thread.server.addresses["dns"],
-            "WAYPOST_XDS": thread.server.addresses["xds"],
+            "WAYPOST_XDS": thread.server.addresses.get("xds", ""),
             "XDG_CACHE_HOME": str(directory / "cache"),
         }
 

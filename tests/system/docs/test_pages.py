@@ -24,11 +24,25 @@ PAGES = sorted(
     for page in (ROOT / folder).rglob("*.md")
 )
 PAGES.append("README.zh.md")
+NEEDS = {
+    "consul.md": ("consul",),
+    "consul-kv.md": ("consul",),
+    "eureka.md": ("eureka",),
+    "migrate.md": ("consul", "sync"),
+    "nacos.md": ("nacos",),
+    "xds.md": ("xds",),
+}
+"""The extensions that the examples of a page use."""
 
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if blocks_of(page) and page not in ELSEWHERE]
+    "page",
+    [
+        pytest.param(page, marks=pytest.mark.needs(*NEEDS.get(Path(page).name, ())))
+        for page in PAGES
+        if blocks_of(page) and page not in ELSEWHERE
+    ],
 )
 def test_page_runs_as_written(page: str, tmp_path: Path) -> None:
     with private_loopback():  # The pages use fixed ports.

@@ -86,6 +86,7 @@ async def test_real_service_name_takes_precedence_over_a_site_suffix(network: Si
 
 
 @pytest.mark.virtual_time
+@pytest.mark.needs("consul")
 async def test_cut_link_keeps_the_copy_and_reports_its_age(network: SiteNetwork) -> None:
     a, b, link = await network.pair()
     client = await network.client(a)
@@ -226,6 +227,7 @@ async def test_site_link_copies_only_what_its_token_may_resolve(network: SiteNet
 
 
 @pytest.mark.virtual_time
+@pytest.mark.needs("consul", "eureka", "nacos")
 async def test_site_names_do_not_bypass_local_grants(network: SiteNetwork) -> None:
     a, _, _ = await network.pair(secured=True)
     allowed = await allow(a, "web", resolve=("orders",))

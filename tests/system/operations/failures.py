@@ -34,6 +34,12 @@ from waypost._server.pki.cluster_secret import generate_cluster_secret
 Scenario = Callable[["Lab"], Iterator[NodeProcess]]
 FAILURES: dict[str, tuple[str, Scenario]] = {}
 """The expected severity and the scenario for each kind of problem."""
+NEEDS = {
+    "AgentDown": "agent",
+    "ComponentDown": "nacos",
+    **dict.fromkeys(("DiskFull", "SnapshotFailing", "UpgradeUnfinished"), "consul"),
+}
+"""The extension that the scenario of a kind uses."""
 _ROLLOUT = "/api/v1/rollouts/orders"
 
 
@@ -144,9 +150,16 @@ class Lab:
         self.cleanup.callback(thread.join)
         self.cleanup.callback(stopping.set)
 
-    def write(self, node: NodeProcess, count: int, size: int = 1) -> None:
+    def write(self, node: NodeProcess, count: int) -> None:
+        """Append small entries to the log."""
         for _ in range(count):
-            self.request(node, "PUT", "/v1/kv/k", content=os.urandom(size)).raise_for_status()
+            body = {"key": os.urandom(8).hex(), "value": "", "revision": 0}
+            self.request(node, "POST", "/api/v1/keys", json=body).raise_for_status()
+
+    def write_ballast(self, node: NodeProcess, count: int) -> None:
+        """Append large entries to the log. They replace one key, so the state stays small."""
+        for _ in range(count):
+            self.request(node, "PUT", "/v1/kv/k", content=os.urandom(400_000)).raise_for_status()
 
     def break_disk(self, node: NodeProcess, fault: str) -> Callable[[], None]:
         """Start a fault of ``bad_disk.c``, and return a function that ends it."""
@@ -263,7 +276,7 @@ def fill_disk(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
     repair = lab.break_disk(node, "full")
     with pytest.raises(httpx2.HTTPStatusError):
-        lab.write(node, 1_000, 400_000)
+        lab.write_ballast(node, 1_000)
     yield node
     repair()
 
@@ -272,7 +285,7 @@ def fill_disk(lab: Lab) -> Iterator[NodeProcess]:
 def reject_snapshots(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
     repair = lab.break_disk(node, "nosnap")
-    lab.write(node, 45, 400_000)
+    lab.write_ballast(node, 45)
     yield node
     repair()
 
@@ -325,7 +338,7 @@ def use_up_descriptors(lab: Lab) -> Iterator[NodeProcess]:
 def occupy_nacos_port(lab: Lab) -> Iterator[NodeProcess]:
     port = free_port()
     with socket.create_server(("127.0.0.1", port + 1000)):
-        node = lab.single("--nacos", "--http-port", str(port))
+        node = lab.single("--http-port", str(port))
         yield node
     restart(node)
 

@@ -13,7 +13,7 @@ from tests.support.browser import chromium
 from tests.support.paths import ROOT
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
-from tests.system.operations.failures import FAILURES, Lab
+from tests.system.operations.failures import FAILURES, NEEDS, Lab
 from waypost._protocol.problems import KINDS
 
 RULES = ROOT / "deploy/alerts.yml"
@@ -80,13 +80,12 @@ def require_red(lab: Lab, node: NodeProcess, kind: str, severity: str) -> None:
     poll_until(lambda: f"WARNING waypost.server: {kind}: " in node.log.read_text())
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param(each, marks=pytest.mark.prove) if each == "ClockSkew" else each
-        for each in KINDS
-    ],
-)
+def marks_of(kind: str) -> list[pytest.MarkDecorator]:
+    needs = [pytest.mark.needs(NEEDS[kind])] if kind in NEEDS else []
+    return [*needs, pytest.mark.prove] if kind == "ClockSkew" else needs
+
+
+@pytest.mark.parametrize("kind", [pytest.param(each, marks=marks_of(each)) for each in KINDS])
 def test_failure_turns_every_signal_red_until_it_is_repaired(
     kind: str, lab: Lab, page: Page
 ) -> None:

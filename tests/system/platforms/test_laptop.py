@@ -168,6 +168,7 @@ def test_demo_passes(machine: Machine) -> None:
     assert int(port) < 32_768, "Any socket could take this port while the registry restarts."
 
 
+@pytest.mark.needs("consul", "eureka")
 def test_registry_serves_its_apis_and_stops_on_ctrl_c(machine: Machine) -> None:
     node = machine.serve()
     ready = node.wait_for_event("ready")

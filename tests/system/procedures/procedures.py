@@ -621,7 +621,7 @@ def raise_file_limit(m: GuideMachines) -> None:
         for _ in range(265):
             client = HTTPSConnection(host, 8501, context=tls)
             stack.callback(client.close)
-            client.request("GET", "/api/v1/watch", headers={"X-Consul-Token": token})
+            client.request("GET", "/api/v1/watch", headers={"Authorization": f"Bearer {token}"})
             assert stack.enter_context(client.getresponse()).status == 200
 
     restart_with(400)

@@ -42,17 +42,17 @@ ELSEWHERE = {
     "Scrape your services": "tests/system/docs/test_tutorial.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
 }
-SLOW = {"alerts", "upkeep"}
-"""The scenarios that only ``make prove`` runs."""
+MARKS = {
+    "scripted": pytest.mark.needs("consul"),  # It fills a disk through the key-value store.
+    "alerts": pytest.mark.prove,
+    "upkeep": pytest.mark.prove,
+}
 TRIAL = "docs/how-to/cluster.md"
 """The guide that can be tried on one machine."""
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    "scenario",
-    [pytest.param(name, marks=[pytest.mark.prove] * (name in SLOW)) for name in SCENARIOS],
-)
+@pytest.mark.parametrize("scenario", [pytest.param(n, marks=MARKS.get(n, ())) for n in SCENARIOS])
 def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> None:
     result = run_in_namespace("tests.system.procedures.procedures", scenario, tmp_path)
     print(result.out)

@@ -178,7 +178,7 @@ def test_doctor_checks_the_machine(base: BaseInstall) -> None:
     [
         *([name, "--help"] for name in SERVER_COMMANDS),
         ["serve", "--port", "0"],
-        ["agent"],
+        pytest.param(["agent"], marks=pytest.mark.needs("agent")),
         ["cluster", "recover", "."],
         ["doctor", "--data-dir", "."],
     ],

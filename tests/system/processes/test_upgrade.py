@@ -63,6 +63,7 @@ async def cause_snapshots(cluster: ClusterProcesses, directory: Path) -> None:
     "engine", ["raft", *(pytest.param(each, marks=pytest.mark.prove) for each in ("paxos", "etcd"))]
 )
 @pytest.mark.timeout(360)  # Six restarts under load, and enough writes for a snapshot.
+@pytest.mark.needs("consul")
 async def test_rolling_upgrade_and_rollback_lose_nothing(
     tmp_path: Path, next_release: Environment, engine: str
 ) -> None:
@@ -96,6 +97,7 @@ async def test_rolling_upgrade_and_rollback_lose_nothing(
         assert (await read_status(cluster.addresses[0]))[0].cluster_version == NEWEST
 
 
+@pytest.mark.needs("consul")
 async def test_new_command_waits_for_the_last_node_and_the_upgrade(
     tmp_path: Path, next_release: Environment
 ) -> None:

@@ -7,7 +7,7 @@ from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Issuer
 from tests.virtual.verdict import verify
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.virtual_time, pytest.mark.needs("agent")]
 
 
 @pytest.mark.parametrize("api", ["python", "consul"])

@@ -7,7 +7,7 @@ import pytest
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.deploys import FIRST_VERSION, SERVICE, Platform
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.virtual_time, pytest.mark.needs("agent")]
 
 
 async def test_deploy_without_traffic_ends_within_three_minutes(deployment: Deployment) -> None:

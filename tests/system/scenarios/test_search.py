@@ -10,6 +10,8 @@ from tests.virtual import search
 from tests.virtual.deployment import Deployment
 from tests.virtual.steps import Setup, Step
 
+pytestmark = pytest.mark.needs("agent")
+
 
 @pytest.mark.parametrize("seed", range(2, 7))
 def test_generated_scenario_keeps_the_promises(seed: int) -> None:

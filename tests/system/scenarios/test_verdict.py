@@ -11,7 +11,7 @@ from tests.virtual.programs import PythonConsumer
 from tests.virtual.verdict import count_calls, judge
 from waypost._protocol.native.provider_wire import Drained
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.virtual_time, pytest.mark.needs("agent")]
 
 
 @pytest.fixture

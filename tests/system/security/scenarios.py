@@ -70,7 +70,7 @@ class TappedMachines(Machines):
     def curl(self, connection_string: str, url: str) -> str:
         authority = self.directory / "ca.pem"
         authority.write_text(self.cli.run("ca", server=connection_string).out)
-        token = ["-H", f"X-Consul-Token: {token_in(connection_string)}"]
+        token = ["-H", f"Authorization: Bearer {token_in(connection_string)}"]
         command = ["curl", "-sS", "--noproxy", "*", "--cacert", authority, *token, url]
         return subprocess.check_output(command, text=True)
 
@@ -90,7 +90,7 @@ def by_invites(m: TappedMachines) -> None:
     m.wait_for_three_voters(*operator)
     m.use(connection_string)
 
-    assert SERVICE in m.curl(connection_string, f"https://{m.hosts['a']}:8501/v1/catalog/services")
+    assert SERVICE in m.curl(connection_string, f"https://{m.hosts['a']}:8501/api/v1/services")
     assert m.cli.run("list", "services", server=m.hosts["b"]).code == 4
     states = {f["check"]: f["state"] for f in m.cli.run("doctor", *operator).json["findings"]}
     assert {states[each] for each in ("token", "clock of b", "certificate of c")} == {"good"}, (
@@ -181,8 +181,8 @@ def while_running(m: TappedMachines) -> None:
     connection_string = m.cli.run("allow", SERVICE, *operator).out.strip()
     m.use(m.hosts["b"])
     m.use(connection_string)
-    assert SERVICE in m.curl(connection_string, f"https://{m.hosts['a']}:8501/v1/catalog/services")
-    plain = ["curl", "-sS", "--noproxy", "*", f"http://{m.hosts['b']}:8500/v1/catalog/services"]
+    assert SERVICE in m.curl(connection_string, f"https://{m.hosts['a']}:8501/api/v1/services")
+    plain = ["curl", "-sS", "--noproxy", "*", f"http://{m.hosts['b']}:8500/api/v1/services"]
     assert SERVICE in subprocess.check_output(plain, text=True)
     refused = m.cli.run("secure", "--enforce", *operator)
     assert "10.77.0.254 connects to b over http without a token" in refused.err, refused

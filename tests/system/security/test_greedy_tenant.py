@@ -41,7 +41,8 @@ HELD = FEEDS_MAX + 100
 """The number of requests that the tenant tries to keep open, which is more than it may."""
 HOST = "127.1.0.1"
 
-pytestmark = pytest.mark.timeout(600)  # Seven floods follow each other.
+# Seven floods follow each other.
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("consul")]
 
 
 class Entrance(NamedTuple):
@@ -52,7 +53,7 @@ class Entrance(NamedTuple):
     dns: str
 
 
-@pytest.fixture(params=["node", "agent", "proxy"])
+@pytest.fixture(params=["node", pytest.param("agent", marks=pytest.mark.needs("agent")), "proxy"])
 def entrance(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Entrance]:
     cli, secret, data = Cli(tmp_path), tmp_path / "secret", ("--data-dir", str(tmp_path / "node"))
     secret.touch(0o600)

@@ -45,6 +45,7 @@ from waypost._compat.xds.report_streams import REPORT_METHODS
 from waypost._compat.xds.resources import CDS, EDS
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
+from waypost._extensions import apis
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.native import wire
@@ -53,6 +54,8 @@ from waypost._server.api.dns.names import Meaning
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.listeners import HttpListener
+
+pytestmark = pytest.mark.needs("agent", "consul", "eureka", "nacos", "xds")
 
 BACKUP_BYTES_MAX = 4 << 20
 """A bound on the backup. The accepted requests store far less, and refused ones store nothing."""
@@ -63,7 +66,8 @@ Attack = Callable[[], Awaitable[bool]]
 
 
 def secured_server(directory: Path) -> contextlib.AbstractAsyncContextManager[LocalServer]:
-    return running_server(secured_config(directory), dns_port=0)
+    """Start a node with every API. The benchmark calls this too, and has no marker."""
+    return running_server(secured_config(directory), dns_port=0, apis=tuple(apis()))
 
 
 def http_operations(server: LocalServer) -> Iterator[str]:

@@ -50,6 +50,7 @@ def proxy(kind: str, directory: Path, server: LocalServer) -> Generator[str]:
 
 
 @pytest.mark.parametrize("kind", ["nginx", "haproxy"])
+@pytest.mark.needs("consul")
 async def test_hostile_requests_do_not_fail_the_next_user(kind: str, tmp_path: Path) -> None:
     async with contextlib.AsyncExitStack() as stack:
         server = await stack.enter_async_context(

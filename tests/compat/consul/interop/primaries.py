@@ -69,7 +69,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20)
     rounds = parser.parse_args().rounds
     with tempfile.TemporaryDirectory() as directory:
-        cluster = ClusterProcesses(Path(directory))
+        cluster = ClusterProcesses(Path(directory), "--with", "consul")
         try:
             cluster.start()
             nodes = [node.http for node in cluster.nodes.values()]

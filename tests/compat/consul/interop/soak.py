@@ -252,7 +252,7 @@ class Soak:
 
 @contextlib.asynccontextmanager
 async def run_soak(directory: Path, watchers: int, seed: int) -> AsyncIterator[Soak]:
-    cluster = ClusterProcesses(directory)
+    cluster = ClusterProcesses(directory, "--with", "consul")
     try:
         await asyncio.to_thread(cluster.start)
         yield Soak(cluster, watchers, seed)

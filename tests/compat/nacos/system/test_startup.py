@@ -1,17 +1,24 @@
 """Tests for starting a process with the Nacos API."""
 
-from tests.compat.xds.system.test_startup import serve
+import sys
+from pathlib import Path
+
+from tests.support.processes import FREE_PORTS, Cli
 from tests.system.cli.test_dns_options import parsed_options
 
 
 def test_only_the_option_enables_the_api() -> None:
-    assert not parsed_options()["nacos"]
-    assert parsed_options("--nacos")["nacos"]
+    assert "nacos" not in parsed_options()["apis"]
+    assert "nacos" in parsed_options("--with", "nacos")["apis"]
 
 
-def test_missing_dependency_error_names_the_extra() -> None:
-    done = serve("sys.modules['ngh2'] = None", "--nacos")
+def test_missing_dependency_error_names_the_extra(tmp_path: Path) -> None:
+    program = (
+        "import sys; sys.modules['ngh2'] = None\n"
+        "from waypost._cli.main import main; sys.exit(main())"
+    )
+    done = Cli(tmp_path).spawn("serve", *FREE_PORTS, command=[sys.executable, "-c", program])
 
-    assert done.returncode == 4
-    assert "The Nacos API requires ngh2, which is not installed." in done.stderr
-    assert "Run pip install './waypost[server]'" in done.stderr
+    assert done.code == 4
+    assert "The Nacos API requires ngh2, which is not installed." in done.err
+    assert "Run pip install './waypost[server]'" in done.err

@@ -247,7 +247,8 @@ class NacosApi(Nacos):
     """Waypost's Nacos API, which lets the backend be tested without a Nacos server."""
 
     def command(self) -> list[str]:
-        return [*WAYPOST, *f"serve --nacos --port 0 --dns-port 0 --http-port {self.port}".split()]
+        ports = f"--port 0 --dns-port 0 --http-port {self.port}"
+        return [*WAYPOST, "serve", "--with", "nacos", *ports.split()]
 
 
 class Etcd(Server):

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import httpx2
+import pytest
 
 from tests.compat.sync.interop.servers import Consul
 from tests.support.downloads import from_conda
@@ -22,6 +23,7 @@ def shell(cli: Cli, script: str, **variables: str) -> None:
     subprocess.run(["/bin/sh", "-ec", script], env=env, cwd=cli.directory, check=True)
 
 
+@pytest.mark.needs("agent")
 def test_services_from_files_survive_a_restart_of_the_agent(tmp_path: Path) -> None:
     cli, files = Cli(tmp_path), tmp_path / "consul.d"
     start = "agent", *FREE_API_PORTS, "--data-dir", str(tmp_path / "agent")
@@ -56,6 +58,7 @@ def test_services_from_files_survive_a_restart_of_the_agent(tmp_path: Path) -> N
             poll_until(lambda: passing() == {"web"})
 
 
+@pytest.mark.needs("consul")
 def test_keys_and_declarations_can_leave_waypost(tmp_path: Path) -> None:
     cli = Cli(tmp_path)
     with cli.serve() as node, Consul(tmp_path / "consul") as consul:

@@ -97,6 +97,7 @@ def move(services: list[Service], to: Server, clients: list[Resolve]) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["Consul", "Etcd", "Eureka", "Nacos", "Zookeeper"])
+@pytest.mark.needs("consul", "eureka")
 def test_migration_and_rollback_fail_no_request(kind: str, tmp_path: Path) -> None:
     with (
         getattr(real, kind)(tmp_path / "old") as old,

@@ -3,6 +3,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.compat.xds.interop.single_node import Node
+from tests.interop.rest_client import api  # noqa: F401
 
 
 @pytest.fixture

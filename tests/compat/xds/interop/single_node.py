@@ -10,12 +10,12 @@ from tests.support.clients.xds.programs import (
     python_client,
 )
 from tests.support.clients.xds.providers import Provider
+from tests.support.nodes import server_config
 from waypost._net.event_loop import new_event_loop
 from waypost._protocol.native.commands import Command
 from waypost._protocol.reports.traffic import InstanceCounts
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 
 Make = Callable[[Path, list[str], str], Caller]
@@ -33,10 +33,8 @@ class Node:
     """One node, and three providers that a test can register."""
 
     def __init__(self) -> None:
-        self._thread = ServerThread(
-            ServerConfig(native_port=0, http_port=None, dns_port=None, xds_port=0),
-            loop_factory=new_event_loop,
-        ).start()
+        config = server_config(http_port=None)
+        self._thread = ServerThread(config, loop_factory=new_event_loop).start()
         self.xds = [self._thread.server.addresses["xds"]]
         self.providers = {name: Provider(name) for name in "abc"}
 

@@ -38,6 +38,7 @@ def wait_for_both(caller: Caller) -> None:
     poll_until(lambda: set(caller.call(20)) == {"a", "b"}, caller.log)
 
 
+@pytest.mark.needs("agent")
 def test_every_client_confirms_a_drain_and_resumes_after_a_restart(cluster: SecuredCluster) -> None:
     with contextlib.ExitStack() as stack:
         callers = [stack.enter_context(cluster.grpc_client(kind, "rpc")) for kind in GRPC_CLIENTS]
@@ -59,6 +60,7 @@ def test_every_client_confirms_a_drain_and_resumes_after_a_restart(cluster: Secu
     assert drain(cluster, "web") == (0, 0)
 
 
+@pytest.mark.needs("agent")
 def test_denial_through_an_agent_is_in_the_audit_log(cluster: SecuredCluster) -> None:
     agent = cluster.start_agent("other", cluster.allow("frontend", "--resolve", "web"))
     with python_client(cluster.directory / "client", [agent["xds"]], "xds:///rpc") as client:

@@ -77,6 +77,7 @@ def check_losses(cluster: SecuredCluster, callers: Mapping[str, Caller], *faults
             versions.reverse()
 
 
+@pytest.mark.needs("agent")
 def test_every_client_follows_a_split_and_survives_each_node(cluster: SecuredCluster) -> None:
     with contextlib.ExitStack() as stack:
         callers: dict[str, Caller] = {
@@ -109,6 +110,7 @@ def test_one_name_for_all_nodes_survives_each_killed_node(cluster: SecuredCluste
         check_losses(cluster, callers, "kill")
 
 
+@pytest.mark.needs("agent")
 def test_envoy_and_the_agent_leave_a_node_that_is_cut_off(tmp_path: Path) -> None:
     envoy_program()  # The namespace has no access to the package index.
 
@@ -118,6 +120,7 @@ def test_envoy_and_the_agent_leave_a_node_that_is_cut_off(tmp_path: Path) -> Non
     assert result.code == 0
 
 
+@pytest.mark.needs("agent")
 def test_clients_start_during_an_outage_and_follow_afterwards(cluster: SecuredCluster) -> None:
     split(cluster, "new=100")
     with cluster.grpc_client("grpcio", "rpc") as earlier:

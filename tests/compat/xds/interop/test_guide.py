@@ -55,6 +55,7 @@ def response_of_web() -> bytes:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("file", ["web.go", "Web.java", "web.js"])
+@pytest.mark.needs("agent")
 def test_service_registers_and_calls_another(file: str, tmp_path: Path) -> None:
     command = " ".join(f"'{word}'" for word in build(tmp_path / file))
     with private_loopback(), SecuredCluster(tmp_path) as cluster:  # The page uses fixed ports.

@@ -4,6 +4,8 @@ import contextlib
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.clients.xds.programs import Caller, Envoy, js_client, python_client
 from tests.support.clients.xds.providers import Provider
 from tests.support.clients.xds.secured_cluster import SecuredCluster
@@ -25,6 +27,7 @@ def dig(address: str, name: str) -> str:
     return subprocess.run([*command, "SRV"], capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.needs("agent")
 def test_same_name_leads_to_the_environment_of_each_client(tmp_path: Path) -> None:
     with SecuredCluster(tmp_path, "--dns-port", "0") as cluster:
         providers = {name: Provider(name) for name in ("staging", "prod", "moved")}

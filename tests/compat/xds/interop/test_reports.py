@@ -36,7 +36,8 @@ from tests.support.ports import free_ports
 from tests.support.waiting import poll_until
 
 ROLLBACK_S = 60
-pytestmark = pytest.mark.timeout(600)  # The first run installs the clients.
+# The first run installs the clients.
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("agent")]
 
 
 @pytest.fixture

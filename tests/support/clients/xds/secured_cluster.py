@@ -1,12 +1,13 @@
-"""Three secured nodes with xDS, and real clients that connect to them."""
+"""Three secured nodes, and real xDS clients that connect to them."""
 
 import contextlib
 import functools
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Self
 
 from tests.support.clients.xds.programs import GRPC_CLIENTS, Envoy, GrpcClient
+from tests.support.extensions import enabled_apis
 from tests.support.ports import free_ports
 from tests.support.processes import Cli, NodeProcess, Process
 
@@ -18,10 +19,11 @@ HOSTS = {"a": "127.0.0.2", "b": "127.0.0.3", "c": "127.0.0.4"}
 class SecuredCluster(contextlib.ExitStack):
     """The nodes a, b and c. A ``with`` block starts them, and kills them and their agents.
 
-    The clients use the identity ``shop``, which may resolve every service.
+    The clients use the identity ``shop``, which may resolve every service. The nodes serve
+    ``apis``, which are those of the test's marker by default.
     """
 
-    def __init__(self, directory: Path, *options: str) -> None:
+    def __init__(self, directory: Path, *options: str, apis: Sequence[str] = ()) -> None:
         super().__init__()
         self.directory, self.cli = directory, Cli(directory)
         self._secret = directory / "secret"
@@ -31,8 +33,10 @@ class SecuredCluster(contextlib.ExitStack):
         addresses = {name: f"{HOSTS[name]}:{port}" for name, port in zip(HOSTS, ports, strict=True)}
         members = ",".join(f"{name}={address}" for name, address in addresses.items())
         options += ("--cluster", members, "--secret-file", str(self._secret), "--public-name", NAME)
-        options += ("--https-port", str(self.https_port), "--xds-port", str(self.xds_port))
-        options += ("--xds-tls-port", str(self.xds_tls_port))
+        self._apis = apis or enabled_apis()
+        options += ("--https-port", str(self.https_port), "--with", ",".join(self._apis))
+        if "xds" in self._apis:
+            options += ("--xds-port", str(self.xds_port), "--xds-tls-port", str(self.xds_tls_port))
         self.nodes = {
             name: NodeProcess(
                 *options, "--host", HOSTS[name], name=name, directory=directory / name, address=at
@@ -99,7 +103,8 @@ class SecuredCluster(contextlib.ExitStack):
         file.touch(0o600)
         file.write_text(default_token)
         options = ["--name", name, "--default-token-file", str(file), *more]
-        options += ["--http-port", "0", "--dns-port", "0", "--xds-port", "0"]
+        options += ["--http-port", "0", "--dns-port", "0"]
+        options += ["--xds-port", "0"] if "xds" in self._apis else []
         own = self.allow(name, "--agent", name, "--namespace", namespace)
         agent = self.cli.start("agent", *options, server=own)
         self.agents[name] = agent

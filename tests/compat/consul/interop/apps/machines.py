@@ -155,7 +155,7 @@ def waypost_cluster(directory: Path, grants: str) -> Iterator[list[Machine]]:
         token.write_text(secrets.token_hex())
         cluster = ",".join(f"{node.name}={node.host}:{PORT}" for node in nodes)
         for node in nodes:
-            options = f"--name {node.name} --host {node.host} --cluster {cluster}"
+            options = f"--name {node.name} --host {node.host} --cluster {cluster} --with consul"
             node.start("node", f"{WAYPOST} serve --data-dir data --secret-file {secret} {options}")
 
         def allow(arguments: str) -> Any:

@@ -24,7 +24,7 @@ def main(node: Machine, machine: Machine) -> None:
         return node.run(f"{WAYPOST} allow {name}").removeprefix("WAYPOST=")
 
     node.environment["WAYPOST_SERVE_DATA_DIR"] = "data"
-    node.start("node", f"{WAYPOST} serve --host {node.host}")
+    node.start("node", f"{WAYPOST} serve --host {node.host} --with consul")
     node.write("orders.toml", scripts.SHORT_PLAN)
     poll_until(lambda: node.attempt(f"{WAYPOST} apply orders.toml").returncode == 0)
 

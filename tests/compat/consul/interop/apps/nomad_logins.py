@@ -120,7 +120,8 @@ class Site:
             hosts.write(f"{self.server.host} nomad.example.com\n")
         self.server.run("nomad tls ca create")
         self.server.run("nomad tls cert create -server -additional-dnsname nomad.example.com")
-        self.node.start("node", f"{WAYPOST} serve --data-dir data --host {self.node.host}")
+        options = f"--data-dir data --host {self.node.host} --with consul"
+        self.node.start("node", f"{WAYPOST} serve {options}")
         wait(lambda: '"ready"' in self.node.log("node"), "the node is ready")
         token = self.admin("allow ann --admin --token-only")
         self._curl = f"curl --silent -H 'Authorization: Bearer {token}' 127.0.0.1:8500"

@@ -44,6 +44,7 @@ def run(module: str, directory: Path, *arguments: str) -> str:
     return result.out
 
 
+@pytest.mark.needs("agent")
 def test_nomad_services_follow_checks_deployments_and_machines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -51,7 +52,10 @@ def test_nomad_services_follow_checks_deployments_and_machines(
     run(nomad.__name__, tmp_path)
 
 
-@pytest.mark.parametrize(("mode", "rounds"), [("agent", 20), ("direct", 20)])
+@pytest.mark.parametrize(
+    ("mode", "rounds"),
+    [pytest.param("agent", 20, marks=pytest.mark.needs("agent")), ("direct", 20)],
+)
 def test_catalog_follows_nomad_jobs_that_log_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, rounds: int
 ) -> None:
@@ -66,6 +70,7 @@ def test_nomad_script_fails_only_for_a_crash_or_a_rejection(
     print(run(nomad_canary.__name__, tmp_path))
 
 
+@pytest.mark.needs("agent")
 def test_vault_fails_over_about_as_fast_as_with_consul(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,6 +83,7 @@ def test_vault_fails_over_about_as_fast_as_with_consul(
     assert waypost_s <= 1.2 * consul_s
 
 
+@pytest.mark.needs("agent")
 def test_opentofu_shares_and_locks_its_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,10 +92,12 @@ def test_opentofu_shares_and_locks_its_state(
 
 
 @pytest.mark.skipif(not rabbitmq.PROGRAMS.exists(), reason="needs Debian's rabbitmq-server")
+@pytest.mark.needs("agent")
 def test_rabbitmq_nodes_form_one_cluster(tmp_path: Path) -> None:
     run(rabbitmq.__name__, tmp_path)
 
 
+@pytest.mark.needs("agent")
 def test_ttl_checks_outlast_the_failover_of_their_agent(tmp_path: Path) -> None:
     run(lost_node.__name__, tmp_path)
 
@@ -99,6 +107,7 @@ def test_documented_grants_are_the_tested_ones(grants: str) -> None:
     assert f"`{grants}`" in (ROOT / "docs/compat/agent.md").read_text()
 
 
+@pytest.mark.needs("agent")
 def test_consul_command_makes_machines_leave(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

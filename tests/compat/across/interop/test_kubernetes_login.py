@@ -10,13 +10,13 @@ import pytest
 import waypost
 from tests.compat.agent.running import running
 from tests.compat.sync.interop.servers import Kubernetes
+from tests.support.nodes import server_config
 from tests.support.processes import WAYPOST
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.admin import read_status
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import Denied, Unauthenticated
 
@@ -24,10 +24,11 @@ ACCOUNTS = "/api/v1/namespaces/default/serviceaccounts"
 
 
 @pytest.mark.prove
+@pytest.mark.needs("agent")
 async def test_service_and_agent_outlive_three_rotations(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(tmp_path / "secret"))
-    node, file = Server(ServerConfig(native_port=0, http_port=0, node=config)), tmp_path / "jwt"
+    node, file = Server(server_config(config)), tmp_path / "jwt"
 
     def project(audience: str = "waypost") -> None:
         request = {"spec": {"audiences": [audience], "expirationSeconds": 600}}

@@ -1,4 +1,4 @@
-"""Test real Nacos clients together with the other APIs, and against a secured registry."""
+"""Test a real Nacos client together with the other APIs."""
 
 import re
 from pathlib import Path
@@ -14,23 +14,17 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, Discovery
 
 import waypost
 from tests.support.clients.nacos.programs import Client
-from tests.support.clients.secured_registry import Secured, registry  # noqa: F401
+from tests.support.nodes import server_in_thread
 from waypost._compat.xds.server import SERVICE
-from waypost._net.event_loop import new_event_loop
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 
-pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
+# The first run downloads and compiles the clients.
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("consul", "nacos", "xds")]
 
 
 @pytest.fixture
 def node():
-    thread = ServerThread(
-        ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0),
-        loop_factory=new_event_loop,
-    )
-    yield thread.start().server
-    thread.stop()
+    with server_in_thread(dns_port=0) as thread:
+        yield thread.server
 
 
 def test_java_instances_are_shared_with_every_api(node, tmp_path: Path):
@@ -71,13 +65,3 @@ def by_xds(address: str, service: str) -> ClusterLoadAssignment:
         response = DiscoveryResponse.FromString(next(call(iter(requests.get, None))))
         requests.put(None)
     return ClusterLoadAssignment.FromString(response.resources[0].value)
-
-
-@pytest.mark.parametrize("kind", ["python", "go", "java", "npm"])
-def test_client_logs_in_with_its_identity(kind: str, registry: Secured, tmp_path: Path):  # noqa: F811
-    port = registry.node.registry.port_of("http")  # A persistent instance needs an open port.
-    with Client(
-        kind, tmp_path, registry.node.http_address, port, PASSWORD=registry.token
-    ) as client:
-        client.command("persist" if kind in ("go", "java") else "register")
-        client.expect(port)

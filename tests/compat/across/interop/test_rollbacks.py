@@ -21,6 +21,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredCluster
 
 
 @pytest.mark.parametrize("mode", ["watch", "poll"])
+@pytest.mark.needs("agent")
 def test_traefik_with_the_consul_catalog(
     cluster: SecuredCluster, mode: str, tmp_path: Path
 ) -> None:
@@ -39,6 +40,7 @@ def test_traefik_with_the_consul_catalog(
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
+@pytest.mark.needs("eureka")
 def test_eureka_client_as_a_consumer_and_as_a_spare(kind: str, tmp_path: Path) -> None:
     cli = Cli(tmp_path)
     with cli.serve() as node:

@@ -1,0 +1,1 @@
+from tests.support.clients.secured_registry import registry  # noqa: F401

@@ -1,0 +1,1 @@
+from tests.interop.rest_client import api, cluster  # noqa: F401

@@ -1,0 +1,1 @@
+from tests.system.cli.conftest import cli  # noqa: F401
