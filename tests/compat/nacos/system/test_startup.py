@@ -3,11 +3,15 @@
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes import FREE_PORTS, Cli
 from tests.system.cli.test_dns_options import parsed_options
 
 
-def test_only_the_option_enables_the_api() -> None:
+def test_only_the_option_enables_the_api(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("WAYPOST_SERVE_WITH")
+
     assert "nacos" not in parsed_options()["apis"]
     assert "nacos" in parsed_options("--with", "nacos")["apis"]
 
