@@ -36,7 +36,7 @@ from waypost._client.settings.variables import (
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._lifecycle import channel
-from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, service_of
+from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
 from waypost._lifecycle.sockets import open_ready_port
 from waypost._protocol.access.connection_string import may_have_token
 from waypost._proxy.outbound.upstreams import (
@@ -291,7 +291,7 @@ def _start_provider(
     os.environ.pop(READY_PORT_VARIABLE, None)
     listener, address = channel.listen()
     launch.env.update({"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name})
-    launch.env.update(channel.variable_for(service_of(settings.name), address))
+    launch.env.update(channel.variable_for(hook_key(settings.name), address))
     start = _start(launch, filter(None, (*sockets, listener, ready_socket)))
 
     from waypost._cli.run.program_server import ProgramServer

@@ -138,7 +138,8 @@ def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
     return catalog.version
 
 
-_HANDLERS: Final[tuple[Callable[[Catalog, Any], Outcome], ...]] = (
+_Handler = Callable[[Catalog, Any], Outcome]
+_HANDLERS: Final[tuple[_Handler, ...]] = (
     instance_commands.register,
     instance_commands.register_checked,
     instance_commands.set_health,
@@ -187,5 +188,7 @@ _HANDLERS: Final[tuple[Callable[[Catalog, Any], Outcome], ...]] = (
     restores.mark_restored,
     _raise_version,
 )
-COMMANDS: Final = {[*get_type_hints(handler).values()][1]: handler for handler in _HANDLERS}
+COMMANDS: Final[dict[type, _Handler]] = {
+    [*get_type_hints(handler).values()][1]: handler for handler in _HANDLERS
+}
 """The handler of each command type, which is the type of the handler's second parameter."""

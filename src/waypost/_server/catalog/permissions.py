@@ -7,8 +7,9 @@ that it affects, the grant must cover all of them.
 
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, get_args
+from typing import Any, Final, get_args
 
 from msgspec.structs import replace
 
@@ -413,7 +414,8 @@ def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
     return _covers_key(identity, identity.grants.keys + identity.grants.keys_read, operation)
 
 
-class Rule(NamedTuple):
+@dataclass(frozen=True)
+class Rule:
     """The permission that a command needs."""
 
     action: str
