@@ -195,7 +195,7 @@ async def test_script_of_another_node_is_not_run(server: LocalServer, tmp_path: 
 async def test_script_is_rejected_by_default(server: LocalServer) -> None:
     response = await server.request(REGISTER, 400, method="PUT", json=SCRIPT)
 
-    assert "started with --check-scripts" in response.text
+    assert "--with consul --check-scripts" in response.text
 
 
 async def passing(server: LocalServer, service: str) -> list[str]:
