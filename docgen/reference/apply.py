@@ -8,10 +8,10 @@ from msgspec import inspect as types
 from docgen.reference.markdown import code, prose, table
 from waypost._cli.apply.files import value_text
 from waypost._cli.apply.tables import (
+    CALLER_TABLES,
     INNER_TABLES,
     TABLES,
     ConfigurationFile,
-    JobTable,
     ServiceTable,
 )
 from waypost._protocol.durations import DURATION_PATTERN
@@ -50,7 +50,8 @@ def page() -> Iterator[str]:
         if cls is ServiceTable:
             for key, inner in INNER_TABLES.items():
                 yield from _section(f"{kind}.NAME.{key}", inner)
-            yield from _section("jobs.NAME", JobTable)
+            for section, program in CALLER_TABLES.items():
+                yield from _section(f"{section}.NAME", program)
 
 
 def _section(title: str, cls: type) -> Iterator[str]:

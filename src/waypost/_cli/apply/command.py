@@ -109,7 +109,7 @@ async def _send(
     except Unavailable:
         read_configuration(path, "any")  # An invalid file is reported even without a registry.
         raise
-    source, written, empty_files, _ = read_configuration(path, namespace)
+    source, written, empty_files, *_ = read_configuration(path, namespace)
     if prune and empty_files:
         raise Invalid(
             f"{empty_files[0]} declares no entries, as if its template had failed. Repair or "

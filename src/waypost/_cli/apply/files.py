@@ -3,22 +3,23 @@
 import os
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from waypost._cli.apply.programs import FileProgram, program_of
+from waypost._cli.apply.programs import FileProgram, ProgramKind, program_of
 from waypost._cli.apply.tables import (
+    CALLER_TABLES,
     DURATIONS,
     INNER_TABLES,
     OPTIONS,
     TABLES,
-    JobTable,
     RolloutTable,
     RunTable,
     ServiceTable,
+    Stage,
     Table,
     calls_table,
     entry_of,
@@ -67,9 +68,11 @@ class Configuration(NamedTuple):
     """The files that have no table, not even an empty one."""
     programs: dict[str, FileProgram]
     """The programs by their full names."""
+    excluded: dict[str, FileProgram]
+    """The further programs, which ``only`` reserves for the other stage. They have no entries."""
 
 
-def read_configuration(path: Path, namespace: str) -> Configuration:
+def read_configuration(path: Path, namespace: str, stage: Stage = "production") -> Configuration:
     """Return the source and the canonical entries at a path, or raise ``Invalid``."""
     files = list(_files_below(path)) if path.is_dir() else [path]
     if not files:
@@ -82,23 +85,25 @@ def read_configuration(path: Path, namespace: str) -> Configuration:
             source = _source_of(file, document.pop("source"), source)
         if not document:
             empty_files.append(file)
-        jobs = document.pop("jobs", {})
         for key, written in _entries_of(file, document, namespace):
             _add_once(entries, key, written)
-        for program in _programs_of(file, document.get("services", {}), jobs):
+        for program in _programs_of(file, document):
             _add_once(programs, qualified(program.name, namespace).lower(), program)
+    _check_order(programs.values())
+    excluded = {name: each for name, each in programs.items() if each.only not in (None, stage)}
+    for name in excluded:
+        del programs[name]
+        entries.pop(("services", name), None)
     owners = dict[str, FileProgram]()
     for program in programs.values():
         _add_once(owners, _add_identity(entries, program, namespace), program)
     # With a fixed default or a base name, unrelated files would prune each other's entries.
-    return Configuration(source or str(path.resolve()), entries, empty_files, programs)
+    return Configuration(source or str(path.resolve()), entries, empty_files, programs, excluded)
 
 
 def read_program(file: Path, name: str) -> FileProgram:
     """Return one program of a file, or raise ``Invalid``."""
-    document = _parse(file)
-    found = _programs_of(file, document.get("services", {}), document.get("jobs", {}))
-    programs = {each.name: each for each in found}
+    programs = {each.name: each for each in _programs_of(file, _parse(file))}
     if name not in programs:
         problem = f"{file} has no program {name!r}." if name else "--file needs a NAME."
         fix = f" Choose from {', '.join(programs)}." if programs else " Add [services.NAME.run]."
@@ -111,20 +116,37 @@ def _add_once(found: dict[_K, _V], key: _K, value: _V) -> None:
         raise Invalid(f"{value.place}: The entry is already declared in {first.place}. Remove one.")
 
 
-def _programs_of(file: Path, services: Any, jobs: Any) -> Iterator[FileProgram]:
+def _programs_of(file: Path, document: dict[str, Any]) -> Iterator[FileProgram]:
     def program(key: tuple[str, ...], table: RunTable, mtls: str = "") -> FileProgram:
         try:
-            place, is_job = f"{file}: {key_text(key)}", key[0] == "jobs"
-            return program_of(file, key[1], place, table, is_job=is_job, mtls=mtls)
+            place, kind = f"{file}: {key_text(key)}", cast("ProgramKind", key[0].removesuffix("s"))
+            return program_of(file, key[1], place, table, kind, mtls)
         except Invalid as error:
             raise _invalid(file, (*key, *error.field.split(".", 1)), error.message) from None
 
-    for name, values in _tables_in(file, "services", services).items():
+    for name, values in _tables_in(file, "services", document.get("services", {})).items():
         service = _convert(file, ("services", name), values, ServiceTable)
         if service.run is not msgspec.UNSET:
             yield program(("services", name, "run"), service.run, service.mtls or "")
-    for name, values in _tables_in(file, "jobs", jobs).items():
-        yield program(("jobs", name), _convert(file, ("jobs", name), values, JobTable))
+    for section, table in CALLER_TABLES.items():
+        for name, values in _tables_in(file, section, document.get(section, {})).items():
+            yield program((section, name), _convert(file, (section, name), values, table))
+
+
+def _check_order(programs: Collection[FileProgram]) -> None:
+    """Raise ``Invalid`` unless every ``after`` names jobs."""
+    kinds = {each.name: each.kind for each in programs}
+    jobs = [name for name, kind in kinds.items() if kind == "job"]
+    for program in programs:
+        for name in program.after:
+            if name not in kinds:
+                fix = did_you_mean(name, jobs) or f" Add [{key_text(('jobs', name))}]."
+                raise program.invalid("after", f"There is no job {name!r}.{fix}")
+            if name not in jobs:
+                fix = "Name it in upstreams or calls" if kinds[name] == "service" else "Remove it"
+                raise program.invalid(
+                    "after", f"{name} is a {kinds[name]}, which never ends. {fix}."
+                )
 
 
 def _add_identity(entries: dict[EntryKey, Written], program: FileProgram, namespace: str) -> str:
@@ -187,9 +209,11 @@ def _entries_of(
     file: Path, document: dict[str, Any], namespace: str
 ) -> Iterator[tuple[EntryKey, Written]]:
     for written_kind, tables in document.items():
+        if written_kind in CALLER_TABLES:
+            continue
         kind: EntryKind | None = next((each for each in TABLES if each == written_kind), None)
         if kind is None:
-            known = *TABLES, "jobs"
+            known = *TABLES, *CALLER_TABLES
             hint = did_you_mean(written_kind, [*known, "source"]) or f" Use {', '.join(known)}."
             raise _invalid(file, (written_kind,), f"The table is unknown.{hint}")
         for name, values in _tables_in(file, kind, tables).items():
@@ -228,9 +252,9 @@ def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> 
     known = kind.__struct_fields__
     if unknown == "source":
         return " Move it above the first table."
-    if key[0] == "jobs" and unknown in OPTIONS:
+    if key[0] in CALLER_TABLES and unknown in OPTIONS:
         table = key_text(("services", key[1], "run"))
-        return f" A job serves nothing, so move the program to [{table}]."
+        return f" A {key[0].removesuffix('s')} serves nothing, so move the program to [{table}]."
     homes = [
         f"[{key_text((*key[:2], name))}]"
         for name, inner in INNER_TABLES.items()

@@ -1,4 +1,4 @@
-"""The programs of a file, which are its ``run`` tables and its jobs.
+"""The programs of a file, which are its ``run`` tables, its workers and its jobs.
 
 A program's identity and grants follow from its table. Its command and its variables stay local.
 """
@@ -7,11 +7,11 @@ import re
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import UNSET
 
-from waypost._cli.apply.tables import OPTIONS, RunTable
+from waypost._cli.apply.tables import OPTIONS, RunTable, Stage
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import Grants, validate_identity
 from waypost._protocol.calls.destinations import full_host_of
@@ -29,6 +29,8 @@ _EXPANSION: Final = re.compile(
 """Matches ``$$``, ``$NAME`` and ``${NAME}``. ``rest`` is the text after a name in braces."""
 _FIXED: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?([\w./-]+)")
 
+ProgramKind = Literal["service", "worker", "job"]
+
 
 class FileProgram(NamedTuple):
     """A program as a file describes it."""
@@ -37,7 +39,7 @@ class FileProgram(NamedTuple):
     """The name as it is written in the file."""
     place: str
     """The file and the key of the table."""
-    is_job: bool
+    kind: ProgramKind
     command: tuple[str, ...]
     directory: Path
     env: dict[str, str]
@@ -48,6 +50,8 @@ class FileProgram(NamedTuple):
     """The services that the program calls, each with the key that names it."""
     options: dict[str, Any]
     """The values for the parameters of ``waypost run``."""
+    after: tuple[str, ...]
+    only: Stage | None
     expects_enforcement: bool = False
     """Whether the service's table has ``mtls = "enforced"``."""
 
@@ -86,7 +90,7 @@ class FileProgram(NamedTuple):
         if name in WITHOUT_TOKEN:
             raise Invalid(f"The identity {name!r} is that of clients without a token. Rename it.")
         grants = Grants(
-            register=() if self.is_job else (self.name,),
+            register=(self.name,) if self.kind == "service" else (),
             calls=tuple(self.dependencies),
             namespace=namespace,
         )
@@ -112,7 +116,7 @@ class FileProgram(NamedTuple):
 
 
 def program_of(
-    file: Path, name: str, place: str, table: RunTable, *, is_job: bool, mtls: str = ""
+    file: Path, name: str, place: str, table: RunTable, kind: ProgramKind, mtls: str = ""
 ) -> FileProgram:
     """Convert a table. The ``field`` of an ``Invalid`` error is the key inside the table."""
     options: dict[str, Any] = {"mtls": True} if mtls else {}
@@ -128,7 +132,7 @@ def program_of(
     upstreams = {key: str(value) for key, value in table.upstreams.items() if not key.isdecimal()}
     if twice := sorted(env.keys() & upstreams.keys()):
         raise Invalid("The variable is also in upstreams. Remove one.", field=f"env.{twice[0]}")
-    if not is_job and env.get("PORT", "").isdecimal():
+    if kind == "service" and env.get("PORT", "").isdecimal():
         message = f"Waypost sets this variable. Write port = {env['PORT']} beside the command."
         raise Invalid(message, field="env.PORT")
     options["upstream"], dependencies = _read_upstreams(table.upstreams)
@@ -141,7 +145,7 @@ def program_of(
     return FileProgram(
         name,
         place,
-        is_job,
+        kind,
         command,
         directory,
         env,
@@ -149,6 +153,8 @@ def program_of(
         upstreams,
         dependencies,
         options,
+        table.after,
+        table.only or None,
         mtls == "enforced",
     )
 

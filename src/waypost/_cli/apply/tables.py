@@ -5,7 +5,7 @@ The JSON Schema and the reference page are generated from these structs.
 
 import os
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias, cast
 
 import click
 import msgspec
@@ -43,7 +43,7 @@ _PLAN: Final = RolloutPlan()
 _PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
 _CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
 OPTIONS: Final = options_by_key()
-_JOB_OPTIONS: Final = (
+_CALLER_OPTIONS: Final = (
     "version",
     "zone",
     "allow_host",
@@ -67,6 +67,8 @@ _RULE_KEYS: Final = {
 }
 """The field of ``TrustRule`` for each key whose value needs no conversion."""
 
+Stage = Literal["up", "production"]
+"""Where a file is used: under ``waypost up``, or anywhere else."""
 _Names = tuple[str, ...]
 
 
@@ -241,6 +243,14 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
     calls: Annotated[
         _Names, _about("The further services that the program may call, by name from Python.")
     ] = ()
+    after: Annotated[_Names, _about("The jobs that must succeed before the program starts.")] = ()
+    only: Annotated[
+        Stage | UnsetType,
+        _about(
+            """With "up", the program exists only under 'waypost up', and 'waypost apply' declares """
+            """nothing for it. With "production", 'waypost up' leaves it out."""
+        ),
+    ] = UNSET
 
 
 def _with_options(name: str, doc: str, keys: Iterable[str]) -> type[_ProgramTable]:
@@ -268,13 +278,19 @@ def _with_options(name: str, doc: str, keys: Iterable[str]) -> type[_ProgramTabl
 
 if TYPE_CHECKING:
     RunTable: TypeAlias = _ProgramTable
+    WorkerTable: TypeAlias = _ProgramTable
     JobTable: TypeAlias = _ProgramTable
 else:
     RunTable = _with_options(
         "RunTable", "The program of a service, for 'waypost up' and 'waypost run --file'.", OPTIONS
     )
+    WorkerTable = _with_options(
+        "WorkerTable",
+        "A program that runs all the time without a port, such as the consumer of a queue.",
+        _CALLER_OPTIONS,
+    )
     JobTable = _with_options(
-        "JobTable", "A program that serves nothing, such as a job or a queue worker.", _JOB_OPTIONS
+        "JobTable", "A program that runs to its end, such as a migration.", _CALLER_OPTIONS
     )
 
 
@@ -366,6 +382,7 @@ class ConfigurationFile(_Table, frozen=True):
         | UnsetType
     ) = UNSET
     services: dict[str, ServiceTable] = {}
+    workers: dict[str, WorkerTable] = {}
     jobs: dict[str, JobTable] = {}
     identities: dict[str, IdentityTable] = {}
     trust: dict[str, TrustTable] = {}
@@ -384,6 +401,8 @@ INNER_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "rollout": RolloutTable,
 }
 """The tables inside a service's table, by key."""
+CALLER_TABLES: Final[dict[str, type[RunTable]]] = {"workers": WorkerTable, "jobs": JobTable}
+"""The type of the programs that serve nothing, by the name of their section."""
 
 
 def entry_of(name: str, table: Table) -> Entry:

@@ -161,7 +161,7 @@ def run(
         program.require_directory()
         upstream = *program.options["upstream"], *upstream
         env |= _variables_of(program, options)
-        name = None if program.is_job else name
+        name = name if program.kind == "service" else None
     elif name is None and not upstream:
         return _replace(command, env)
     for_proxy = {
@@ -208,7 +208,7 @@ def run(
 def _variables_of(program: "FileProgram", options: dict[str, Any]) -> dict[str, str]:
     """Return the variables for a program of a file, and add its port to ``options``."""
     env = {"PWD": str(program.directory)}
-    if program.is_job:
+    if program.kind != "service":
         env["WAYPOST_SERVICE"] = program.name
     else:
         from waypost._net.free_ports import free_ports

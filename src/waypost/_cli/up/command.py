@@ -79,7 +79,7 @@ def up(file: Path) -> int:
         raise Invalid(f"{file} does not exist. Name a file, or write one as in docs/how-to/up.md.")
     for name in _IGNORED_VARIABLES:
         os.environ.pop(name, None)
-    configuration = read_configuration(file, "")
+    configuration = read_configuration(file, "", "up")
     plan.check(file, configuration)
     # The node would report every service as down until it has started.
     logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
@@ -142,7 +142,7 @@ class _Application:
             for each in self._replicas:
                 if each.pid is None and not self._prerequisites[each.service] & unready:
                     self._start_replica(each)
-                elif each.poll() and (each.status or not each.program.is_job):
+                elif each.poll() and (each.status or each.program.kind == "service"):
                     return each
                 elif each.pid is not None and not each.is_ready:
                     self._look_at(each)
@@ -152,13 +152,13 @@ class _Application:
 
     def _start_replica(self, replica: Replica) -> None:
         env = self._env | {"WAYPOST": self._registry.login_of(replica.program.identity("")[0])}
-        if not replica.program.is_job:
+        if replica.program.kind == "service":
             env["PORT"] = str(self._ports[replica])
         say(self._prefix, f"Starting {replica.name}.")
         replica.start(self._file, env)
 
     def _look_at(self, replica: Replica) -> None:
-        if replica.program.is_job:
+        if replica.program.kind != "service":
             replica.is_ready = not replica.is_running or replica.age_s > _JOB_START_S
         else:
             found = self._registry.find_instance(replica.service, replica.instance_id)
@@ -189,7 +189,11 @@ class _Application:
         while not self._signals and any(each.is_running for each in self._replicas):
             time.sleep(_IDLE_POLL_S)
             for each in filter(Replica.poll, self._replicas):
-                if each.program.is_job and each.has_crashed and each.age_s < _JOB_FAILS_S:
+                if (
+                    each.program.kind != "service"
+                    and each.has_crashed
+                    and each.age_s < _JOB_FAILS_S
+                ):
                     return each
                 each.wait_for_output(_IDLE_POLL_S)
                 say(self._prefix, f"{each.name} {each.ending}. It is not restarted.")

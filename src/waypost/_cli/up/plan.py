@@ -52,7 +52,7 @@ def check(file: Path, configuration: Configuration) -> None:
 
 def prerequisites(programs: Mapping[str, FileProgram]) -> dict[str, set[str]]:
     """Return the programs that must be ready before each one. A cycle starts together."""
-    services = [name for name, program in programs.items() if not program.is_job]
+    services = [name for name, program in programs.items() if program.kind == "service"]
 
     def reachable(name: str) -> set[str]:
         found = [name]
@@ -72,7 +72,7 @@ def _check_options(file: Path, program: FileProgram) -> None:
         require_proxy()
     try:
         with run.make_context("run", ["--file", str(file), program.name]) as context:
-            if not program.is_job:
+            if program.kind == "service":
                 unrelated = "name", "command", "program", "upstream"
                 settings_of(
                     program.name, {k: v for k, v in context.params.items() if k not in unrelated}

@@ -78,7 +78,7 @@ class Replica:
         return f"exited with code {self.status}" if self.status else "has finished"
 
     def start(self, file: Path, env: Mapping[str, str]) -> None:
-        options = [] if self.program.is_job else ["--id", self.instance_id]
+        options = ["--id", self.instance_id] if self.program.kind == "service" else []
         if "mtls_port" in self.program.options:
             options += "--mtls-port", "0"  # Only other machines need a fixed one.
         command = "-P", "-m", "waypost", "run", "--file", str(file), *options, self.program.name
