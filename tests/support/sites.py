@@ -5,8 +5,6 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
-import dns.asyncquery
-import dns.message
 import pytest
 
 import waypost
@@ -57,11 +55,6 @@ async def network(tmp_path: Path) -> AsyncIterator[SiteNetwork]:
     """Provide a factory for sites and clients, and stop them after the test."""
     async with SiteNetwork(tmp_path) as network:
         yield network
-
-
-async def dig(site: LocalServer, name: str) -> dns.message.Message:
-    host, port = site.host_and_port("dns")
-    return await dns.asyncquery.udp(dns.message.make_query(name, "A"), host, 10, port)
 
 
 def ids(records: Iterable[Record]) -> list[str]:

@@ -6,9 +6,10 @@ import sys
 
 import pytest
 
+from tests.support.dig import dig
 from tests.support.nodes import running_server
 from tests.support.secured import administer, allow, bearer, connection_string_for
-from tests.support.sites import SiteNetwork, dig, ids
+from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.commands import Register

@@ -5,8 +5,9 @@ from unittest.mock import Mock
 import dns.rcode
 import pytest
 
+from tests.support.dig import dig
 from tests.support.nodes import LocalServer
-from tests.support.sites import SiteNetwork, dig
+from tests.support.sites import SiteNetwork
 from tests.unit.server.registry.sites.test_apis import hosts
 from tests.unit.server.registry.sites.test_splits import picks, split, watched
 from tests.unit.server.registry.test_restores import CONSUL, DNS, lease, mark, records, unconfirmed

@@ -4,8 +4,9 @@ import re
 
 import pytest
 
+from tests.support.dig import dig
 from tests.support.nodes import LocalServer
-from tests.support.sites import SiteNetwork, dig
+from tests.support.sites import SiteNetwork
 
 pytestmark = pytest.mark.slow
 
