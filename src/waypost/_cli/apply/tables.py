@@ -247,8 +247,8 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
     only: Annotated[
         Stage | UnsetType,
         _about(
-            """With "up", the program exists only under 'waypost up', and 'waypost apply' declares """
-            """nothing for it. With "production", 'waypost up' leaves it out."""
+            'With "up", the program is kept out of production, where nothing is declared for it. '
+            """With "production", 'waypost up' leaves it out."""
         ),
     ] = UNSET
 
