@@ -63,6 +63,8 @@ RETURN_S: Final = 2.0
 """How long unsent results may keep a session expired. Sending a few batches takes less time."""
 LISTED_BYTES_PER_S: Final = 4 << 20
 """The maximum rate of listings, which bounds a node's work if checks change constantly."""
+API_SEARCH_S: Final = 5.0
+"""The time between two moves away from nodes that lack an API. Each costs a TLS handshake."""
 LOST_CHECKS_S: Final = 30.0
 """How long results or listings may fail before the reports name the failed checks.
 
@@ -101,7 +103,7 @@ class AgentSession:
         self._needed_apis = needed_apis
         self.missing_apis: tuple[str, ...] = ()
         """The ``needed_apis`` that the current node lacks."""
-        self._why_missing = ""
+        self._why_missing, self._logged_missing, self._next_search_s = "", set[str](), 0.0
         self.namespace = namespace
         self.name = name
         self.address = self._advertise = advertise
@@ -420,8 +422,14 @@ class AgentSession:
                 f"The node at {connection.address} does not serve {' and '.join(missing)}, which "
                 f"the agent needs. Start the nodes with '--with {','.join((*apis, *missing))}'."
             )
-            if message != self._why_missing:
+            if message not in self._logged_missing:
+                self._logged_missing.add(message)
                 log.error("%s", message)
+            if time.monotonic() >= self._next_search_s:
+                self._next_search_s = time.monotonic() + API_SEARCH_S
+                self._channel.leave()
+        else:
+            self._logged_missing.clear()
         self.missing_apis, self._why_missing = missing, message
 
     # Checks

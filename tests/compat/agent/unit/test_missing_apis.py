@@ -101,3 +101,19 @@ async def test_agent_serves_consul_until_its_node_also_has_xds(relay: Relay) -> 
             relay.switch(node.native_address)
             await wait_until_ready(agent)
             assert await resolve(agent, "web") == {80}
+
+
+@pytest.mark.virtual_time
+async def test_agent_moves_to_a_node_that_has_consul() -> None:
+    async with (
+        running_server(apis=()) as lacking,
+        running_server() as serving,
+        relay_to("") as relay,
+        running(f"{lacking.native_address},{relay.address}") as agent,
+    ):
+        await wait_for_problem(agent, "'--with consul'")
+
+        relay.switch(serving.native_address)
+
+        await wait_until_ready(agent)
+        await agent.register("web")
