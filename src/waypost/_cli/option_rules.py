@@ -187,4 +187,5 @@ def _warn_of_repeats(context: click.Context, arguments: list[str]) -> None:
     for option, count in Counter(order).items():
         takes_one = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
         if takes_one and count > 1 and not isinstance(option.type, click.IntRange):
-            warn(f"{option.opts[0]} is given {count} times, so only its last value is used.")
+            fix = " Separate the values with commas." if "[," in (option.metavar or "") else ""
+            warn(f"{option.opts[0]} is given {count} times, so only its last value is used.{fix}")

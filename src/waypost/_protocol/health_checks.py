@@ -466,7 +466,7 @@ def _validate_script(check: Check, scripts_on: NodeName) -> None:
     if not scripts_on or check.kind != "script" or check.runs_on != scripts_on:
         raise Invalid(
             "Script checks are accepted only through the Consul API, from a local program, on a "
-            "node started with --with consul and --check-scripts. A secured registry also requires "
+            "node started with '--with consul --check-scripts'. A secured registry also requires "
             "the node's Unix socket. Use a ttl, http, tcp or grpc check instead.",
             field="check.kind",
         )

@@ -347,7 +347,7 @@ def test_run_exits_with_the_code_of_its_program(machine: Machine, name: tuple[st
 @pytest.mark.parametrize(
     "arguments",
     [
-        "serve --check-scripts",
+        "serve --with consul --check-scripts",
         "status --data-dir .",
         "run web --stop-signal QUIT -- nginx",
     ],

@@ -17,13 +17,16 @@ ON_HTTP_PORT = [name for name, each in apis().items() if each.path]
 
 
 @pytest.mark.parametrize("name", ON_HTTP_PORT)
-async def test_disabled_api_gets_501_and_names_the_switch(name: str) -> None:
+async def test_disabled_api_gets_501_and_names_the_switch(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     extension = apis()[name]
     expected = f"The {extension.title} API is disabled. Start the nodes with '--with {name}'."
     async with running_server() as server:
         for method in "GET", "PUT", "POST", "DELETE":
             response = await server.request(f"/{extension.path}/any/path", 501, method=method)
             assert expected in response.text
+    assert sum(expected in message for message in caplog.messages) == 1
 
 
 @pytest.mark.slow

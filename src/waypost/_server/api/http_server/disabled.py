@@ -1,5 +1,6 @@
 """The response of an API that is not enabled on this node."""
 
+import logging
 from typing import Self
 
 from waypost._server.api.http_server.app import HttpApi
@@ -10,13 +11,15 @@ from waypost._server.api.http_server.router import AnyRoute, Router
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import WaypostError
 
+log = logging.getLogger("waypost.api.http")
+
 
 class DisabledApi(HttpApi[AnyRoute]):
     """Responds to every request with 501."""
 
     def __init__(self, reads: ReadView, message: str) -> None:
         super().__init__(Router[AnyRoute](()), reads)
-        self._message = message
+        self._message, self._has_logged = message, False
 
     def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
         return self
@@ -26,4 +29,7 @@ class DisabledApi(HttpApi[AnyRoute]):
         return self.error_response(self.unknown_route(request.path))
 
     def unknown_route(self, path: str) -> NotSupported:  # noqa: ARG002
+        if not self._has_logged:  # Many client libraries show only the status code.
+            self._has_logged = True
+            log.warning("A client has received 501. %s", self._message)
         return NotSupported(self._message)
