@@ -42,6 +42,10 @@ def page() -> Iterator[str]:
         "[source](../how-to/gitops.md#name-the-source) of all files that are applied together."
     )
     yield (
+        "Every value of a program, except `calls`, `after` and `only`, may be a string with "
+        '[variables](../how-to/up.md#use-variables), such as `replicas = "${COUNT:-2}"`.'
+    )
+    yield (
         f"One command applies at most {ENTRIES_MAX:,} entries and {REQUEST_BYTES_MAX >> 20} MiB. "
         "Editors can check the files with the [JSON Schema](apply.schema.json)."
     )
@@ -75,8 +79,11 @@ def _row(field: types.Field) -> tuple[str, str, str, str]:
 def _type(kind: types.Type) -> str:
     match kind:
         case types.Metadata():
-            is_duration = (kind.extra_json_schema or {}).get("pattern") == DURATION_PATTERN
-            return "duration" if is_duration else _type(kind.type)
+            pattern = (kind.extra_json_schema or {}).get("pattern", "")
+            if pattern.startswith(DURATION_PATTERN):
+                return "duration"
+            # Any value of a program may be a string with a variable.
+            return _type(kind.type).removesuffix(" or string" if pattern else "")
         case types.LiteralType():
             return " or ".join(code(value_text(value)) for value in kind.values)
         case types.UnionType():

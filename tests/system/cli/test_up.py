@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import signal
 import socket
 import sys
@@ -55,7 +56,7 @@ replicas = 2
 version = "1"
 env = {{ COLOR = "red" }}
 """
-Up = Callable[[str], Process]
+Up = Callable[..., Process]
 
 
 @pytest.fixture
@@ -66,9 +67,9 @@ def up(cli: Cli) -> Iterator[Up]:
     cli.env["TMPDIR"] = str(temporary)
     cli.env["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{cli.env['PATH']}"
 
-    def start(text: str) -> Process:
+    def start(text: str, *arguments: str) -> Process:
         (file := cli.directory / "services.toml").write_text(text)
-        return stack.enter_context(cli.start("up", str(file)))
+        return stack.enter_context(cli.start("up", str(file), *arguments))
 
     with ExitStack() as stack:
         yield start
@@ -138,6 +139,7 @@ def test_cycle_starts_together_and_a_job_declares_no_service(up: Up, cli: Cli) -
     process.wait_for_stderr("| 200")
     assert cli.run("diff", str(cli.directory / "services.toml"), "--prune", server=server).code == 0
     assert "services.once" not in cli.run("export", server=server).out
+    process.wait_for_stderr("once has finished.")
     assert process.stop().code == 0
 
 
@@ -153,22 +155,129 @@ def test_failed_start_shows_the_output_and_stops_the_others(up: Up) -> None:
 
     assert (result.code, result.out) == (1, "")
     assert "deregistered" in result.err.lower()
-    assert "The password is wrong." in result.err.partition("web exited with code 1")[2]
+    assert "The password is wrong." in result.err.partition("because web exited with code 1")[2]
 
 
-def test_job_that_fails_after_loading_stops_the_others(up: Up) -> None:
-    process = up(f"""
-        [services.db.run]\n{SERVE}
-        [jobs.migrate]
-        command = ["python", "-c", "import time; time.sleep(1.5); exit('No such table.')"]
-        calls = ["*"]
-    """)
+MIGRATION = f"""
+[services.db.run]
+{SERVE}
 
+[jobs.migrate]
+command = "sh -c 'until test -s code; do sleep 0.05; done; echo No table.; exit $$(cat code)'"
+calls = ["*"]
+
+[services.web.run]
+{SERVE}
+after = ["migrate"]
+"""
+
+
+def test_program_starts_when_its_job_has_succeeded(up: Up, cli: Cli) -> None:
+    process = up(MIGRATION)
+
+    process.wait_for_stderr("Waiting for migrate.")
+    assert ("Starting web" in process.err, process.out) == (False, "")
+    (cli.directory / "code").write_text("0")
+
+    assert _get(_replicas(process)["web"])
+    events = "| listening", "Starting migrate.", "migrate has finished.", "Starting web."
+    assert sorted(events, key=process.err.index) == list(events)
+
+
+def test_failed_job_stops_the_start(up: Up, cli: Cli) -> None:
+    (cli.directory / "code").write_text("3")
+
+    result = up(MIGRATION).wait()
+
+    assert (result.code, result.out, "Starting web" in result.err) == (1, "", False)
+    assert "No table." in result.err.partition("because migrate exited with code 3")[2]
+
+
+def test_job_that_nothing_awaits_neither_delays_nor_stops_the_others(up: Up, cli: Cli) -> None:
+    process = up(MIGRATION.replace('after = ["migrate"]', ""))
+    web = _replicas(process)["web"]
+
+    (cli.directory / "code").write_text("3")
+
+    process.wait_for_stderr("migrate exited with code 3.")
+    assert _get(web)
+    assert process.stop().code == 1
+
+
+def test_name_selects_a_program_with_its_dependencies(up: Up, cli: Cli) -> None:
+    other = '[services.ads.run]\ncommand = "./unbuilt $UNSET"'
+    process = up(f"{WEB_AND_ORDERS}\n{other}", "web")
+
+    assert _replicas(process).keys() == {"web", "orders-1", "orders-2"}
+    server = process.wait_for_event("ready")["WAYPOST"]
+    assert "min_instances = 0" in cli.run("export", server=server).out
+
+
+def test_callers_wait_for_the_program_in_the_second_terminal(up: Up, cli: Cli) -> None:
+    process = up(WEB_AND_ORDERS, "--without", "orders")
+    process.wait_for_stderr("Waiting for orders (run it in a second terminal)")
+    assert "Starting" not in process.err
+    login, _, *arguments = shlex.split(re.findall(r" WAYPOST=.*", process.err)[0])
+
+    with cli.start(*arguments, server=login.removeprefix("WAYPOST=")):
+        assert login.endswith("/orders.token")
+        assert _get(_replicas(process)["web"], "http://$HOST:$ORDERS_PORT/").endswith(" 1 red")
+
+
+def test_command_gets_the_upstreams_and_its_code_is_returned(up: Up, cli: Cli) -> None:
+    cli.env["HOST"] = "production.invalid"
+    seed = "[jobs.seed]\ncommand = \"sh -c 'sleep 2; touch seeded'\""
+    test = (
+        f"import os, urllib.request; os.stat('{cli.directory}/seeded');"
+        "print(urllib.request.urlopen(os.path.expandvars('http://$HOST:$ORDERS_PORT')).read());"
+        "exit(7)"
+    )
+
+    result = up(f"{WEB_AND_ORDERS}\n{seed}", "--", "python", "-c", test).wait()
+
+    assert re.fullmatch(r"b'\d+ 1 red'\n", result.out), result
+    assert (result.code, result.err.lower().count("deregistered")) == (7, 3)
+
+
+def test_signal_reaches_the_command_before_the_programs_stop(up: Up) -> None:
+    script = "trap 'echo cleaned; exit 5' TERM; echo running >&2; while :; do sleep 0.05; done"
+    process = up(f"[services.web.run]\n{SERVE}", "--", "sh", "-c", script)
+    process.wait_for_stderr("\nrunning")
+
+    process.send_signal(signal.SIGTERM)
     result = process.wait()
 
-    assert result.err.index("| listening") < result.err.index("Starting migrate.")
-    assert result.code == 1
-    assert "No such table." in result.err.partition("migrate exited with code 1 at the start")[2]
+    assert (result.code, result.out) == (5, "cleaned\n")
+    assert result.err.index("command exited with code 5") < result.err.index("Stopping")
+
+
+OUTSIDE = """
+[services.db.run]
+command = "./unbuilt"
+
+[jobs.show]
+command = "printenv URL"
+upstreams.URL = "${URL:-postgresql://db.waypost/shop}"
+"""
+
+
+def test_outside_address_needs_the_option(up: Up, cli: Cli) -> None:
+    (cli.directory / ".env").write_text(f"URL={(url := 'postgresql://u:hunter2@pg.invalid/a')}")
+
+    refused, allowed = up(OUTSIDE, "show").wait(), up(OUTSIDE, "show", "--allow-outside").wait()
+
+    assert "$URL from .env leads to pg.invalid" in refused.err
+    assert (refused.code, "hunter2" in refused.err) == (64, False)
+    assert (allowed.code, f"| {url}\n" in allowed.err) == (0, True), allowed
+    assert "URL leads to pg.invalid, outside Waypost." in allowed.err
+
+
+def test_options_take_variables_also_from_the_env_file(up: Up, cli: Cli) -> None:
+    (cli.directory / ".env").write_text(f"SHA=abc\nCOLOR=secret\nWEB_PORT={(port := free_port())}")
+
+    web = _replicas(up(f'[services.web.run]\n{SERVE}\nversion = "$SHA"\nport = "$WEB_PORT"'))["web"]
+
+    assert (web["address"], _get(web).split()[1:]) == (f"127.0.0.1:{port}", ["abc", "None"])
 
 
 def test_failing_check_is_named_while_the_command_waits(up: Up) -> None:
@@ -250,6 +359,8 @@ MISTAKES = {
     f'[services.web.run]\n{SERVE}\ncalls = ["wbe"]': "run.calls: The file has no service 'wbe'",
     f"[services.a.run]\n{SERVE}\nport = 1\nreplicas = 2": "run.port: Several replicas cannot",
     f"[services.a.run]\n{SERVE}\nport = BUSY": "services.a.run.port: The port",
+    f'[jobs.a]\n{SERVE}\ncalls = ["a"]': "jobs.a.calls: a is a job, and has no port.",
+    f'[services.a.run]\n{SERVE}\nport = "${{P:-http}}"': "services.a.run.port: ",
     f'[services.a.run]\n{SERVE}\ncheck = "ping"': "services.a.run.check",
     f'[services.a.run]\n{SERVE}\nopen = "/metrics"': "services.a.run",
 }

@@ -10,8 +10,7 @@ import pytest
 
 from docgen.reference.apply import schema_text
 from tests.support.paths import ROOT
-from waypost._cli.apply.files import read_configuration, read_program
-from waypost._cli.apply.programs import FileProgram
+from waypost._cli.apply.files import read_configuration
 from waypost._cli.apply.tables import IdentityTable, RolloutTable
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.routing.rollout_plan import RolloutPlan
@@ -32,6 +31,9 @@ FOUND_BY_THE_SCHEMA = {
     'services.a.run = {command = "a", replica = 2}': "services.a.run.replica: The key is",
     'services.a.command = "a"': "services.a.command: The key is unknown. Move it to",
     'jobs.a = {command = "a", port = 1}': "jobs.a.port: The key is unknown. A job serves nothing",
+    'jobs.a = {command = "a", only = "$B"}': "jobs.a.only: The key must be the same on every",
+    'jobs.a = {command = "a", only = "dev"}': "jobs.a.only: The value is invalid.",
+    'services.a.run = {command = "a", port = "80"}': "services.a.run.port: Expected an integer",
     "services.a.min_instances = true": "services.a.min_instances: Expected an integer",
     "services.a.min_instances = -1": "services.a.min_instances: The minimum",
     'services."b/a".rollout.hold = "soon"': "services.\"b/a\".rollout.hold: 'soon' is not",
@@ -61,11 +63,18 @@ FOUND_BY_THE_COMMAND = {
     'jobs."a/b".command = "a"\njobs."a.b".command = "a"': 'jobs."a.b": The entry is already',
     'jobs.a.command = "a"\nidentities.a.admin = true': "jobs.a: The program would share the admin",
     'jobs.a.command = "a && b"': "jobs.a.command: No shell runs the command.",
+    'jobs.a = {command = "a", calls = ["$B"]}': "jobs.a.calls: The key must be the same on every",
+    'jobs.a = {command = "a", after = ["$B"]}': "jobs.a.after: The key must be the same on every",
+    'jobs.a = {command = "a", after = ["b"]}': "jobs.a.after: There is no job 'b'.",
+    'jobs.a = {command = "a", after = ["a"]}': "jobs.a.after: The jobs wait for each other",
+    'workers.a = {command = "a", after = ["a"]}': "workers.a.after: a is a worker, which never",
+    'jobs.a = {command = "a", upstreams.B = "http://$B.waypost"}': "jobs.a.upstreams.B: The grants",
+    'jobs.a = {command = "a", upstreams.B = "$B"}': "jobs.a.upstreams.B: The value has no",
     'jobs.a.command = "A=1 a"': "jobs.a.command: The command begins with a variable.",
     'jobs.a = {command = "a", upstreams.B = "http://b"}': "jobs.a.upstreams.B: The value has no",
     'jobs.a = {command = "a", upstreams.B = "host=b.waypost;port=1"}': "jobs.a.upstreams.B: The v",
     'jobs.a = {command = "a", upstreams.B = "b.waypost"}': "jobs.a.upstreams.B: The host has no",
-    'jobs.a = {command = "a", upstreams.B = 80}': "jobs.a.upstreams.B: A port alone leads nowhere.",
+    'jobs.a = {command = "a", upstreams.B = 80}': "jobs.a.upstreams.B: The value has no host",
     'jobs.a.command = "a"\nservices.a.run.command = "a"': "jobs.a: The entry is already declared",
     "[services.a": "The file is not valid TOML.",
     "services.a = {}\nservices.A = {}": "services.A: The entry is already declared in",
@@ -150,34 +159,6 @@ def test_grants_follow_from_the_dependencies(tmp_path: Path) -> None:
     assert web == Grants(register=("web",), calls=("ads", "cart", "db", "prices"), keys=("web/*",))
     assert report == Grants(calls=("redis",))
     assert list(entries) == [("services", "web")]
-
-
-def _program(directory: Path, table: str) -> FileProgram:
-    (file := directory / "a.toml").write_text(f"[jobs.a]\ncommand = 'a'\n{table}")
-    return read_program(file, "a")
-
-
-@pytest.mark.parametrize(
-    ("text", "value"),
-    [
-        ("$SET/${SET}s", "set/sets"),
-        ("$EMPTY", ""),
-        ("${SET:-a} ${EMPTY:-b} ${UNSET:-c}${UNSET:-}", "set b c"),
-        ("${UNSET:-$SET/${SET}s}", "set/sets"),
-        ("$EARLIER", "set!"),
-        ("$$UNSET $1 $(date) $", "$UNSET $1 $(date) $"),
-    ],
-)
-def test_variables_are_replaced(text: str, value: str, tmp_path: Path) -> None:
-    program = _program(tmp_path, f"env = {{ EARLIER = '$SET!', A = '{text}' }}")
-
-    assert program.expanded_env({"SET": "set", "EMPTY": ""})["A"] == value
-
-
-@pytest.mark.parametrize("text", ["$UNSET", "${UNSET}", "${SET:?}", "${OTHER:-$UNSET}"])
-def test_variable_is_never_passed_on_unreplaced(text: str, tmp_path: Path) -> None:
-    with pytest.raises(Invalid, match=r"jobs\.a\.env\.A: .*SET"):
-        _program(tmp_path, f"env.A = '{text}'").expanded_env({"SET": "set"})
 
 
 @pytest.mark.parametrize("page", ["gitops", "up"])

@@ -4,6 +4,7 @@ import os
 import re
 import tomllib
 from collections.abc import Collection, Iterator
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -14,6 +15,7 @@ from waypost._cli.apply.tables import (
     CALLER_TABLES,
     DURATIONS,
     INNER_TABLES,
+    NO_VARIABLES,
     OPTIONS,
     TABLES,
     RolloutTable,
@@ -90,7 +92,11 @@ def read_configuration(path: Path, namespace: str, stage: Stage = "production") 
         for program in _programs_of(file, document):
             _add_once(programs, qualified(program.name, namespace).lower(), program)
     _check_order(programs.values())
-    excluded = {name: each for name, each in programs.items() if each.only not in (None, stage)}
+    excluded = {
+        name: each
+        for name, each in programs.items()
+        if each.table.only not in (msgspec.UNSET, stage)
+    }
     for name in excluded:
         del programs[name]
         entries.pop(("services", name), None)
@@ -134,19 +140,23 @@ def _programs_of(file: Path, document: dict[str, Any]) -> Iterator[FileProgram]:
 
 
 def _check_order(programs: Collection[FileProgram]) -> None:
-    """Raise ``Invalid`` unless every ``after`` names jobs."""
-    kinds = {each.name: each.kind for each in programs}
-    jobs = [name for name, kind in kinds.items() if kind == "job"]
+    """Raise ``Invalid`` unless every ``after`` names jobs, and the jobs can run in some order."""
+    by_name = {each.name: each for each in programs}
+    jobs = [each.name for each in programs if each.kind == "job"]
     for program in programs:
-        for name in program.after:
-            if name not in kinds:
+        for name in program.table.after:
+            if name not in by_name:
                 fix = did_you_mean(name, jobs) or f" Add [{key_text(('jobs', name))}]."
                 raise program.invalid("after", f"There is no job {name!r}.{fix}")
-            if name not in jobs:
-                fix = "Name it in upstreams or calls" if kinds[name] == "service" else "Remove it"
-                raise program.invalid(
-                    "after", f"{name} is a {kinds[name]}, which never ends. {fix}."
-                )
+            if (kind := by_name[name].kind) != "job":
+                fix = "Name it in upstreams or calls" if kind == "service" else "Remove it"
+                raise program.invalid("after", f"{name} is a {kind}, which never ends. {fix}.")
+    try:
+        TopologicalSorter({name: by_name[name].table.after for name in jobs}).prepare()
+    except CycleError as error:
+        cycle: list[str] = error.args[1][::-1]
+        message = f"The jobs wait for each other ({' after '.join(cycle)}). Remove one name."
+        raise by_name[cycle[0]].invalid("after", message) from None
 
 
 def _add_identity(entries: dict[EntryKey, Written], program: FileProgram, namespace: str) -> str:
@@ -241,6 +251,9 @@ def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[_T]) -
         raise _invalid(file, (*key, *inner, unknown[1]), f"The key is unknown.{hint}")
     if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
         raise _invalid(file, (*key, *inner, missing[1]), "The key is missing. Add it.")
+    if inner[-1:] == ("only",):
+        fix = 'The value is invalid. Write "up" or "production".'
+        raise _invalid(file, (*key, *inner), NO_VARIABLES if "$" in problem else fix)
     problem = re.sub(r"`(\w+)`", lambda word: _TYPES.get(word[1], word[0]), problem)
     is_duration = bool(inner) and inner[-1] in DURATIONS
     fix = 'Write a duration with its unit, such as "30s".' if is_duration else _REFERENCE

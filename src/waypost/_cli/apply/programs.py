@@ -1,17 +1,20 @@
 """The programs of a file, which are its ``run`` tables, its workers and its jobs.
 
-A program's identity and grants follow from its table. Its command and its variables stay local.
+This module reads no variable, so a program's identity and grants are the same on every machine.
+``local_programs`` adds the values of one machine.
 """
 
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
+import msgspec
 from msgspec import UNSET
 
-from waypost._cli.apply.tables import OPTIONS, RunTable, Stage
+from waypost._cli.apply import variables
+from waypost._cli.apply.tables import NO_VARIABLES, OPTIONS, TYPED_KEYS, RunTable
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import Grants, validate_identity
 from waypost._protocol.calls.destinations import full_host_of
@@ -19,66 +22,51 @@ from waypost._proxy.outbound.upstreams import services_in, validate_host
 from waypost.errors import Invalid
 from waypost.model import qualified, validate_service
 
-_SHELL_SYNTAX: Final = re.compile(r"&&?|\|\|?|;|\d?>>?(&\d)?|<")
-_VARIABLE: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
-_EXPANSION: Final = re.compile(
-    rf"\$\$|\$(?P<brace>\{{)?(?P<name>{_VARIABLE.pattern})"
-    r"(?(brace)(?P<rest>(?:[^{}]|\{[^{}]*\})*)\})",
-    re.ASCII,
+_COMMAND_PART: Final = re.compile(
+    rf"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|{variables.REFERENCE.pattern}|(?P<shell>[;&|<>`]|\$\()""",
+    re.ASCII | re.DOTALL,
 )
-"""Matches ``$$``, ``$NAME`` and ``${NAME}``. ``rest`` is the text after a name in braces."""
+"""Matches quoted text, a variable, or the shell's syntax outside both."""
 _FIXED: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?([\w./-]+)")
+_UNKNOWN: Final = "00000"
+"""Stands for a variable without a default. It is valid as a password, a path and a port."""
 
 ProgramKind = Literal["service", "worker", "job"]
 
 
-class FileProgram(NamedTuple):
+class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     """A program as a file describes it."""
 
     name: str
     """The name as it is written in the file."""
+    kind: ProgramKind
+    file: Path
     place: str
     """The file and the key of the table."""
-    kind: ProgramKind
+    table: RunTable
+    mtls: str
+    """The value of ``mtls`` in the service's table, or ""."""
     command: tuple[str, ...]
-    directory: Path
-    env: dict[str, str]
-    replicas: int
-    upstreams: dict[str, str]
-    """The value of each variable that leads to the proxy."""
-    dependencies: dict[str, str]
-    """The services that the program calls, each with the key that names it."""
-    options: dict[str, Any]
-    """The values for the parameters of ``waypost run``."""
-    after: tuple[str, ...]
-    only: Stage | None
-    expects_enforcement: bool = False
-    """Whether the service's table has ``mtls = "enforced"``."""
+    """The words of the command, with their variables."""
+    upstream_services: dict[str, list[str]]
+    """The services that each key of ``upstreams`` names, by the defaults of its variables."""
+
+    @property
+    def dependencies(self) -> dict[str, str]:
+        """The services that the program may call, each with the key that names it."""
+        named = self.upstream_services.items()
+        found = {each: f"upstreams.{key}" for key, services in named for each in services}
+        return found | {validate_service(each): "calls" for each in self.table.calls}
 
     @property
     def uses_port(self) -> bool:
         """Whether the program is told to listen on ``$PORT``."""
-        texts = *self.command, *self.env.values()
-        return any(each["name"] == "PORT" for text in texts for each in _EXPANSION.finditer(text))
+        return "PORT" in _names_in(self.command, self.table.env)
 
-    def expanded_upstreams(self, known: Mapping[str, str]) -> dict[str, str]:
-        known = {**known, **self.expanded_env({**known, **self.upstreams})}
-        return {k: self._expanded(f"upstreams.{k}", v, known) for k, v in self.upstreams.items()}
-
-    def expanded_env(self, known: Mapping[str, str]) -> dict[str, str]:
-        """Return the table's variables, each of which can use those before it."""
-        env = dict[str, str]()
-        for name, text in self.env.items():
-            env[name] = self._expanded(f"env.{name}", text, {**known, **env})
-        return env
-
-    def expanded_command(self, known: Mapping[str, str]) -> tuple[str, ...]:
-        return tuple(self._expanded("command", word, known) for word in self.command)
-
-    def require_directory(self) -> None:
-        """Raise ``Invalid`` unless the working directory exists on this machine."""
-        if not self.directory.is_dir():
-            raise self.invalid("directory", f"{self.directory} does not exist. Correct it.")
+    @property
+    def variable_names(self) -> set[str]:
+        """The variables that the table's values use."""
+        return _names_in(*msgspec.structs.astuple(self.table))
 
     def invalid(self, key: str, message: str) -> Invalid:
         """Return the error for a key of the table, or for the whole table if ``key`` is empty."""
@@ -96,102 +84,106 @@ class FileProgram(NamedTuple):
         )
         return name, validate_identity(name, grants)
 
-    def _expanded(self, key: str, text: str, known: Mapping[str, str]) -> str:
-        """Replace the variables in a text. An unset one is an error, because it may be a secret."""
-
-        def value_of(match: re.Match[str]) -> str:
-            name, rest = match["name"], match["rest"] or ""
-            if name is None:
-                return "$"
-            if rest.startswith(":-"):
-                return known.get(name) or self._expanded(key, rest.removeprefix(":-"), known)
-            if name in known and not rest:
-                return known[name]
-            problem = f"The variable ${name} is not set. Set it,"
-            if rest:
-                problem = f"The text after ${{{name} is not supported. Remove it,"
-            raise self.invalid(key, f"{problem} write ${{{name}:-DEFAULT}}, or $$ for a literal $.")
-
-        return _EXPANSION.sub(value_of, text)
-
 
 def program_of(
     file: Path, name: str, place: str, table: RunTable, kind: ProgramKind, mtls: str = ""
 ) -> FileProgram:
     """Convert a table. The ``field`` of an ``Invalid`` error is the key inside the table."""
-    options: dict[str, Any] = {"mtls": True} if mtls else {}
-    for key, option in OPTIONS.items():
-        value: Any = getattr(table, key, UNSET)
-        if key == "meta" and value is not UNSET:
-            value = [f"{each}={text}" for each, text in value.items()]
-        elif key == "upstream_ca" and value is not UNSET:
-            value = str(file.parent / value)
-        if value is not UNSET:
-            options[str(option.name)] = [value] if option.multiple and type(value) is str else value
-    env = {key: str(value) for key, value in table.env.items()}
-    upstreams = {key: str(value) for key, value in table.upstreams.items() if not key.isdecimal()}
-    if twice := sorted(env.keys() & upstreams.keys()):
+    for key in "calls", "after":
+        if _names_in(getattr(table, key)):
+            raise Invalid(NO_VARIABLES, field=key)
+    for key, wanted in TYPED_KEYS.items():
+        if isinstance(value := getattr(table, key, UNSET), str) and not _names_in(value):
+            raise Invalid(f"Expected {wanted}, got a string. Remove the quotes.", field=key)
+    if twice := sorted(table.env.keys() & table.upstreams.keys()):
         raise Invalid("The variable is also in upstreams. Remove one.", field=f"env.{twice[0]}")
-    if kind == "service" and env.get("PORT", "").isdecimal():
-        message = f"Waypost sets this variable. Write port = {env['PORT']} beside the command."
+    if kind == "service" and str(table.env.get("PORT", "")).isdecimal():
+        message = (
+            f"Waypost sets this variable. Write port = {table.env['PORT']} beside the command."
+        )
         raise Invalid(message, field="env.PORT")
-    options["upstream"], dependencies = _read_upstreams(table.upstreams)
     try:
-        dependencies |= {validate_service(each): "calls" for each in table.calls}
+        for each in table.calls:
+            validate_service(each)
     except Invalid as error:
         raise Invalid(error.message, field="calls") from None
-    directory = (file.parent / table.directory).absolute()
-    command, replicas = _words_of(table.command), table.replicas
+    defaults = {
+        key: variables.with_defaults(str(value), _UNKNOWN) for key, value in table.upstreams.items()
+    }
+    services = services_of_upstreams(defaults)
+    for key, named in services.items():
+        if any(_UNKNOWN in each for each in named) and _UNKNOWN not in str(table.upstreams[key]):
+            message = "The grants follow from the file alone. Give the service's name a default."
+            raise Invalid(message, field=f"upstreams.{key}")
     return FileProgram(
-        name,
-        place,
-        kind,
-        command,
-        directory,
-        env,
-        replicas,
-        upstreams,
-        dependencies,
-        options,
-        table.after,
-        table.only or None,
-        mtls == "enforced",
+        name=name,
+        kind=kind,
+        file=file,
+        place=place,
+        table=table,
+        mtls=mtls,
+        command=_words_of(table.command),
+        upstream_services=services,
     )
 
 
+def options_in(table: RunTable) -> Iterator[tuple[str, Any]]:
+    """Yield the keys of a table that are options of ``waypost run``, with their values."""
+    for key in OPTIONS:
+        if (value := getattr(table, key, UNSET)) is not UNSET:
+            yield key, value
+
+
+def _names_in(*values: object) -> set[str]:
+    """Return the variables in any values of a table."""
+    texts: list[Any] = [each for each in values if each is not UNSET]
+    names = set[str]()
+    for each in texts:
+        if isinstance(each, str):
+            names.update(name for name, _ in variables.references_in(each))
+        elif not isinstance(each, int | float):
+            texts += each.values() if hasattr(each, "values") else each
+    return names
+
+
 def _words_of(command: str | tuple[str, ...]) -> tuple[str, ...]:
-    try:
-        words = tuple(shlex.split(command) if isinstance(command, str) else command)
-    except ValueError as error:
-        raise Invalid(f"{error}. Correct the quotes, or write a list.", field="command") from None
-    if not any(words[:1]):
+    def protected(part: re.Match[str]) -> str:
+        if part["shell"]:
+            raise Invalid(
+                "No shell runs the command. Write \"sh -c '...'\", or quote the argument with "
+                f"{part[0]!r}.",
+                field="command",
+            )
+        return shlex.quote(part[0]) if part["name"] else part[0]  # A default may have spaces.
+
+    if isinstance(command, str):
+        try:
+            command = tuple(shlex.split(_COMMAND_PART.sub(protected, command)))
+        except ValueError as error:
+            message = f"{error}. Correct the quotes, or write a list."
+            raise Invalid(message, field="command") from None
+    if not any(command[:1]):
         raise Invalid("The command is empty. Name a program.", field="command")
-    if _VARIABLE.fullmatch(words[0].partition("=")[0]) and "=" in words[0]:
+    if variables.NAME.fullmatch(command[0].partition("=")[0]) and "=" in command[0]:
         raise Invalid("The command begins with a variable. Move that to env.", field="command")
-    if isinstance(command, str) and any(map(_SHELL_SYNTAX.fullmatch, words)):
-        raise Invalid("No shell runs the command. Write \"sh -c '...'\".", field="command")
-    return words
+    return command
 
 
-def _read_upstreams(upstreams: Mapping[str, str | int]) -> tuple[list[str], dict[str, str]]:
-    """Return the values of ``--upstream``, and the services that they name."""
-    texts, services = list[str](), dict[str, str]()
-    values = [str(each).strip() for each in upstreams.values()]
+def services_of_upstreams(upstreams: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the services that each upstream names. The port of a pair of variables names none."""
+    services = dict[str, list[str]]()
+    values = [each.strip() for each in upstreams.values()]
     for key, before, value, after in zip(
         upstreams, ["", *values], values, [*values[1:], ""], strict=False
     ):
-        field = f"upstreams.{key}"
         try:
             if key.isdecimal():
-                texts.append(f"{value}:{key}")
-                named = _services_at_port(value, int(key))
+                services[key] = _services_at_port(value, int(key))
             else:
-                texts.append(key)
-                named = _services_in_variable(value, before, after)
+                services[key] = _services_in_variable(value, before, after)
         except Invalid as error:
-            raise Invalid(error.message, field=field) from None
-        services |= dict.fromkeys(named, field)
-    return texts, services
+            raise Invalid(error.message, field=f"upstreams.{key}") from None
+    return services
 
 
 def _services_at_port(value: str, port: int) -> list[str]:
@@ -206,7 +198,8 @@ def _services_in_variable(value: str, before: str, after: str) -> list[str]:
     if value.isdecimal():
         if not _is_host(before):
             raise Invalid(
-                "A port alone leads nowhere. Put it right after the variable with the host."
+                "The value has no host under .waypost. Write one, also as a default after :-, or "
+                "put a port right after the variable with its host."
             )
         return []
     if _is_host(value) and "://" not in value:
@@ -218,7 +211,7 @@ def _services_in_variable(value: str, before: str, after: str) -> list[str]:
     if not (services := services_in(value)):
         raise Invalid(
             'The value has no URL or HOST:PORT under .waypost. Write "http://orders.waypost" or '
-            '"orders.waypost:3550". For other formats, see docs/how-to/up.md.'
+            '"orders.waypost:3550", also as a default after :-. See docs/how-to/up.md.'
         )
     return services
 

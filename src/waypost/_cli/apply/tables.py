@@ -56,6 +56,20 @@ DURATIONS: Final = (*_PLAN_DURATIONS, *_CALL_DURATIONS, *_RUN_DURATIONS, "lifeti
 """The keys whose values are durations."""
 REPLICAS_MAX: Final = 50
 """The number of replicas above which a value is probably a mistake, because each needs 30 MB."""
+_TYPED_OPTIONS: Final[dict[str, tuple[type, str]]] = {
+    "boolean": (bool, "a boolean"),
+    "float": (float, "a number"),
+    "integer": (int, "an integer"),
+}
+"""The type in a file for each type of click, apart from strings."""
+TYPED_KEYS: Final = {"replicas": "an integer"} | {
+    key: typed[1]
+    for key, option in OPTIONS.items()
+    if (typed := _TYPED_OPTIONS.get(option.type.name.split()[0]))
+}
+"""The keys of a program that accept a string only if it has a variable, with their types."""
+NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
+_HAS_VARIABLE: Final = r"\$"
 _RULE_KEYS: Final = {
     "issuer": "issuer",
     "audience": "audience",
@@ -231,7 +245,8 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
         dict[str, str | int], _about("Further variables, whose values may use other variables.")
     ] = {}
     replicas: Annotated[
-        int, Meta(ge=1, le=REPLICAS_MAX), _about("The number of copies that 'waypost up' starts.")
+        Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | str,
+        _about("The number of copies that 'waypost up' starts.", pattern=_HAS_VARIABLE),
     ] = 1
     upstreams: Annotated[
         dict[str, str | int],
@@ -257,18 +272,21 @@ def _with_options(name: str, doc: str, keys: Iterable[str]) -> type[_ProgramTabl
     """Return a table that also has a key for some options of ``waypost run``."""
 
     def type_of(option: click.Option) -> Any:
-        kinds: dict[str, Any] = {"integer": int, "float": float, "pair": dict[str, str | int]}
-        if option.is_flag:
-            return bool
-        return kinds.get(option.type.name.split()[0]) or (str | _Names if option.multiple else str)
+        if typed := _TYPED_OPTIONS.get(option.type.name.split()[0]):
+            return typed[0] | str
+        if option.type.name == "pair":
+            return dict[str, str | int]
+        return str | _Names if option.multiple else str
 
-    def about(option: click.Option) -> Meta:
+    def about(key: str) -> Meta:
+        option = OPTIONS[key]
         text = f"As {option.opts[0]}. {str(option.help).replace(' Can be repeated.', '')}"
-        return _duration(text) if option.type.name == "duration" else _about(text)
+        if key in _RUN_DURATIONS:
+            return _about(text, pattern=f"{DURATION_PATTERN}|{_HAS_VARIABLE}")
+        return _about(text, pattern=_HAS_VARIABLE) if key in TYPED_KEYS else _about(text)
 
     fields = [
-        (key, Annotated[type_of(OPTIONS[key]) | UnsetType, about(OPTIONS[key])], UNSET)
-        for key in keys
+        (key, Annotated[type_of(OPTIONS[key]) | UnsetType, about(key)], UNSET) for key in keys
     ]
     table = msgspec.defstruct(
         name, fields, bases=(_ProgramTable,), namespace={"__doc__": doc}, frozen=True, kw_only=True

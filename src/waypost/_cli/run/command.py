@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 from click.core import ParameterSource
+from msgspec.structs import replace
 
 from waypost._cli.options import GroupedCommand, is_given
 from waypost._cli.proxy import access_log_variables, announcement, serving
@@ -51,7 +52,7 @@ from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from waypost._cli.apply.programs import FileProgram
+    from waypost._cli.apply.local_programs import LocalProgram
     from waypost._cli.run.child import Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]
@@ -95,15 +96,20 @@ class _RunCommand(GroupedCommand):
             ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
         return rest
 
-    def _read_file(self, ctx: click.Context, args: list[str]) -> "FileProgram | None":
+    def _read_file(self, ctx: click.Context, args: list[str]) -> "LocalProgram | None":
         """Return the program of ``--file``, and make its options the defaults."""
         given = self.make_parser(ctx).parse_args(args)[0]
         if not isinstance(file := given.get("file"), str) or "help" in given:
             return None
         from waypost._cli.apply.files import read_program
+        from waypost._cli.apply.local_programs import fixed_port, on_this_machine
 
-        name = given.get("name")
-        program = read_program(Path(file), name if isinstance(name, str) else "")
+        texts = {key: value for key, value in given.items() if isinstance(value, str)}
+        written, port = read_program(Path(file), texts.get("name", "")), dict[str, str]()
+        if written.kind == "service":
+            port["PORT"] = texts.get("port") or fixed_port(written) or _offered_port()
+        overridden = [key for key, value in given.items() if isinstance(value, str | list)]
+        program = on_this_machine(written, port, overridden)
         ctx.default_map = program.options
         return program
 
@@ -128,7 +134,7 @@ class _RunCommand(GroupedCommand):
 def run(
     name: str | None,
     command: tuple[str, ...],
-    program: "FileProgram | None",
+    program: "LocalProgram | None",
     stop_signal: str | None,
     load_from: str,
     no_patch: tuple[str, ...],
@@ -157,8 +163,7 @@ def run(
     os.environ |= access_log_variables(options)  # This covers the proxy and the program.
     env = _environment(options, no_patch)
     if program is not None:
-        program = program._replace(command=command or program.command)
-        program.require_directory()
+        program = replace(program, command=command or program.command)
         upstream = *program.options["upstream"], *upstream
         env |= _variables_of(program, options)
         name = name if program.kind == "service" else None
@@ -180,12 +185,12 @@ def run(
         command = program.expanded_command(os.environ | env)
     if upstreams:
         env |= loopback_exemptions(os.environ | env)
-    launch = _Launch(command, env, program and program.directory)
+    launch = _Launch(command, env, program.directory if program else None)
     if settings is None:
         follow = _start_caller(launch, sockets)
     else:
         number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
-        expects = program is not None and program.expects_enforcement
+        expects = program is not None and program.mtls == "enforced"
         inbound = _Inbound(mtls_port, open_paths, expects) if mtls else None
         follow = _start_provider(launch, sockets, settings, number, load_from, inbound)
     caller = name or (os.environ | env).get("WAYPOST_SERVICE") or Path(command[0]).stem
@@ -205,20 +210,26 @@ def run(
     return result.exit_code
 
 
-def _variables_of(program: "FileProgram", options: dict[str, Any]) -> dict[str, str]:
+def _offered_port() -> str:
+    from waypost._net.free_ports import free_ports
+
+    return os.environ.get("PORT") or str(free_ports(1)[0])
+
+
+def _variables_of(program: "LocalProgram", options: dict[str, Any]) -> dict[str, str]:
     """Return the variables for a program of a file, and add its port to ``options``."""
     env = {"PWD": str(program.directory)}
     if program.kind != "service":
         env["WAYPOST_SERVICE"] = program.name
     else:
-        from waypost._net.free_ports import free_ports
-
-        port = str(options["port"] or os.environ.get("PORT") or free_ports(1)[0])
-        os.environ["PORT"] = port  # The search for the program's port reads it too.
+        port = os.environ["PORT"] = program.given["PORT"]  # The search for the port reads it too.
         if program.uses_port and port.isdecimal():
             options["port"] = int(port)
             click.get_current_context().set_parameter_source("port", ParameterSource.DEFAULT_MAP)
-    return env | program.expanded_upstreams(os.environ | env)
+    for key, address in program.outside.items():
+        with suppress(OSError):
+            click.echo(f"{key} leads to {address.host}, outside Waypost.", err=True)
+    return env | program.upstreams
 
 
 async def _follow_beside(proxy_ended: "Future[None]", follow: Awaitable[_T]) -> _T:

@@ -5,10 +5,11 @@ import logging
 import os
 import shlex
 import signal
+import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import cycle
 from pathlib import Path
 from typing import Final
@@ -16,11 +17,13 @@ from typing import Final
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.apply.files import Configuration, read_configuration
+from waypost._cli.apply.files import read_configuration
+from waypost._cli.apply.local_programs import LocalProgram
 from waypost._cli.options import json_option
 from waypost._cli.terminal import echo, visible, warn
 from waypost._cli.ui import PageServer, RegistryHttp
-from waypost._cli.up import plan
+from waypost._cli.up import order, plan
+from waypost._cli.up.foreground import Foreground
 from waypost._cli.up.registry import DEVELOPER, LocalRegistry
 from waypost._cli.up.replicas import Replica, say
 from waypost._cli.up.workspace import Workspace
@@ -37,13 +40,8 @@ DEFAULT_FILE: Final = "services.toml"
 FAILED: Final = 1
 _BUSY_POLL_S, _IDLE_POLL_S = 0.02, 0.2
 """How often to look at the replicas while they start or stop, and in between."""
-_JOB_START_S: Final = 1.0
-"""How long a job must run to count as started. It has no port that could show that."""
-_JOB_FAILS_S: Final = 10.0
-"""How long the failure of a job counts as a failed start, even after the application is ready.
-
-A program can take seconds to load, and waiting that long would delay every start.
-"""
+_WORKER_START_S: Final = 1.0
+"""How long a worker must run to count as started. It has no port that could show that."""
 _REMINDER_S: Final = 5.0
 """The time between two lines about the programs that the command is waiting for."""
 _STOP_S_MAX: Final = 60.0
@@ -62,105 +60,181 @@ _IGNORED_VARIABLES: Final = (
 """The variables of the user's shell that must not apply to this application."""
 
 
-@click.command()
-@click.argument("file", default=DEFAULT_FILE, type=click.Path(dir_okay=False, path_type=Path))
-@json_option
-def up(file: Path) -> int:
-    """Start a secured registry and every program in FILE, until you press Ctrl-C.
+class _UpCommand(click.Command):
+    """Splits the arguments at ``--``. Click alone would take the command for further names."""
 
-    FILE is services.toml by default. A program starts after the services that it calls. The command
-    is for development and CI on one machine, so it builds nothing and restarts nothing. See
-    docs/how-to/up.md.
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        ctx.params["command"] = command = tuple(args[end + 1 :])
+        if "--" in args and not any(command[:1]) and not ctx.resilient_parsing:
+            ctx.fail("Put a command after --, as in 'waypost up -- pytest'.")
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "[-- CMD...]"]
+
+
+@click.command(cls=_UpCommand)
+@click.argument("names", nargs=-1, metavar="[FILE] [NAME]...")
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="NAME",
+    help="Leave a program out, and print the command that runs it in a second terminal. Its "
+    "callers wait for it. Can be repeated.",
+)
+@click.option(
+    "--allow-outside",
+    is_flag=True,
+    help="Let a variable replace an upstream's default under .waypost with another address.",
+)
+@json_option
+def up(
+    names: tuple[str, ...], without: tuple[str, ...], allow_outside: bool, command: tuple[str, ...]
+) -> int:
+    """Start a secured registry and the programs in FILE, until you press Ctrl-C.
+
+    FILE ends with .toml, and is services.toml by default. With NAME, only that program and its
+    dependencies start. A program starts after the services that it calls, and after the jobs in
+    its 'after'. CMD runs when the application is ready, and then everything stops.
+
+    The command is for development and CI on one machine, so it builds nothing and restarts
+    nothing. See docs/how-to/up.md.
 
     \b
     Exit codes: 0 stopped, 1 a program has failed or was never ready, 64 invalid file.
+    Once CMD has started, the exit code is that of CMD.
     """
-    if not file.exists():
+    file = Path(DEFAULT_FILE)
+    if names and names[0].endswith(".toml"):
+        file, names = Path(names[0]), names[1:]
+    if not file.is_file():
         raise Invalid(f"{file} does not exist. Name a file, or write one as in docs/how-to/up.md.")
     for name in _IGNORED_VARIABLES:
         os.environ.pop(name, None)
     configuration = read_configuration(file, "", "up")
-    plan.check(file, configuration)
+    selection = order.select(file, configuration, names, without)
+    programs = plan.check(configuration, selection, allows_outside=allow_outside)
+    foreground = Foreground(command, programs.values()) if command else None
     # The node would report every service as down until it has started.
     logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
     with Workspace() as workspace, LocalRegistry(workspace.folder) as registry:
-        application = _Application(file.absolute(), configuration, workspace, registry)
-        asyncio.run(registry.configure(configuration))
-        return application.run()
+        application = _Application(file.absolute(), selection, programs, workspace, registry)
+        asyncio.run(registry.configure(configuration, selection.started | selection.left_out))
+        return application.run(foreground)
 
 
 class _Application:
     def __init__(
         self,
         file: Path,
-        configuration: Configuration,
+        selection: order.Selection,
+        programs: Mapping[str, LocalProgram],
         workspace: Workspace,
         registry: LocalRegistry,
     ) -> None:
-        self._file, self._registry, programs = file, registry, configuration.programs
-        self._prerequisites = plan.prerequisites(programs)
+        self._file, self._workspace, self._registry = file, workspace, registry
+        self._prerequisites, self._left_out = selection.prerequisites, selection.left_out
+        self._announced = set[str]()
         self._replicas = [
             Replica(service, program, number + 1, workspace)
             for service, program in programs.items()
             for number in range(program.replicas)
         ]
-        width = max(len("waypost"), *(len(each.name) for each in self._replicas))
+        width = max(len(name) for name in ("waypost", *(each.name for each in self._replicas)))
         colors = dict(zip(programs, cycle(_COLORS)))
         for each in self._replicas:
             each.prefix = click.style(each.name.ljust(width), colors[each.service])
         self._prefix = click.style("waypost".ljust(width), bold=True)
         self._ports = dict(zip(self._replicas, free_ports(len(self._replicas)), strict=True))
         self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
-        self._signals, self._reminded_s = 0, time.monotonic()
+        self._signals, self._reminded_s = list[int](), time.monotonic()
         for number in (*signals.STOP, *signals.HANGUP):
             if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # For nohup.
-                signal.signal(number, self._count_signal)
+                signal.signal(number, lambda number, _: self._signals.append(number))
 
-    def run(self) -> int:
-        """Run the application until a signal or a failed start, and return the exit code."""
+    def run(self, foreground: Foreground | None) -> int:
+        """Run the application until a signal, a failed start or the end of a command.
+
+        Returns:
+            The exit code.
+        """
+        code = FAILED
         try:
-            failed, is_good = self._start(), False
+            failed = self._start(awaits_all_jobs=foreground is not None)
             if failed is None and not self._signals:
-                failed = self._serve()
-                is_good = not any(each.has_crashed for each in self._replicas)
+                code = self._serve() if foreground is None else self._run_command(foreground)
         finally:
             self._stop()
-        if failed is None:
-            return exits.OK if is_good else FAILED
-        warn(f"{failed.name} {failed.ending} at the start. Its last output was:")
-        for line in failed.last_lines:
-            say(failed.prefix, line)
-        return FAILED
+        if failed is not None:
+            warn(f"The application cannot start, because {failed.name} {failed.ending}.")
+            for line in failed.last_lines:
+                say(failed.prefix, line)
+        return code
 
-    def _count_signal(self, _number: int, _frame: object) -> None:
-        self._signals += 1
-
-    def _start(self) -> Replica | None:
-        """Start all replicas, and return one that has failed, if any."""
-        while not self._signals and (waiting := [e for e in self._replicas if not e.is_ready]):
-            unready = {each.service for each in waiting}
+    def _start(self, *, awaits_all_jobs: bool) -> Replica | None:
+        """Start all replicas, and return one whose end keeps the application from starting."""
+        awaited = {each for names in self._prerequisites.values() for each in names}
+        while not self._signals:
+            missing = {name for name in self._left_out if not self._registry.is_ready(name)}
+            unready = {each.service for each in self._replicas if not each.is_ready}
+            self._announce_left_out(unready)
+            if not unready:
+                break
             for each in self._replicas:
-                if each.pid is None and not self._prerequisites[each.service] & unready:
-                    self._start_replica(each)
-                elif each.poll() and (each.status or each.program.kind == "service"):
-                    return each
-                elif each.pid is not None and not each.is_ready:
+                is_awaited = awaits_all_jobs or each.service in awaited
+                if each.pid is None:
+                    if not self._prerequisites[each.service] & (unready | missing):
+                        self._start_replica(each)
+                        each.is_ready = each.program.kind == "job" and not is_awaited
+                elif each.poll():
+                    self._report_end(each)
+                    if each.program.kind != "job" or (each.status and is_awaited):
+                        return each
+                    each.is_ready = True
+                elif not each.is_ready:
                     self._look_at(each)
-            self._remind("Waiting for {}.", (each for each in waiting if each.is_running))
+            wanted = {each for name in unready for each in self._prerequisites[name]} & missing
+            slow = (each for each in self._replicas if each.is_running and not each.is_ready)
+            self._remind("Waiting for {}.", slow, wanted & self._announced)
             time.sleep(_BUSY_POLL_S)
         return None
 
     def _start_replica(self, replica: Replica) -> None:
         env = self._env | {"WAYPOST": self._registry.login_of(replica.program.identity("")[0])}
         if replica.program.kind == "service":
-            env["PORT"] = str(self._ports[replica])
+            env["PORT"] = str(self._port_of(replica))
         say(self._prefix, f"Starting {replica.name}.")
         replica.start(self._file, env)
 
+    def _port_of(self, replica: Replica) -> int:
+        return int(replica.program.options.get("port") or self._ports[replica])
+
+    def _announce_left_out(self, unready: set[str]) -> None:
+        """Print the command of each program that is left out, once that command can work."""
+        for name in self._left_out.keys() - self._announced:
+            if not self._prerequisites[name] & unready:
+                self._announced.add(name)
+                text = f"{name} is left out. Run it in a second terminal:"
+                say(self._prefix, f"{text}\n\n    {self._command_of(name)}\n")
+
+    def _command_of(self, name: str) -> str:
+        program = self._left_out[name]
+        login = self._registry.login_of(program.identity("")[0])
+        words = "waypost", "run", "--file", str(self._file), program.name
+        if sys.platform == "win32":
+            return f"$env:WAYPOST = '{login}'; {subprocess.list2cmdline(words)}"
+        return f"WAYPOST={shlex.quote(login)} {shlex.join(words)}"
+
+    def _report_end(self, replica: Replica) -> None:
+        replica.wait_for_output(_IDLE_POLL_S)
+        say(self._prefix, f"{replica.name} {replica.ending}.")
+
     def _look_at(self, replica: Replica) -> None:
-        if replica.program.kind != "service":
-            replica.is_ready = not replica.is_running or replica.age_s > _JOB_START_S
-        else:
+        if replica.program.kind == "worker":
+            replica.is_ready = replica.age_s > _WORKER_START_S
+        elif replica.program.kind == "service":
             found = self._registry.find_instance(replica.service, replica.instance_id)
             if isinstance(found, str):
                 replica.obstacle = visible(found.rstrip(". "))
@@ -172,32 +246,45 @@ class _Application:
         """Return the address at which a browser reaches the program, or "" if none is known."""
         if not has_mutual_tls(instance):
             return "" if instance.port == NO_PORT else join_host_port(instance.host, instance.port)
-        port = replica.program.options.get("port") or self._ports[replica]
+        port = self._port_of(replica)
         return f"127.0.0.1:{port}" if plan.is_in_use(port) else ""
 
-    def _serve(self) -> Replica | None:
-        """Print the addresses, and wait for a signal. Return a job whose start fails, if any."""
+    def _serve(self) -> int:
+        """Print the addresses, and return the exit code once the application is to stop."""
         login = self._registry.login_of(DEVELOPER)
         with PageServer(0, RegistryHttp(login)) as console:
             threading.Thread(target=console.serve_forever, args=[_IDLE_POLL_S], daemon=True).start()
             self._print_summary(console.link, login)
-            failed = self._report_endings()
+            while not self._signals and (
+                self._left_out or any(each.is_running for each in self._replicas)
+            ):
+                self._watch()
             console.shutdown()
-        return failed
+        return FAILED if any(each.has_crashed for each in self._replicas) else exits.OK
 
-    def _report_endings(self) -> Replica | None:
-        while not self._signals and any(each.is_running for each in self._replicas):
-            time.sleep(_IDLE_POLL_S)
-            for each in filter(Replica.poll, self._replicas):
-                if (
-                    each.program.kind != "service"
-                    and each.has_crashed
-                    and each.age_s < _JOB_FAILS_S
-                ):
-                    return each
-                each.wait_for_output(_IDLE_POLL_S)
-                say(self._prefix, f"{each.name} {each.ending}. It is not restarted.")
-        return None
+    def _run_command(self, foreground: Foreground) -> int:
+        if names := ", ".join(foreground.ambiguous):
+            say(self._prefix, f"The command does not get {names}, whose values differ by program.")
+        say(self._prefix, f"The application is ready. Running {shlex.join(foreground.command)}")
+        foreground.start(self._registry.login_of(DEVELOPER), self._workspace)
+        has_passed_on = False
+        while (code := foreground.poll()) is None:
+            self._watch()
+            if self._signals[1:]:
+                foreground.kill()
+            elif self._signals and not has_passed_on:
+                has_passed_on = True
+                foreground.pass_on(self._signals[0])
+        say(self._prefix, f"The command exited with code {code}.")
+        for each in self._replicas:
+            if each.has_crashed:
+                say(self._prefix, f"While it ran, {each.name} {each.ending}.")
+        return code
+
+    def _watch(self) -> None:
+        time.sleep(_IDLE_POLL_S)
+        for each in filter(Replica.poll, self._replicas):
+            self._report_end(each)
 
     def _print_summary(self, console: str, login: str) -> None:
         api = f"http://{self._registry.server.http_address}"
@@ -210,7 +297,7 @@ class _Application:
             output.print_json({"event": "ready", **ready})
             return
         echo("")
-        rows = ([e.name, e.address or "-", str(e.pid)] for e in self._replicas)
+        rows = ([e.name, e.address or "-", str(e.pid)] for e in self._replicas if e.is_running)
         output.print_table(["PROGRAM", "ADDRESS", "PID"], rows)
         export = (
             f"$env:WAYPOST = '{login}'"
@@ -229,14 +316,14 @@ class _Application:
 
     def _stop(self) -> None:
         """Stop each program once its callers have exited. A further signal kills the rest."""
-        signals_before, ends_s = min(self._signals, 1), time.monotonic() + _STOP_S_MAX
+        signals_before, ends_s = min(len(self._signals), 1), time.monotonic() + _STOP_S_MAX
         self._reminded_s = time.monotonic()
         if any(each.is_running for each in self._replicas):
             say(self._prefix, "Stopping the programs, callers first.")
         while running := [e for e in self._replicas if not e.poll() and e.is_running]:
             called = {name for each in running for name in self._prerequisites[each.service]}
             for each in running:
-                if self._signals > signals_before or time.monotonic() > ends_s:
+                if len(self._signals) > signals_before or time.monotonic() > ends_s:
                     each.kill()
                 elif each.service not in called:
                     each.stop()
@@ -246,9 +333,10 @@ class _Application:
         for each in self._replicas:
             each.wait_for_output(END_S_MAX + 1)
 
-    def _remind(self, text: str, replicas: Iterable[Replica]) -> None:
+    def _remind(self, text: str, replicas: Iterable[Replica], left_out: Iterable[str] = ()) -> None:
         if time.monotonic() - self._reminded_s > _REMINDER_S:
             self._reminded_s = time.monotonic()
-            names = (f"{e.name} ({e.obstacle})" if e.obstacle else e.name for e in replicas)
-            if listed := ", ".join(names):
-                say(self._prefix, text.format(listed))
+            names = [f"{e.name} ({e.obstacle})" if e.obstacle else e.name for e in replicas]
+            names += (f"{each} (run it in a second terminal)" for each in sorted(left_out))
+            if names:
+                say(self._prefix, text.format(", ".join(names)))

@@ -1,77 +1,96 @@
-"""Finds the mistakes in an application's file before anything starts, and orders its programs."""
+"""Finds the mistakes in an application's file before anything starts."""
 
 import os
 import re
 import shutil
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import click
 
 from waypost._cli.apply.files import Configuration
+from waypost._cli.apply.local_programs import (
+    LocalProgram,
+    fixed_port,
+    on_this_machine,
+    outside_addresses,
+)
 from waypost._cli.apply.programs import FileProgram
 from waypost._cli.option_rules import enforce_rules
 from waypost._cli.run.command import run
 from waypost._cli.run.register import settings_of
-from waypost._cli.terminal import sentence
+from waypost._cli.terminal import sentence, warn
+from waypost._cli.up.order import Selection, called_by
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import VARIABLES
-from waypost._protocol.access.identities import covers_service
 from waypost._protocol.native.declarations import key_text
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 
 _PROBE_S: Final = 0.2
 """The timeout for a connection on loopback. Windows would take 2 s to refuse one."""
-_SET_AT_START: Final = "PORT", "PWD", "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARIABLES
+_ANY_PORT: Final = "1"
+"""Stands for ``$PORT`` until a replica has its own."""
+_SET_AT_START: Final = "PORT", "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARIABLES
 """The variables that a program may get from Waypost, whose values are not known in advance."""
 
 
-def check(file: Path, configuration: Configuration) -> None:
-    """Raise ``Invalid`` unless all programs can run together on this machine."""
-    if not configuration.programs:
-        raise Invalid(f"{file} has no program. Add a table [services.NAME.run] with a command.")
-    declared = [name for kind, name in configuration.entries if kind == "services"]
-    owners = dict[int, str]()
-    for program in configuration.programs.values():
-        for service, key in program.dependencies.items():
-            if "*" not in service and qualified(service, "") not in declared:
-                table = key_text(("services", service))
-                fix = f" If you start it yourself, add the empty table [{table}]."
-                problem = f"The file has no service {service!r}."
-                raise program.invalid(key, problem + (did_you_mean(service, declared) or fix))
-        _check_options(file, program)
+def check(
+    configuration: Configuration, selection: Selection, *, allows_outside: bool
+) -> dict[str, LocalProgram]:
+    """Return the programs to start, or raise ``Invalid`` unless they can run together here."""
+    for written in (selection.started | selection.left_out).values():
+        _check_dependencies(written, configuration)
+        if not allows_outside:
+            _refuse_outside(written)
+    programs, owners = dict[str, LocalProgram](), dict[int, str]()
+    for name, written in selection.started.items():
+        port = {"PORT": fixed_port(written) or _ANY_PORT} if written.kind == "service" else {}
+        programs[name] = program = on_this_machine(written, port)
+        _check_options(program)
         _check_command(program)
         if program.replicas > 1 and "id" in program.options:
             raise program.invalid("id", "Each replica needs its own id. Remove the key.")
-        for key, port in _fixed_ports(program):
-            _check_port(program, key, port, owners)
+        for key, number in _fixed_ports(program):
+            _check_port(program, key, number, owners)
+    return programs
 
 
-def prerequisites(programs: Mapping[str, FileProgram]) -> dict[str, set[str]]:
-    """Return the programs that must be ready before each one. A cycle starts together."""
-    services = [name for name, program in programs.items() if program.kind == "service"]
+def _check_dependencies(program: FileProgram, configuration: Configuration) -> None:
+    declared = [name for kind, name in configuration.entries if kind == "services"]
+    for service, key in called_by(program).items():
+        full = qualified(service, "")
+        other = configuration.programs.get(full) or configuration.excluded.get(full)
+        if other is not None and other.kind != "service":
+            fix = "Move it to after." if other.kind == "job" else "Remove the name."
+            raise program.invalid(key, f"{service} is a {other.kind}, and has no port. {fix}")
+        if full in configuration.excluded:
+            warn(f"{program.name} calls {service}, which runs only in production.")
+        elif "*" not in service and full not in declared:
+            table = key_text(("services", service))
+            fix = f" If you start it yourself, add the empty table [{table}]."
+            problem = f"The file has no service {service!r}."
+            raise program.invalid(key, problem + (did_you_mean(service, declared) or fix))
 
-    def reachable(name: str) -> set[str]:
-        found = [name]
-        for each in found:
-            called = {e for e in services if covers_service(programs[each].dependencies, e)}
-            found += called.difference(found)
-        return set(found)
 
-    reached = {name: reachable(name) for name in programs}
-    return {name: {e for e in others if name not in reached[e]} for name, others in reached.items()}
+def _refuse_outside(program: FileProgram) -> None:
+    for key, (variable, origin, host) in outside_addresses(program).items():
+        raise program.invalid(
+            f"upstreams.{key}",
+            f"${variable} from {origin} leads to {host}, outside Waypost. To use that address, add "
+            f"--allow-outside. To use the default, remove the variable, or set it to nothing.",
+        )
 
 
-def _check_options(file: Path, program: FileProgram) -> None:
+def _check_options(program: LocalProgram) -> None:
     """Let ``waypost run`` parse the options, and spell its errors as the file does."""
     enforce_rules(run, "run")
     if program.options["upstream"] or program.options.get("mtls"):
         require_proxy()
     try:
-        with run.make_context("run", ["--file", str(file), program.name]) as context:
+        with run.make_context("run", ["--file", str(program.file), program.name]) as context:
             if program.kind == "service":
                 unrelated = "name", "command", "program", "upstream"
                 settings_of(
@@ -92,13 +111,11 @@ def _as_keys(text: str) -> str:
     return re.sub(r"--([a-z][a-z-]*)", lambda option: option[1].replace("-", "_"), text)
 
 
-def _check_command(program: FileProgram) -> None:
-    program.require_directory()
-    known = {**dict.fromkeys(_SET_AT_START, ""), **os.environ}
-    known |= program.expanded_upstreams(known)
-    program.expanded_command(known | program.expanded_env(known))
-    name = program.command[0]
-    if "$" in name or "PATH" in program.env:
+def _check_command(program: LocalProgram) -> None:
+    known = {**dict.fromkeys(_SET_AT_START, ""), **os.environ, "PWD": str(program.directory)}
+    known |= program.upstreams
+    name = program.expanded_command(known | program.expanded_env(known))[0]
+    if "PATH" in program.table.env:
         return
     is_path = Path(name).name != name
     if not shutil.which(str(program.directory / name) if is_path else name):
@@ -106,17 +123,17 @@ def _check_command(program: FileProgram) -> None:
         raise program.invalid("command", f"Cannot find the program {name!r}. {fix}")
 
 
-def _fixed_ports(program: FileProgram) -> Iterator[tuple[str, int]]:
+def _fixed_ports(program: LocalProgram) -> Iterator[tuple[str, int]]:
     for key in "port", "ready_port":
         if port := program.options.get(key):
-            yield key, port
+            yield key, int(port)
     for text in program.options["upstream"]:
         if ":" in text:
             port = text.rpartition(":")[2]
             yield f"upstreams.{port}", int(port)
 
 
-def _check_port(program: FileProgram, key: str, port: int, owners: dict[int, str]) -> None:
+def _check_port(program: LocalProgram, key: str, port: int, owners: dict[int, str]) -> None:
     fix = {
         "port": "Remove the key, and let the program listen on $PORT.",
         "ready_port": "Pass it to 'waypost run' instead.",

@@ -2,8 +2,11 @@
 
 import asyncio
 import secrets
+from collections.abc import Container
 from pathlib import Path
 from typing import Final, Self
+
+from msgspec.structs import replace
 
 from waypost._cli.apply.command import with_file
 from waypost._cli.apply.files import Configuration
@@ -15,6 +18,7 @@ from waypost._protocol.access.identities import EVERYTHING, Grants, sha256_of, t
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -24,6 +28,7 @@ from waypost.model import Instance
 
 DEVELOPER: Final = "waypost-up"
 """The identity for a second terminal. It may also call, so that it can run any program."""
+_USABLE: Final = "passing", "warning"
 
 
 class LocalRegistry:
@@ -46,10 +51,17 @@ class LocalRegistry:
         """Return the value of ``$WAYPOST`` for an identity."""
         return f"@{self._token_file(identity)}"
 
-    async def configure(self, configuration: Configuration) -> None:
-        """Apply a file, and create the tokens of its programs and of the developer."""
+    async def configure(self, configuration: Configuration, expected: Container[str]) -> None:
+        """Apply a file, and create the tokens of its programs and of the developer.
+
+        A program that is not ``expected`` keeps its settings, but its absence is no problem.
+        """
         operator = self._connection_string(operator_token(self.server.node.operator_keys[0]))
         entries = {key: each.entry for key, each in configuration.entries.items()}
+        for key, entry in entries.items():
+            is_absent = key[1] in configuration.programs and key[1] not in expected
+            if is_absent and isinstance(entry, DeclaredService):
+                entries[key] = replace(entry, min_instances=0)
         # With the file's source, the admin would be pruned by the user's own 'waypost apply'.
         developer = Apply(
             DEVELOPER, identities={DEVELOPER: Grants(admin=True, calls=(EVERYTHING,))}
@@ -79,13 +91,22 @@ class LocalRegistry:
             catalog = self.server.node.catalog
             if (record := catalog.find(service, instance_id)) is None:
                 return "it is not registered yet."
-            if record.health in ("passing", "warning"):
+            if record.health in _USABLE:
                 return record.instance
             checks = catalog.checks.own((service, instance_id))
             outputs = (each.output for each in checks if each.status != "passing")
             return f"it is {record.health}. {' '.join(outputs).strip() or record.why}"
 
         return self._thread.submit(find()).result()
+
+    def is_ready(self, name: str) -> bool:
+        """Return True if a service has a usable instance."""
+
+        async def look() -> bool:
+            records = self.server.node.catalog.records(name)
+            return any(each.health in _USABLE for each in records)
+
+        return self._thread.submit(look()).result()
 
     def _connection_string(self, token: str) -> str:
         return connection_text(token, [self.server.native_address], self.server.node.fingerprint)

@@ -13,7 +13,7 @@ from typing import IO, Final
 
 import click
 
-from waypost._cli.apply.programs import FileProgram
+from waypost._cli.apply.local_programs import LocalProgram
 from waypost._cli.up.workspace import Workspace
 
 _LAST_LINES: Final = 15
@@ -38,7 +38,7 @@ class Replica:
     """
 
     def __init__(
-        self, service: str, program: FileProgram, number: int, workspace: Workspace
+        self, service: str, program: LocalProgram, number: int, workspace: Workspace
     ) -> None:
         self.service, self.program, self._workspace = service, program, workspace
         name = service.replace("/", ".")

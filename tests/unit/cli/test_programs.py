@@ -1,0 +1,212 @@
+"""Tests for the programs of a file: their commands, their variables and their order."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from waypost._cli.apply.files import read_configuration, read_program
+from waypost._cli.apply.local_programs import LocalProgram, on_this_machine
+from waypost._cli.up.foreground import Foreground
+from waypost._cli.up.order import Selection, select
+from waypost.errors import Invalid
+
+DATABASE = 'upstreams.DB = "${URL:-postgresql://app:$PASSWORD@db.waypost/shop}"'
+PAIR = 'upstreams = { HOST = "${SERVER:-db.waypost}", DB_PORT = "${NUMBER:-5432}" }'
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in "URL", "PASSWORD", "SERVER", "NUMBER", "UNSET", "A", "B":
+        monkeypatch.delenv(name, raising=False)
+
+
+def _local(table: str, **given: str) -> LocalProgram:
+    command = "" if "command" in tomllib.loads(table) else "command = 'a'"
+    (file := Path("a.toml")).write_text(f"[services.a.run]\n{command}\n{table}")
+    return on_this_machine(read_program(file, "a"), given)
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["a&&b", "a; b", "a|b", "a >log", "a 2>&1", "a<b", "a&", "a $(b)", "a `b`", "a 'b';c"],
+)
+def test_shell_syntax_is_refused(command: str) -> None:
+    with pytest.raises(Invalid, match="No shell runs the command"):
+        _local(f'command = "{command}"')
+
+
+@pytest.mark.parametrize(
+    ("command", "argument"),
+    [("';'", ";"), (r"\;", ";"), ('"a && $(b)"', "a && $(b)"), ("${A:-b; c}", "b; c")],
+)
+def test_quoted_syntax_is_an_argument(command: str, argument: str) -> None:
+    assert _local(f"command = '''a {command} '''").expanded_command({}) == ("a", argument)
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("$SET/${SET}s", "set/sets"),
+        ("$EMPTY", ""),
+        ("${SET:-a} ${EMPTY:-b} ${UNSET:-c}${UNSET:-}", "set b c"),
+        ("${UNSET:-$SET/${SET}s}", "set/sets"),
+        ("$EARLIER", "set!"),
+        ("$$UNSET $1 $(date) $", "$UNSET $1 $(date) $"),
+    ],
+)
+def test_variables_are_replaced(text: str, value: str) -> None:
+    program = _local(f"env = {{ EARLIER = '$SET!', A = '{text}' }}")
+
+    assert program.expanded_env({"SET": "set", "EMPTY": ""})["A"] == value
+
+
+@pytest.mark.parametrize("text", ["$UNSET", "${UNSET}", "${SET:?}", "${OTHER:-$UNSET}"])
+def test_variable_is_never_passed_on_unreplaced(text: str) -> None:
+    with pytest.raises(Invalid, match=r"run\.version: .*SET"):
+        _local(f"version = '{text}'", SET="set")
+
+
+def test_every_kind_of_value_takes_variables(tmp_path: Path) -> None:
+    table = """
+        directory = "$FOLDER"
+        replicas = "$N"
+        weight = "$N"
+        drain = "${N}s"
+        access_log = "${A:-true}"
+        tag = ["v$N", "${A:-}"]
+        meta = { build = "$N" }
+        zone = "${A:-}"
+        upstreams.9000 = "${A:-orders}"
+    """
+
+    program = _local(table, FOLDER=str(tmp_path.parent), N="2")
+
+    assert (program.directory, program.replicas) == (tmp_path.parent, 2)
+    assert program.options == {
+        "weight": "2",
+        "drain": "2s",
+        "access_log": "true",
+        "tags": ["v2"],
+        "meta": ["build=2"],
+        "upstream": ["orders:9000"],
+    }
+
+
+@pytest.mark.slow
+def test_environment_wins_over_the_env_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path(".env").write_text("A=file\nexport B='${A} and file' # A comment.\nUNSET=unnamed\n")
+    monkeypatch.setenv("A", "shell")
+
+    program = _local('version = "$A, $B"')
+
+    assert program.options["version"] == "shell, shell and file"
+    assert program.from_env_file == {"B": "shell and file"}
+
+
+@pytest.mark.slow
+def test_invalid_line_of_the_env_file_is_not_skipped() -> None:
+    Path(".env").write_text("A=1\n\nURL='hunter2\n")
+
+    with pytest.raises(Invalid, match=r"\.env: Line 3 is invalid") as caught:
+        _local(DATABASE)
+
+    assert "hunter2" not in caught.value.message
+
+
+@pytest.mark.parametrize("table", [DATABASE, PAIR, 'upstreams.A = "${URL:-db.waypost:$NUMBER}"'])
+def test_grants_follow_from_the_defaults(table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("URL", "postgresql://other.waypost")
+    Path("a.toml").write_text(f'[jobs.a]\ncommand = "$UNSET"\nversion = "$UNSET"\n{table}')
+
+    assert read_configuration(Path("a.toml"), "").programs["a"].identity("")[1].calls == ("db",)
+
+
+@pytest.mark.parametrize(
+    ("url", "host"),
+    [
+        ("postgresql://app:hunter2@pg.example.com:5432/a?sslmode=verify-full", "pg.example.com"),
+        ("postgresql://app:a@hunter2@[::1]/a", "[::1]"),
+        ("postgresql://hunter2:12/34@pg.example.com/a", "an unknown host"),
+        ("password=hunter2 host=pg.example.com", "pg.example.com"),
+        ("pg.waypost.example.com:5432", "pg.waypost.example.com"),
+    ],
+)
+def test_outside_address_bypasses_the_proxy(url: str, host: str) -> None:
+    program = _local(DATABASE, URL=url)
+
+    assert (program.upstreams, program.options["upstream"]) == ({"DB": url}, [])
+    assert program.outside["DB"].host == host
+
+
+def test_port_follows_its_host_out_of_the_proxy() -> None:
+    assert _local(PAIR).options["upstream"] == ["HOST", "DB_PORT"]
+
+    program = _local(PAIR, SERVER="pg.example.com")
+
+    assert program.upstreams == {"HOST": "pg.example.com", "DB_PORT": "5432"}
+    assert program.options["upstream"] == []
+
+
+def test_password_that_breaks_the_url_is_no_outside_address() -> None:
+    with pytest.raises(Invalid, match="%2F") as caught:
+        _local(DATABASE, PASSWORD="hunter2/a")
+
+    assert "hunter2" not in caught.value.message
+
+
+def test_command_does_not_get_a_variable_with_two_values() -> None:
+    programs = [_local(PAIR), _local(PAIR, SERVER="cache.waypost"), _local(DATABASE, PASSWORD="a")]
+
+    assert Foreground(["true"], [*programs, programs[2]]).ambiguous == ["DB_PORT", "HOST"]
+
+
+APPLICATION = """
+services.db.run = { command = "a", only = "up" }
+services.api.run = { command = "a", after = ["migrate", "backup"], calls = ["web"] }
+services.web.run = { command = "a", after = ["seed"], calls = ["api"] }
+workers.mail = { command = "a", upstreams.DB = "${URL:-pg://db.waypost}" }
+jobs.migrate = { command = "a", calls = ["*"] }
+jobs.seed = { command = "a", calls = ["api"] }
+jobs.backup = { command = "a", only = "production" }
+"""
+
+
+def _select(*names: str, without: tuple[str, ...] = ()) -> Selection:
+    (file := Path("a.toml")).write_text(APPLICATION)
+    return select(file, read_configuration(file, "", "up"), names, without)
+
+
+def test_program_for_up_has_no_entry_in_production() -> None:
+    assert "backup" not in _select().started
+
+    names = {name for _, name in read_configuration(Path("a.toml"), "").entries}
+
+    assert ("db" in names, "backup" in names) == (False, True)
+
+
+def test_cycles_keep_the_order_of_the_jobs() -> None:
+    before = _select().prerequisites
+
+    assert before["migrate"] == {"db"}
+    assert (before["api"], before["web"]) == ({"db", "migrate"}, {"db", "seed"})
+    assert "api" in before["seed"]
+
+
+def test_outside_address_ends_the_dependency(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _select("mail").started.keys() == {"mail", "db"}
+
+    monkeypatch.setenv("URL", "pg://pg.example.com")
+
+    assert _select("mail").started.keys() == {"mail"}
+
+
+def test_dependencies_of_a_left_out_program_still_start() -> None:
+    assert _select("mail", without=("mail",)).started.keys() == {"db"}
+
+
+@pytest.mark.parametrize(("name", "text"), [("mial", "Did you mean"), ("backup", "never starts")])
+def test_name_that_cannot_start_is_refused(name: str, text: str) -> None:
+    with pytest.raises(Invalid, match=text):
+        _select(name)
