@@ -50,6 +50,8 @@ def page() -> Iterator[str]:
         "Editors can check the files with the [JSON Schema](apply.schema.json)."
     )
     for kind, cls in TABLES.items():
+        if kind in CALLER_TABLES:  # These follow the services, with the keys of their programs.
+            continue
         yield from _section(f"{kind}.NAME", cls)
         if cls is ServiceTable:
             for key, inner in INNER_TABLES.items():

@@ -4,6 +4,7 @@ import click
 
 from waypost._cli.allow import list_identities
 from waypost._cli.overrides import list_overrides
+from waypost._cli.programs import list_jobs, list_workers
 from waypost._cli.rollout import list_rollouts
 from waypost._cli.services import checks, services
 from waypost._cli.split import list_splits
@@ -16,6 +17,8 @@ def list_group() -> None:
 
 
 list_group.add_command(services)
+list_group.add_command(list_workers)
+list_group.add_command(list_jobs)
 list_group.add_command(checks)
 list_group.add_command(list_overrides)
 list_group.add_command(list_splits)

@@ -19,7 +19,8 @@ from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING
 _LENGTHS: Final = {
     "crash": _limits.WHY_CHARS_MAX // 2,  # The catalog adds a prefix.
     "external": _limits.NOTES_CHARS_MAX,
-    **dict.fromkeys(("identities", "services"), _limits.ENTRIES_MAX),
+    "failure": _limits.TEXT_CHARS_MAX,
+    **dict.fromkeys(("identities", "services", "workers", "jobs"), _limits.ENTRIES_MAX),
     "jwt": JWT_CHARS_MAX,
     "key": _limits.KEY_BYTES_MAX + 64,  # A namespace and a slash precede the key.
     "notes": _limits.NOTES_CHARS_MAX,

@@ -212,6 +212,7 @@ def _build_diagnostics(
         missing,
         states,
         monitor.services,
+        monitor.programs,
         protection.state_if_used,
     )
 

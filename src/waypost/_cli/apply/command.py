@@ -28,7 +28,7 @@ from waypost._client.admin import request_configuration
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, validate_header
-from waypost._protocol.native.declarations import EntryKey, key_text
+from waypost._protocol.native.declarations import NAMED_KINDS, EntryKey, key_text
 from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
@@ -57,7 +57,7 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
 @click.command()
 @_file_options
 def apply(path: Path, server: str, **options: Any) -> int | None:
-    """Declare the services, identities and trust rules in a file or a directory.
+    """Declare the services, workers, jobs, identities and trust rules in a file or a directory.
 
     Each program in the files gets an identity that may register it and call its dependencies.
     The registry makes all changes or none, and a second run changes nothing. Running rollouts
@@ -85,7 +85,7 @@ def diff(path: Path, server: str, **options: Any) -> int | None:
 @server_option
 @json_option
 def export(namespace: str | None, server: str) -> int | None:
-    """Print the declared services, identities and trust rules.
+    """Print the declared services, workers, jobs, identities and trust rules.
 
     The output has no secrets, and only the entries that you may change or view. With a namespace,
     it has only that namespace's services, and the entries that were applied with it. Applying the
@@ -172,7 +172,7 @@ async def _export(server: str, namespace: str | None) -> int:
         key=lambda each: ([*TABLES].index(each.kind), "" if each.kind == "trust" else each.name),
     ):
         name, entry = change.name, entries[change.key]
-        if change.kind == "services":
+        if change.kind in NAMED_KINDS:
             name = _written_name(name, namespace)
         if is_json_chosen():
             document.setdefault(change.kind, {})[name] = values_of(table_of(entry))

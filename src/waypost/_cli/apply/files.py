@@ -31,7 +31,14 @@ from waypost._cli.apply.tables import (
 from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.configuration import validate_entry, validate_source
-from waypost._protocol.native.declarations import Entry, EntryKey, EntryKind, key_text, quoted
+from waypost._protocol.native.declarations import (
+    NAMED_KINDS,
+    Entry,
+    EntryKey,
+    EntryKind,
+    key_text,
+    quoted,
+)
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
@@ -92,14 +99,15 @@ def read_configuration(path: Path, namespace: str, stage: Stage = "production") 
         for program in _programs_of(file, document):
             _add_once(programs, qualified(program.name, namespace).lower(), program)
     _check_order(programs.values())
+    _check_names(entries, programs.values(), namespace)
     excluded = {
         name: each
         for name, each in programs.items()
         if each.table.only not in (msgspec.UNSET, stage)
     }
-    for name in excluded:
+    for name, program in excluded.items():
         del programs[name]
-        entries.pop(("services", name), None)
+        entries.pop((cast("EntryKind", f"{program.kind}s"), name), None)
     owners = dict[str, FileProgram]()
     for program in programs.values():
         _add_once(owners, _add_identity(entries, program, namespace), program)
@@ -136,7 +144,31 @@ def _programs_of(file: Path, document: dict[str, Any]) -> Iterator[FileProgram]:
             yield program(("services", name, "run"), service.run, service.mtls or "")
     for section, table in CALLER_TABLES.items():
         for name, values in _tables_in(file, section, document.get(section, {})).items():
-            yield program((section, name), _convert(file, (section, name), values, table))
+            if values != _declaration_in(cast("EntryKind", section), values):
+                yield program((section, name), _convert(file, (section, name), values, table))
+
+
+def _declaration_in(kind: EntryKind, values: Any) -> Any:
+    """Return a table without the keys of a worker's or a job's program."""
+    if kind not in CALLER_TABLES or not isinstance(values, dict):
+        return values
+    return {key: values[key] for key in TABLES[kind].__struct_fields__ if key in values}
+
+
+def _check_names(
+    entries: dict[EntryKey, Written], programs: Collection[FileProgram], namespace: str
+) -> None:
+    """Raise ``Invalid`` if the name of a worker or a job is also used for a service."""
+    named = dict[str, Written]()
+    for (kind, name), written in entries.items():
+        if kind in NAMED_KINDS:
+            _add_once(named, name, written)
+    for program in programs:
+        for name, key in program.dependencies.items():
+            for kind in "workers", "jobs":
+                if (kind, qualified(name, namespace).lower()) in entries:
+                    message = f"{name} is a {kind[:-1]}, which cannot be called. Name a service."
+                    raise program.invalid(key, message)
 
 
 def _check_order(programs: Collection[FileProgram]) -> None:
@@ -219,16 +251,13 @@ def _entries_of(
     file: Path, document: dict[str, Any], namespace: str
 ) -> Iterator[tuple[EntryKey, Written]]:
     for written_kind, tables in document.items():
-        if written_kind in CALLER_TABLES:
-            continue
         kind: EntryKind | None = next((each for each in TABLES if each == written_kind), None)
         if kind is None:
-            known = *TABLES, *CALLER_TABLES
-            hint = did_you_mean(written_kind, [*known, "source"]) or f" Use {', '.join(known)}."
+            hint = did_you_mean(written_kind, [*TABLES, "source"]) or f" Use {', '.join(TABLES)}."
             raise _invalid(file, (written_kind,), f"The table is unknown.{hint}")
         for name, values in _tables_in(file, kind, tables).items():
-            table = _convert(file, (kind, name), values, TABLES[kind])
-            full = qualified(name, namespace) if kind == "services" else name
+            table = _convert(file, (kind, name), _declaration_in(kind, values), TABLES[kind])
+            full = qualified(name, namespace) if kind in NAMED_KINDS else name
             try:
                 full, entry = validate_entry(full, entry_of(full, table))
             except Invalid as error:

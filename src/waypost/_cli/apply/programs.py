@@ -78,7 +78,7 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         if name in WITHOUT_TOKEN:
             raise Invalid(f"The identity {name!r} is that of clients without a token. Rename it.")
         grants = Grants(
-            register=(self.name,) if self.kind == "service" else (),
+            register=(self.name,),
             calls=tuple(self.dependencies),
             namespace=namespace,
         )

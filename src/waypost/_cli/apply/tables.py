@@ -30,11 +30,14 @@ from waypost._protocol.durations import DURATION_PATTERN, format_duration, parse
 from waypost._protocol.native.configuration import VARIABLE_PATTERN
 from waypost._protocol.native.declarations import (
     WEBHOOKS,
+    DeclaredJob,
     DeclaredService,
+    DeclaredWorker,
     Entry,
     EntryKind,
     MtlsMode,
 )
+from waypost._protocol.native.programs import REPLICAS_MAX as RECORDED_MAX
 from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
 from waypost.errors import Invalid
 from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
@@ -268,8 +271,27 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
     ] = UNSET
 
 
-def _with_options(name: str, doc: str, keys: Iterable[str]) -> type[_ProgramTable]:
-    """Return a table that also has a key for some options of ``waypost run``."""
+class DeclaredWorkerTable(_Table, frozen=True, kw_only=True):
+    """A worker without its program, as an export has it."""
+
+    min_instances: Annotated[
+        int,
+        _about(
+            "The number of running replicas below which the worker has a problem.",
+            minimum=0,
+            maximum=RECORDED_MAX,
+        ),
+    ] = DeclaredWorker().min_instances
+
+
+class DeclaredJobTable(_Table, frozen=True, kw_only=True):
+    """A job without its program, as an export has it."""
+
+
+def _with_options(
+    name: str, doc: str, keys: Iterable[str], declared: type[_Table] = _Table
+) -> type[_ProgramTable]:
+    """Return a table that also has some options of ``waypost run``, and a declaration's keys."""
 
     def type_of(option: click.Option) -> Any:
         if typed := _TYPED_OPTIONS.get(option.type.name.split()[0]):
@@ -288,6 +310,7 @@ def _with_options(name: str, doc: str, keys: Iterable[str]) -> type[_ProgramTabl
     fields = [
         (key, Annotated[type_of(OPTIONS[key]) | UnsetType, about(key)], UNSET) for key in keys
     ]
+    fields += [(each.name, each.type, each.default) for each in msgspec.structs.fields(declared)]
     table = msgspec.defstruct(
         name, fields, bases=(_ProgramTable,), namespace={"__doc__": doc}, frozen=True, kw_only=True
     )
@@ -306,6 +329,7 @@ else:
         "WorkerTable",
         "A program that runs all the time without a port, such as the consumer of a queue.",
         _CALLER_OPTIONS,
+        DeclaredWorkerTable,
     )
     JobTable = _with_options(
         "JobTable", "A program that runs to its end, such as a migration.", _CALLER_OPTIONS
@@ -406,9 +430,11 @@ class ConfigurationFile(_Table, frozen=True):
     trust: dict[str, TrustTable] = {}
 
 
-Table = ServiceTable | IdentityTable | TrustTable
+Table = ServiceTable | DeclaredWorkerTable | DeclaredJobTable | IdentityTable | TrustTable
 TABLES: Final[dict[EntryKind, type[Table]]] = {
     "services": ServiceTable,
+    "workers": DeclaredWorkerTable,
+    "jobs": DeclaredJobTable,
     "identities": IdentityTable,
     "trust": TrustTable,
 }
@@ -428,6 +454,10 @@ def entry_of(name: str, table: Table) -> Entry:
     match table:
         case ServiceTable():
             return _service_of(table)
+        case DeclaredWorkerTable():
+            return DeclaredWorker(**asdict(table))
+        case DeclaredJobTable():
+            return DeclaredJob()
         case IdentityTable():
             return Grants(**asdict(table))
         case TrustTable():
@@ -494,6 +524,10 @@ def table_of(entry: Entry) -> Table:
                 rollout=rollout,
                 calls=calls,
             )
+        case DeclaredWorker():
+            return DeclaredWorkerTable(**asdict(entry))
+        case DeclaredJob():
+            return DeclaredJobTable()
         case Grants():
             return IdentityTable(**asdict(entry))
         case TrustRule():

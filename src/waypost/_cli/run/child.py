@@ -197,8 +197,14 @@ async def follow_program(
     return _SupervisedProgram(reader, writer, goes_on)
 
 
-async def follow_unregistered(start: Start) -> Program | OSError:
+async def follow_unregistered(
+    start: Start, on_stop: Callable[[], None] = lambda: None
+) -> Program | OSError:
     """Forward all signals, and return the program after it has ended, or the error of its start."""
+
+    def stop(number: int) -> None:
+        on_stop()
+        program.end(number)
 
     async def has_daemon() -> bool:
         return bool(await asyncio.to_thread(lambda: listeners_of(descendants())))
@@ -207,7 +213,7 @@ async def follow_unregistered(start: Start) -> Program | OSError:
         program = await start(has_daemon)
     except OSError as error:
         return error
-    signals.on_signals(signals.STOP, program.end)
+    signals.on_signals(signals.STOP, stop)
     program.pass_signals_on(but=signals.STOP)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
     await program.ended

@@ -113,6 +113,16 @@ class _RunCommand(GroupedCommand):
         ctx.default_map = program.options
         return program
 
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except Exception:
+            if (program := ctx.params["program"]) is not None and program.kind != "service":
+                from waypost._cli.run.records import Recorder
+
+                Recorder(program.name, program.kind, ctx.params).record_error()
+            raise
+
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return [*super().collect_usage_pieces(ctx), "-- CMD..."]
 
@@ -187,7 +197,7 @@ def run(
         env |= loopback_exemptions(os.environ | env)
     launch = _Launch(command, env, program.directory if program else None)
     if settings is None:
-        follow = _start_caller(launch, sockets)
+        follow = _start_caller(launch, sockets, program, options)
     else:
         number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
         expects = program is not None and program.mtls == "enforced"
@@ -276,15 +286,22 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
     return upstreams
 
 
-def _start_caller(launch: _Launch, sockets: _Sockets) -> "_Follow":
-    """Start a program that is not registered."""
+def _start_caller(
+    launch: _Launch, sockets: _Sockets, program: "LocalProgram | None", options: Mapping[str, Any]
+) -> "_Follow":
+    """Start a program that is not registered. A file's worker or job is recorded instead."""
     start = _start(launch, sockets)
 
     from waypost._cli.client_log import log_events
     from waypost._cli.run.child import follow_unregistered
 
     log_events()
-    return follow_unregistered(start)
+    if program is None:
+        return follow_unregistered(start)
+
+    from waypost._cli.run.records import Recorder
+
+    return Recorder(program.name, program.kind, options).follow(start)
 
 
 def _start_provider(

@@ -17,7 +17,7 @@ from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_SERVE_"
 FILE: Final = Path("waypost.toml")
-_DECLARATIONS: Final = ("services", "identities", "trust")
+_DECLARATIONS: Final = ("services", "workers", "jobs", "identities", "trust")
 
 
 def configurable(command: click.Command) -> click.Command:

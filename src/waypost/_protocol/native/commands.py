@@ -12,7 +12,7 @@ time in milliseconds.
 """
 
 from collections.abc import Sequence
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, get_args
 
 import msgspec
 
@@ -22,7 +22,9 @@ from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.generated_ids import is_generated
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.native.declarations import (
+    DeclaredJob,
     DeclaredService,
+    DeclaredWorker,
     Entry,
     EntryKey,
     EntryKind,
@@ -134,6 +136,23 @@ class SetMutualTls(msgspec.Struct, frozen=True, array_like=True, tag=72, gc=Fals
 
     service: ServiceName
     is_enforced: bool
+
+
+class RecordRun(msgspec.Struct, frozen=True, array_like=True, tag=73, gc=False):
+    """Record that a process of a declared worker or job runs or has ended. The command returns 0.
+
+    With a session, the process runs for as long as that session exists. Without one, it has ended.
+    """
+
+    service: ServiceName
+    """The name of the worker or the job."""
+    id: InstanceId
+    host: str
+    version: str = ""
+    session: SessionId = ""
+    exit_code: int | None = None
+    failure: str = ""
+    """How the process has failed, such as "exited with code 3", or "" if it has not."""
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
@@ -705,20 +724,22 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     """The default namespace that the client has added to the names. It limits the pruning."""
     takes_over: bool = False
     """Whether the entries move to this source from another source or none."""
+    workers: dict[ServiceName, DeclaredWorker] = {}
+    jobs: dict[ServiceName, DeclaredJob] = {}
 
     @property
     def count(self) -> int:
         """The number of entries."""
-        return len(self.services) + len(self.identities) + len(self.trust)
+        return sum(len(getattr(self, kind)) for kind in get_args(EntryKind))
 
     def entries(self) -> dict[EntryKey, Entry]:
         """Return the entries of all kinds."""
-        kinds: tuple[EntryKind, ...] = "services", "identities", "trust"
+        kinds: tuple[EntryKind, ...] = get_args(EntryKind)
         return {(kind, name): each for kind in kinds for name, each in getattr(self, kind).items()}
 
     def with_entries(self, entries: dict[EntryKey, Entry]) -> "Apply":
         """Return the command with other entries."""
-        tables: dict[str, Any] = {"services": {}, "identities": {}, "trust": {}}
+        tables: dict[str, Any] = {kind: {} for kind in get_args(EntryKind)}
         for (kind, name), entry in entries.items():
             tables[kind][name] = entry
         return msgspec.structs.replace(self, **tables)
@@ -747,11 +768,12 @@ Command = (
     | MarkRestored
     | Apply
     | SetMutualTls
+    | RecordRun
     | ActFor
 )
 SINCE_VERSION: Final[dict[type[Command], int]] = {}
 """The cluster version that introduced each command. The commands of version 1 are not listed."""
-ClientCommand = Register | RegisterChecked | ServiceCommand | CheckCommand
+ClientCommand = Register | RegisterChecked | ServiceCommand | CheckCommand | RecordRun
 """The commands that a client may send. All other commands are created by nodes."""
 InternalCommand = (
     Suspect

@@ -17,10 +17,13 @@ from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.declarations import (
     WEBHOOKS,
+    DeclaredJob,
     DeclaredService,
+    DeclaredWorker,
     Entry,
     EntryChange,
 )
+from waypost._protocol.native.programs import REPLICAS_MAX
 from waypost._protocol.routing.rollout_plan import RolloutPlan, validate_plan
 from waypost.errors import Invalid
 from waypost.model import validate_namespace, validate_service
@@ -88,6 +91,11 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
     match entry:
         case DeclaredService():
             name, entry = _validate_name(name), _validate_service(entry)
+        case DeclaredWorker():
+            name = _validate_name(name)
+            _validate_minimum(entry.min_instances, REPLICAS_MAX)
+        case DeclaredJob():
+            name = _validate_name(name)
         case Grants():
             entry = validate_identity(name, entry)
         case TrustRule():
@@ -108,12 +116,15 @@ def _validate_name(name: str) -> str:
     raise Invalid(f"The name {problem}", field="name")
 
 
-def _validate_service(service: DeclaredService) -> DeclaredService:
-    if not 0 <= service.min_instances <= INSTANCES_PER_SERVICE_MAX:
+def _validate_minimum(minimum: int, limit: int) -> None:
+    if not 0 <= minimum <= limit:
         raise Invalid(
-            f"The minimum is out of range. Use 0 to {INSTANCES_PER_SERVICE_MAX} instances.",
-            field="min_instances",
+            f"The minimum is out of range. Use 0 to {limit} instances.", field="min_instances"
         )
+
+
+def _validate_service(service: DeclaredService) -> DeclaredService:
+    _validate_minimum(service.min_instances, INSTANCES_PER_SERVICE_MAX)
     if service.calls == NO_CALL_SETTINGS:
         service = replace(service, calls=None)
     elif service.calls is not None:

@@ -14,8 +14,10 @@ from waypost._protocol.routing.rollout_plan import RolloutPlan
 WEBHOOKS: Final = ("check_url", "notify_url")
 """The fields of a rollout plan that hold a URL."""
 
-EntryKind = Literal["services", "identities", "trust"]
+EntryKind = Literal["services", "workers", "jobs", "identities", "trust"]
 """A table of the configuration file."""
+NAMED_KINDS: Final[tuple[EntryKind, ...]] = "services", "workers", "jobs"
+"""The tables that share the names of services, with their namespaces and grants."""
 MtlsMode = Literal["enforced", "optional"]
 EntryKey = tuple[EntryKind, str]
 EntryAction = Literal["add", "change", "take", "remove", "keep", "stale"]
@@ -62,7 +64,18 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, rollout=rollout, variables={}, origin="")
 
 
-Entry = DeclaredService | Grants | TrustRule
+class DeclaredWorker(msgspec.Struct, frozen=True, kw_only=True):
+    """A program that is expected to run all the time, without an address."""
+
+    min_instances: int = 1
+    """The number of replicas below which the worker has a problem."""
+
+
+class DeclaredJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A program whose runs are expected to succeed."""
+
+
+Entry = DeclaredService | DeclaredWorker | DeclaredJob | Grants | TrustRule
 
 
 class EntrySource(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -434,6 +434,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "states",
         "service",
         "bundle",
+        "programs",
     ]
     service: ServiceName = ""
     id: InstanceId = ""

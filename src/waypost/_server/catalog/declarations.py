@@ -23,7 +23,10 @@ from waypost._protocol.access.identities import (
 from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
 from waypost._protocol.native.commands import Apply, Outcome, PurgeRevoked, Refused, SetMutualTls
 from waypost._protocol.native.declarations import (
+    NAMED_KINDS,
+    DeclaredJob,
     DeclaredService,
+    DeclaredWorker,
     Entry,
     EntryAction,
     EntryChange,
@@ -39,12 +42,14 @@ from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Shar
 from waypost.errors import Denied, Invalid, Rejected
 
 DECLARATIONS_MAX: Final = 4_096
-"""The maximum number of declared services in an open registry, which has no quotas."""
+"""The maximum number of declared services, workers and jobs in an open registry, which has no quotas."""
 _DECLARATION_BYTES: Final = 8 << 10
 """The bytes that a declaration counts toward a quota, in addition to its own size.
 
 Every node monitors a declared service and exports its metrics, which costs more than its row.
 """
+_RUNS_BYTES: Final = 64 << 10
+"""The further bytes that a worker or a job counts, which is about the limit of its runs."""
 
 
 class Applicant(NamedTuple):
@@ -84,6 +89,8 @@ def stored_keys(catalog: Catalog) -> list[EntryKey]:
     """Return the key of every entry. The trust rules are in the order of their priority."""
     table, access = catalog.declarations, catalog.identities
     keys: list[EntryKey] = [("services", name) for name in table.services]
+    keys.extend(("workers", name) for name in table.workers)
+    keys.extend(("jobs", name) for name in table.jobs)
     keys.extend(("identities", name) for name in access.by_name if not rule_name_of(name))
     keys.extend(("trust", rule.name) for rule in oldest_first(access.rules.values()))
     return keys
@@ -102,6 +109,10 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
                 mtls = "enforced" if name in catalog.enforced else "optional"
                 service = replace(service, mtls=mtls)
             return service and service.as_written
+        case "workers":
+            return catalog.declarations.workers.get(name)
+        case "jobs":
+            return catalog.declarations.jobs.get(name)
         case "identities":
             identity = catalog.identities.by_name.get(name)
             return None if identity is None else identity.grants
@@ -134,11 +145,29 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
     for key in sorted(key for key in stale if key not in wanted):
         # One source declares the services of several namespaces, but its other entries only once.
         is_in_namespace = sources[key].namespace == command.namespace
-        if (is_in_namespace or key[0] != "services") and may_declare(applicant.grants, key):
+        if (is_in_namespace or key[0] not in NAMED_KINDS) and may_declare(applicant.grants, key):
             is_own = is_in_namespace and applicant.acts_for(sources[key])
             action = "remove" if is_own and command.prunes else "stale"
             changes.append(EntryChange(*key, action, None if is_own else sources[key]))
-    return _refusal_of_result(catalog, command, changes) or changes
+    refused = _refusal_of_names(catalog, changes) or _refusal_of_result(catalog, command, changes)
+    return refused or changes
+
+
+def _refusal_of_names(catalog: Catalog, changes: list[EntryChange]) -> Refused | None:
+    """Return a refusal if a name would be of two kinds, such as a service and a worker."""
+    actions = {change.key: change.action for change in changes}
+    for (kind, name), action in actions.items():
+        if action != "add" or kind not in NAMED_KINDS:
+            continue
+        for other in ((each, name) for each in NAMED_KINDS if each != kind):
+            exists = other in actions or other in catalog.declarations.sources
+            if exists and actions.get(other) != "remove":
+                message = f"The name is also that of {key_text(other)}. Rename or prune one."
+                return _refused((kind, name), Refused(Rejected.code, message))
+        if kind != "services" and name in catalog.services.by_name:
+            message = "A service of this name has instances. Stop them, or choose another name."
+            return _refused((kind, name), Refused(Rejected.code, message))
+    return None
 
 
 def _needed_grant(key: EntryKey) -> str:
@@ -168,7 +197,8 @@ def _refusal_of_result(
 ) -> Refused | None:
     """Return a refusal if the state after all changes would break a rule of the catalog."""
     table, access = catalog.declarations, catalog.identities
-    count, identity_count = len(table.services), len(access.by_name)
+    count = len(table.services) + len(table.workers) + len(table.jobs)
+    identity_count = len(access.by_name)
     rules, demoted = access.rules | command.trust, list[str]()
     removed_first = sorted(changes, key=lambda change: change.action != "remove")
     for change in removed_first:
@@ -212,9 +242,10 @@ def charges(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share
     changes, wanted = plan(catalog, command, applicant_of(catalog, name)), command.entries()
     shares = dict[Resource, Share]()
     for change in [] if isinstance(changes, Refused) else changes:
-        if change.is_write and change.kind == "services":
+        if change.is_write and change.kind in NAMED_KINDS:
             entry = wanted.get(change.key)
-            size = 0 if entry is None else _DECLARATION_BYTES + len(msgspec.msgpack.encode(entry))
+            fixed = _DECLARATION_BYTES + (0 if change.kind == "services" else _RUNS_BYTES)
+            size = 0 if entry is None else fixed + len(msgspec.msgpack.encode(entry))
             shares[_resource(change.key)] = Share(name, bytes=size)
     return shares
 
@@ -241,6 +272,9 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
                 source = sources[key] = applicant.source_of(command)
             _store(catalog, change, entry, source)
         catalog.applied.configured.append((author, command.source, change, entry))
+        if change.kind in ("workers", "jobs"):
+            catalog.crashes.pop(change.name, None)  # The name may have been that of a service.
+            catalog.applied.ran.append(change.name)
     kinds = {change.kind for change in changes if change.action != "take"}
     if "trust" in kinds:
         trust_rules.purge_revoked(catalog, PurgeRevoked())
@@ -262,6 +296,10 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
                 table.services[name] = replace(entry, source=source.name, mtls=None)
             if entry.mtls is not None:
                 enforcement.set_mutual_tls(catalog, SetMutualTls(name, entry.mtls == "enforced"))
+        case DeclaredWorker():
+            table.workers[name] = entry
+        case DeclaredJob():
+            table.jobs[name] = entry
         case Grants() if change.action != "take":
             _set_grants(catalog, name, entry)
         case TrustRule() if change.action != "take":
@@ -285,6 +323,10 @@ def _remove(catalog: Catalog, key: EntryKey) -> None:
         case "services":
             with recording_call_settings(catalog, name):
                 del catalog.declarations.services[name]
+        case "workers" | "jobs":
+            table = catalog.declarations
+            del (table.workers if kind == "workers" else table.jobs)[name]
+            table.runs.pop(name, None)
         case "identities" if name in IMPLIED:  # Deleting it would restore its default grants.
             _set_grants(catalog, name, Grants())
         case "identities":

@@ -38,7 +38,7 @@ from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import ServiceEntry, not_registered
 from waypost._server.catalog.tables.sessions import Session
-from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
+from waypost.errors import Invalid, Rejected, Superseded, UnknownInstance, UnknownSession
 from waypost.model import Cause, InstanceId, Record, SessionId
 from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 
@@ -69,6 +69,12 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
         return refused
     service = catalog.services.by_name.get(given.service)
     if service is None:
+        if kind := catalog.declarations.program_kind(given.service):
+            return Refused(
+                Rejected.code,
+                f"The name {given.service!r} belongs to a {kind}, which has no instances. Register "
+                f"another name, or prune the {kind}.",
+            )
         service = ServiceEntry(given.service)
     row = service.rows.get(given.id)
     if row is not None:

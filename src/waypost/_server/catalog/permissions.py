@@ -56,6 +56,7 @@ from waypost._protocol.native.commands import (
     PutKey,
     PutNode,
     ReadKey,
+    RecordRun,
     Register,
     RegisterChecked,
     RemoveMachine,
@@ -67,7 +68,7 @@ from waypost._protocol.native.commands import (
     Transact,
     TrustCommand,
 )
-from waypost._protocol.native.declarations import EntryKey
+from waypost._protocol.native.declarations import NAMED_KINDS, EntryKey
 from waypost.errors import Denied
 from waypost.model import (
     NACOS_ALIAS_KEY,
@@ -282,6 +283,12 @@ def _may_register(identity: Identity, command: Register) -> bool:
     )
 
 
+def _may_record_run(identity: Identity, command: RecordRun) -> bool:
+    return may_register(identity.grants, command.service) and (
+        not command.session or _may_use_session(identity, command.session)
+    )
+
+
 def _may_change_service(identity: Identity, command: ServiceCommand) -> bool:
     return _may_change(identity.grants, command.service)
 
@@ -304,7 +311,7 @@ def _may_override(identity: Identity, command: Override) -> bool:
 def may_declare(grants: Grants, key: EntryKey) -> bool:
     """Return True if the grants allow changing or pruning an entry of a configuration."""
     kind, name = key
-    return grants.admin or (kind == "services" and covers_service(grants.operate, name))
+    return grants.admin or (kind in NAMED_KINDS and covers_service(grants.operate, name))
 
 
 def _may_apply(identity: Identity, command: Apply) -> bool:
@@ -436,6 +443,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
     Override: Rule("override the weight, state or metadata of {}", _may_override),
     SetRouting: Rule("change the split or the rollout of {}", _may_operate_service),
     SetMutualTls: Rule("start or end the enforcement of mutual TLS for {}", _may_operate_service),
+    RecordRun: Rule("record the runs of {}", _may_record_run),
     Apply: Rule("apply this configuration", _may_apply),
     Attach: Rule(
         "open or renew this session", lambda who, command: _may_use_session(who, command.session)

@@ -39,6 +39,10 @@ payload is a positional MessagePack array whose first element is the frame kind:
     45 Sources  [45, [[[kind, name], source], ...]]
     47 Crashes  [47, [[service, [id, why, cluster time, owner]], ...]]
     48 Enforced [48, [[service that enforces mutual TLS, revision], ...]]
+    49 Workers  [49, [[worker, declaration], ...]]
+    50 Jobs     [50, [[job, declaration], ...]]
+    51 Runs     [51, [[worker or job, [[id, host, version, session, exit code, failure,
+                 cluster time, Unix time], ...]], ...]]
 
 The frames appear in this order:
 
@@ -70,7 +74,9 @@ from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.native.commands import Outcome
 from waypost._protocol.native.declarations import (
+    DeclaredJob,
     DeclaredService,
+    DeclaredWorker,
     EntryKey,
     EntrySource,
 )
@@ -82,6 +88,7 @@ from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
 from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog, Crash
+from waypost._server.catalog.tables.declarations import Run
 from waypost._server.catalog.tables.checks import CheckedInstance, States
 from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.catalog.tables.identities import ConsoleSession
@@ -124,6 +131,8 @@ _ROWS_PER_FRAME: Final = 256
 """The maximum number of rows per frame. Small frames are quick to encode and decode."""
 _CHECKED_PER_FRAME: Final = 64
 """The maximum number of instances or nodes per frame of checks, whose rows are slower to decode."""
+_PROGRAMS_PER_FRAME: Final = 4
+"""The maximum number of workers or jobs per frame of runs. Each may have over a hundred."""
 _BYTES_PER_FRAME: Final = 64 * 1024
 """The size of the rows after which a new frame is started. Small frames are quick to encode."""
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -232,6 +241,18 @@ class _Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
     rows: list[tuple[EntryKey, EntrySource]]
 
 
+class _Workers(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
+    rows: list[tuple[ServiceName, DeclaredWorker]]
+
+
+class _Jobs(msgspec.Struct, frozen=True, array_like=True, tag=50, gc=False):
+    rows: list[tuple[ServiceName, DeclaredJob]]
+
+
+class _Runs(msgspec.Struct, frozen=True, array_like=True, tag=51, gc=False):
+    rows: list[tuple[ServiceName, tuple[Run, ...]]]
+
+
 class _Crashes(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
     rows: list[tuple[ServiceName, Crash]]
 
@@ -317,6 +338,9 @@ _TableFrame = (
     | _Rules
     | _Declared
     | _Sources
+    | _Workers
+    | _Jobs
+    | _Runs
     | _Crashes
     | _Enforced
     | _Restored
@@ -331,6 +355,9 @@ _PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any,
     _Sources: (lambda catalog: catalog.declarations.sources, _ROWS_PER_FRAME),
     _Crashes: (lambda catalog: catalog.crashes, _ROWS_PER_FRAME),
     _Enforced: (lambda catalog: catalog.enforced, _ROWS_PER_FRAME),
+    _Workers: (lambda catalog: catalog.declarations.workers, _ROWS_PER_FRAME),
+    _Jobs: (lambda catalog: catalog.declarations.jobs, _ROWS_PER_FRAME),
+    _Runs: (lambda catalog: catalog.declarations.runs, _PROGRAMS_PER_FRAME),
 }
 """The dict and the rows per frame of each table without an index, in the order of a snapshot."""
 

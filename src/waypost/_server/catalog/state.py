@@ -94,6 +94,8 @@ class Applied(msgspec.Struct):
     """The writes that were made on behalf of an identity or that a node made to a routing rule."""
     configured: list[tuple[Author, str, EntryChange, Entry | None]] = []
     """The entries that a configuration changed, each with its author, source and new value."""
+    ran: list[ServiceName] = []
+    """The workers and jobs whose runs or declarations changed."""
     has_new_access: bool = False
     """Whether the identities, the security mode or the trusted nodes changed."""
 

@@ -135,6 +135,13 @@ GROUPS: Final = {
             ("service", "state"),
         ),
         Definition(
+            "waypost_program_state",
+            "gauge",
+            "1 for the state of a worker (running, absent, degraded or down) or of a job "
+            "(succeeded, failed or never ran).",
+            ("program", "kind", "state"),
+        ),
+        Definition(
             "waypost_service_pickable",
             "gauge",
             "Instances of a service that consumers may pick.",

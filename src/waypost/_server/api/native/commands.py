@@ -16,6 +16,7 @@ from waypost._protocol.native.commands import (
     Override,
     PutCheck,
     PutNode,
+    RecordRun,
     Register,
     RegisterChecked,
     ReportCheck,
@@ -32,10 +33,10 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import prepare_takeover
 from waypost.errors import Invalid
 from waypost.model import validate_instance, validate_instance_id, validate_service, validate_why
-from waypost.model._limits import COMMANDS_PER_WRITE_MAX
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, TEXT_CHARS_MAX
 
 ChecksFrom = Callable[[tuple[Check, ...]], tuple[Check, ...]]
-_Command = TypeVar("_Command", bound=ServiceCommand | PutCheck | DropCheck | ReportCheck)
+_Command = TypeVar("_Command", bound=ServiceCommand | PutCheck | DropCheck | ReportCheck | RecordRun)
 
 
 def prepare_commands(
@@ -75,6 +76,9 @@ def prepare_commands(
             is_registering = True
             validate_check_command(command)
             commands[place] = _check_command(command, checks_from)
+        elif isinstance(command, RecordRun):
+            is_registering = True
+            commands[place] = _run_record(command, session)
         else:
             is_registering |= not isinstance(command, Deregister)
             commands[place] = canonical = _with_canonical_service(command)
@@ -111,7 +115,25 @@ def _registration(command: Register, own: ConnectionSession) -> Register:
         validate_why(command.why)
     if command.cause:
         raise _reserved_cause()
-    session = command.session
+    session = _attached(command.session, own)
+    if instance is command.instance and session is command.session:
+        return command
+    return Register(instance, session, command.health, command.why)
+
+
+def _run_record(command: RecordRun, own: ConnectionSession) -> RecordRun:
+    """Validate the record of a run, and return it with its canonical name and session id."""
+    validate_instance_id(command.id)
+    for field in "host", "version", "failure":
+        text: str = getattr(command, field)
+        if len(text) > TEXT_CHARS_MAX or not text.isprintable():
+            message = f"The {field} is invalid. Use at most {TEXT_CHARS_MAX} printable characters."
+            raise Invalid(message, field=field)
+    return replace(_with_canonical_service(command), session=_attached(command.session, own))
+
+
+def _attached(session: str, own: ConnectionSession) -> str:
+    """Return the catalog's id for the connection's session, or "" if a command names none."""
     if own.principal is not None:
         is_attached = own.id and session == own.name
         session = own.id if is_attached else own.id_of(session)
@@ -121,9 +143,7 @@ def _registration(command: Register, own: ConnectionSession) -> Register:
         raise Invalid(
             "The session is not attached to this connection. Attach it first.", field="session"
         )
-    if instance is command.instance and session is command.session:
-        return command
-    return Register(instance, session, command.health, command.why)
+    return session
 
 
 def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckCommand:

@@ -54,6 +54,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(_whoami(features.registry.node))
         case "bundle":
             return msgspec.json.encode(await node_bundle(features.registry, features.config))
+        case "programs":
+            return msgspec.json.encode(await diagnostics.programs(request.service))
         case "states":
             return msgspec.json.encode(await diagnostics.states())
         case "service":

@@ -193,6 +193,12 @@ async def overview(call: Call) -> Response:
     )
 
 
+async def programs(call: Call) -> Response:
+    if name := call.query.one("name"):
+        return json_response(await call.features.diagnostics.programs(call.service_of(name)))
+    return json_response(await call.features.diagnostics.programs(namespace=_namespace(call)))
+
+
 async def history(call: Call) -> Response:
     query, service = call.query, call.query.one("service")
     request = Inspect(

@@ -12,6 +12,7 @@ import msgspec
 
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.native.provider_wire import Drained
+from waypost._protocol.native.programs import not_a_service
 from waypost._protocol.native.wire import Consistency, Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.requests import read_number
@@ -233,6 +234,9 @@ async def resolve(call: Call) -> Response:
         Resolve(call.service, conditions, consistency, query.duration_ms("max_stale", -1))
     )
     if not resolved.known or reads.catalog.service(call.service) is None:
+        kind = call.registry.node.catalog.declarations.program_kind(call.service)
+        if kind and call.reads.catalog.shows(call.service):
+            raise UnknownService(not_a_service(call.service, kind))
         raise UnknownService(
             f"The service {call.service!r} has no registered instances. Check the name, or "
             "register an instance."

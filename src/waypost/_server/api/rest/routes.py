@@ -7,6 +7,7 @@ cannot disagree.
 from typing import Final
 
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
+from waypost._protocol.native.programs import ProgramHealth
 from waypost._protocol.native.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.overrides import OverrideList
@@ -166,6 +167,15 @@ _CONSOLE_OPERATIONS: Final = (
         _OFFSET,
         _HEALTH,
         *_CONDITIONS,
+    ),
+    _read(
+        "/api/v1/programs",
+        console.programs,
+        "List the declared workers and jobs, those with a problem first",
+        Access.FILTERED,
+        list[ProgramHealth],
+        Parameter("name", "Only include this worker or job, with all of its recorded runs."),
+        _IN_NAMESPACE,
     ),
     _read(
         "/api/v1/history",

@@ -1,25 +1,51 @@
-"""Store the declared services."""
+"""Store the declared services, workers and jobs."""
 
-from typing import Final
+from typing import Final, Literal
+
+import msgspec
 
 from waypost._protocol.native.declarations import (
+    DeclaredJob,
     DeclaredService,
+    DeclaredWorker,
     EntryKey,
     EntrySource,
 )
 from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost.model import ServiceName
+from waypost.model import ServiceName, SessionId
 
 _UNDECLARED: Final = DeclaredService()
 
 
-class DeclarationTable:
-    """The declarations by name. They are independent of instances and identities."""
+class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A process of a worker or a job. The first fields are those of ``RecordRun``."""
 
-    __slots__ = ("services", "sources")
+    id: str
+    host: str
+    version: str
+    session: SessionId
+    exit_code: int | None
+    failure: str
+    since_ms: int
+    """The cluster time of the record."""
+    time_ms: int
+    """The Unix time of the record."""
+
+
+class DeclarationTable:
+    """The declarations by name. They are independent of instances and identities.
+
+    Invariant: A name is in at most one of ``services``, ``workers`` and ``jobs``, and a worker or
+    a job has no instances.
+    """
+
+    __slots__ = ("jobs", "runs", "services", "sources", "workers")
 
     def __init__(self) -> None:
         self.services: dict[ServiceName, DeclaredService] = {}
+        self.workers: dict[ServiceName, DeclaredWorker] = {}
+        self.jobs: dict[ServiceName, DeclaredJob] = {}
+        self.runs: dict[ServiceName, tuple[Run, ...]] = {}
         self.sources: dict[EntryKey, EntrySource] = {}
         """The source of each declaration, and of the identities and trust rules that have one.
 
@@ -29,6 +55,10 @@ class DeclarationTable:
     def of(self, name: ServiceName) -> DeclaredService:
         """Return the declaration of a service, or the defaults if it has none."""
         return self.services.get(name, _UNDECLARED)
+
+    def program_kind(self, name: ServiceName) -> Literal["worker", "job"] | None:
+        """Return the kind of a declared program that is no service, or None for any other name."""
+        return "worker" if name in self.workers else "job" if name in self.jobs else None
 
     def plan_of(self, name: ServiceName) -> RolloutPlan:
         """Return the declared plan of a service, or else the default plan."""

@@ -1,4 +1,4 @@
-"""Compare, apply and export the configuration: services, namespaces, identities and trust rules.
+"""Compare, apply and export the configuration: programs, identities and trust rules.
 
 The catalog decides on the changes (``catalog/declarations.py``). This module adds the checks that
 need the network, and writes nothing to the log if nothing would change.
@@ -20,6 +20,7 @@ from waypost._protocol.native.configuration import (
     validate_header,
 )
 from waypost._protocol.native.declarations import (
+    NAMED_KINDS,
     WEBHOOKS,
     DeclaredService,
     Entry,
@@ -229,7 +230,7 @@ class ConfigurationOperations:
             source = catalog.declarations.sources.get(key)
             is_selected = (
                 not namespace
-                or (key[0] == "services" and namespace_of(key[1]) == namespace)
+                or (key[0] in NAMED_KINDS and namespace_of(key[1]) == namespace)
                 # Applying the export with --prune would otherwise remove the entry.
                 or (source is not None and source.namespace == namespace)
             )

@@ -289,6 +289,8 @@ def loss_of(before: Catalog, command: Command) -> Loss:
     after.identities = before.identities.copy()
     after.declarations.sources = dict(before.declarations.sources)
     after.declarations.services = dict(before.declarations.services)
+    after.declarations.workers = dict(before.declarations.workers)
+    after.declarations.jobs = dict(before.declarations.jobs)
     after.enforced = dict(before.enforced)
     after.services.author = Author("", OPERATOR, "")
     if isinstance(COMMANDS[type(command)](after, command), Refused):

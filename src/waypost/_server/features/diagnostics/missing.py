@@ -59,7 +59,7 @@ class MissingServices:
     def cause_of(self, name: ServiceName) -> MissingCause | None:
         """Return the reason why a service is expected, or None if it is not missing."""
         catalog = self._node.catalog
-        if name in catalog.services.by_name:
+        if name in catalog.services.by_name or catalog.declarations.program_kind(name):
             return None
         if self.crash_of(name):
             return "crashed"
@@ -115,9 +115,9 @@ class MissingServices:
             validate_service(name)  # This also rejects a name that selects another site.
         except Invalid:
             return False
-        return not (
-            name == OWN_SERVICE or name in catalog.declarations.services or self.has_instances(name)
-        )
+        table = catalog.declarations
+        is_declared = name in table.services or table.program_kind(name)
+        return not (name == OWN_SERVICE or is_declared or self.has_instances(name))
 
     def _watched(self, now_s: float) -> Steps[list[_Call]]:
         watches, calls = self._node.observers.consumers.by_service, list[_Call]()

@@ -23,6 +23,7 @@ from waypost._protocol.native.diagnostics import (
     TrafficFigures,
     TrafficList,
 )
+from waypost._protocol.native.programs import ProgramHealth
 from waypost._protocol.routing.rules import split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.features.agents.survey import AgentHealth, agents_of
@@ -35,6 +36,7 @@ from waypost._server.features.diagnostics.node_reports import (
     NodeReport,
     NodeReports,
 )
+from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.ranking import ORDERS, causes_first, has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
@@ -123,9 +125,10 @@ class Diagnostics:
         missing: MissingServices,
         states: ServiceStates,
         problems: ServiceProblems,
+        programs: ProgramStates,
         protection_of: Callable[[str], Awaitable[Protection | None]],
     ) -> None:
-        self._protection_of = protection_of
+        self._protection_of, self._programs = protection_of, programs
         self._missing, self._states, self._problems = missing, states, problems
         self._registry = registry
         self._node = registry.node
@@ -278,6 +281,15 @@ class Diagnostics:
         names = await sorted_cooperatively(self._known_names())
         return [await self._health(name) async for name in cooperatively(names)]
 
+    async def programs(self, name: str = "", namespace: str = "") -> list[ProgramHealth]:
+        """Return the visible workers and jobs of a namespace, or the named one with all runs."""
+        self._node.admit("list")
+        shows = self._in(namespace)
+        if not name:
+            return await self._programs.listed(shows)
+        health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
+        return [health] if health else []
+
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""
         self._node.admit("list")
@@ -311,7 +323,7 @@ class Diagnostics:
         shows = self._registry.visible().catalog.shows
         traffic = await traffic_metrics(self._traffic, shows)
         rollouts = await self._rollouts.metrics(shows)
-        return metrics_of_services(services) + traffic + rollouts
+        return metrics_of_services(services) + traffic + rollouts + await self._programs.metrics(shows)
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
         catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows

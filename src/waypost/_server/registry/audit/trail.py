@@ -44,6 +44,7 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.declarations import (
     DeclaredService,
+    DeclaredWorker,
     Entry,
     EntryChange,
     key_text,
@@ -83,7 +84,7 @@ _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
-    *("subject", "issuer", "audience", "claims"),
+    *("subject", "issuer", "audience", "claims", "failure"),
 }
 """The command fields that are written to the audit log. These fields contain no secrets."""
 _WITH_FURTHER: Final = ("register", "instance", "entry", "trust_rule")
@@ -387,6 +388,8 @@ def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict
             if plan is not None:
                 plan = msgspec.structs.replace(plan, check_url="", notify_url="")
                 fields |= {"rollout": msgspec.to_builtins(plan), "automatic": entry.automatic}
+        case DeclaredWorker():
+            fields["min_instances"] = entry.min_instances
         case Grants():
             fields["grants"] = _granted(entry)
         case _:

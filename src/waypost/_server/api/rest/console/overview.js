@@ -21,6 +21,7 @@ import {
   tile,
   toneOf,
 } from "./parts.js";
+import { programCard } from "./programs.js";
 import { sitesCard } from "./site.js";
 import { phaseOf, splitText } from "./split.js";
 import { routeCard } from "./traffic.js";
@@ -30,8 +31,9 @@ export const title = () => t("Overview", "概览");
 
 export async function show(place) {
   const { name, order, offset } = place;
-  const [now, past] = await Promise.all([
+  const [now, programs, past] = await Promise.all([
     get("overview", { name, order, offset, limit: PAGE_SIZE, namespace: namespace(), ...conditions(place) }),
+    get("programs", { namespace: namespace() }),
     get("history", { since: "15m", limit: 8, namespace: namespace() }).catch(() => ({ changes: [] })),
   ]);
   const none = now.status.services
@@ -49,7 +51,8 @@ export async function show(place) {
     h("h1.unseen", title()),
     session.isDemo && welcome(),
     problemList(now.status.problems, now.status),
-    h("div.tiles.brief", tiles(now), writeTiles(now)),
+    // A single node has no consensus to report, and the banner shows if it rejects writes.
+    h("div.tiles.brief", tiles(now), now.status.members.length !== 1 && writeTiles(now)),
     h(
       "section.services",
       h("div.row.filters", h("h2", t("Services", "服务")), field("name", t("Name", "名称")), filters()),
@@ -60,6 +63,7 @@ export async function show(place) {
       ),
       pager("offset", now.matching),
     ),
+    programCard(programs),
     routeCard(now.routes, true),
     Boolean(now.status.sites) && sitesCard(now.status.sites),
     card(t("Recent changes", "最近的变更"), changeTable(eventsOf(past).slice(0, 8))),

@@ -37,6 +37,10 @@ const STATES = {
   member: "成员",
   recovering: "恢复中",
   away: "失联",
+  absent: "未运行",
+  succeeded: "成功",
+  failed: "失败",
+  "never ran": "从未运行",
 };
 export const stateWord = (state) => t(state.replace("_", " "), STATES[state] ?? state);
 

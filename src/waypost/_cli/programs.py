@@ -1,0 +1,100 @@
+"""The lists of workers and jobs."""
+
+from typing import Final
+
+import click
+
+import waypost
+from waypost._cli import output
+from waypost._cli.client_calls import client_command, is_listed, namespace_notes, programs_of
+from waypost._protocol.native.programs import ProgramHealth
+
+_STYLES: Final = {
+    "running": "green",
+    "succeeded": "green",
+    "degraded": "yellow",
+    "down": "red",
+    "failed": "red",
+}
+
+
+@click.command("workers", short_help="List the declared workers, with their replicas.")
+@client_command("list the workers")
+async def list_workers(registry: "waypost.Registry") -> None:
+    """List the workers that 'waypost apply' has declared, with their states and replicas.
+
+    A replica counts while it runs under 'waypost run --file'. The versions and the hosts are those
+    of the five latest replicas.
+    """
+    workers = await _listed(registry, "worker")
+    rows = (
+        (
+            each.name,
+            output.styled(each.state, _STYLES.get(each.state, "")),
+            f"{each.running}, needs {each.min_instances}"
+            if each.running < (each.min_instances or 0)
+            else str(each.running),
+            _of_running(each, "version"),
+            _of_running(each, "host"),
+        )
+        for each in workers
+    )
+    output.print_list(
+        {"workers": workers},
+        ("WORKER", "STATE", "RUNNING", "VERSIONS", "HOSTS"),
+        rows,
+        *_notes(registry, workers),
+        if_empty=_none_text(registry, "workers"),
+    )
+
+
+@click.command("jobs", short_help="List the declared jobs, with their latest runs.")
+@client_command("list the jobs")
+async def list_jobs(registry: "waypost.Registry") -> None:
+    """List the jobs that 'waypost apply' has declared, each with its latest run that has ended.
+
+    A run is recorded if it uses 'waypost run --file'.
+    """
+    jobs = await _listed(registry, "job")
+    rows = (
+        (
+            each.name,
+            output.styled(each.state, _STYLES.get(each.state, "")),
+            str(each.running),
+            *_latest_cells(each),
+        )
+        for each in jobs
+    )
+    output.print_list(
+        {"jobs": jobs},
+        ("JOB", "STATE", "RUNNING", "LATEST RUN", "EXIT CODE", "VERSION", "HOST"),
+        rows,
+        *_notes(registry, jobs),
+        if_empty=_none_text(registry, "jobs"),
+    )
+
+
+async def _listed(registry: "waypost.Registry", kind: str) -> list[ProgramHealth]:
+    programs = await programs_of(registry)
+    return [each for each in programs if each.kind == kind and is_listed(registry, each.name)]
+
+
+def _of_running(worker: ProgramHealth, field: str) -> str:
+    values = {getattr(run, field) for run in worker.runs if run.state == "running"}
+    return ", ".join(sorted(values - {""})) or "-"
+
+
+def _latest_cells(job: ProgramHealth) -> tuple[str, str, str, str]:
+    if (run := next((each for each in job.runs if each.state != "running"), None)) is None:
+        return "-", "-", "-", "-"
+    code = run.state if run.exit_code is None else str(run.exit_code)
+    return output.time_text(run.time_ms), code, run.version or "-", run.host
+
+
+def _notes(registry: "waypost.Registry", programs: list[ProgramHealth]) -> list[str]:
+    return [*(f"{e.name}: {e.why}" for e in programs if e.why), *namespace_notes(registry)]
+
+
+def _none_text(registry: "waypost.Registry", table: str) -> str:
+    text = f"No {table} are declared. Add [{table}.NAME] to a file, and run 'waypost apply'."
+    return " ".join((text, *namespace_notes(registry)))

@@ -1,0 +1,58 @@
+"""The states of workers and jobs, as the diagnostic requests return them."""
+
+from typing import Final, Literal
+
+import msgspec
+
+REPLICAS_MAX: Final = 100
+"""The number of running copies that the registry records for one worker or job."""
+
+ProgramState = Literal["running", "degraded", "down", "absent", "succeeded", "failed", "never ran"]
+
+
+class ProgramRun(msgspec.Struct, frozen=True, gc=False):
+    """One process of a worker or a job."""
+
+    id: str
+    host: str
+    version: str
+    state: Literal["running", "ended", "failed", "lost"]
+    """A run is ``lost`` if its ``waypost run`` has disappeared without reporting the end."""
+    time_ms: int
+    """The Unix time of the end, or of the start if the run is running or lost."""
+    exit_code: int | None
+    """The exit code, which is 128 + N after signal N, or None if it is not known."""
+    failure: str
+    """How the run has failed, such as "exited with code 3", or "" if it has not."""
+
+
+class ProgramHealth(msgspec.Struct, frozen=True):
+    """The state of a declared worker or job."""
+
+    name: str
+    kind: Literal["worker", "job"]
+    state: ProgramState
+    """A worker is ``running``, ``degraded`` below its minimum, or ``down`` without a replica.
+
+    It is ``absent`` if it has none and that is no problem, as during a restart. A job has
+    ``succeeded`` or ``failed`` according to its latest run that has ended, or it ``never ran``.
+    """
+    why: str
+    """Sentences that explain a problem, or "" if there is none."""
+    running: int
+    """The number of processes that run now."""
+    min_instances: int | None
+    """The declared minimum of a worker's replicas, or None for a job."""
+    runs: list[ProgramRun]
+    """Some running processes and the latest run that has ended, or all records for one name.
+
+    The running ones come first, and the others follow with the latest first.
+    """
+
+
+def not_a_service(name: str, kind: str) -> str:
+    """Build the error message for an attempt to use a worker or a job as a service."""
+    return (
+        f"{name!r} is a {kind}, which has no address. Use the name of a service, or see "
+        f"'waypost list {kind}s'."
+    )

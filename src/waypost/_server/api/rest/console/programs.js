@@ -1,0 +1,37 @@
+// The table of workers and jobs on the overview page.
+
+import { h } from "./dom.js";
+import { card, paged, table, time } from "./parts.js";
+import { stateWord, t } from "./words.js";
+
+const TONES = { running: "good", succeeded: "good", degraded: "warn", down: "bad", failed: "bad" };
+
+export function programCard(programs) {
+  const [page, pager] = paged(programs, "programs");
+  const headings = [
+    t("Name", "名称"),
+    t("Kind", "类型"),
+    t("State", "状态"),
+    t("Running", "运行中"),
+    t("Versions", "版本"),
+    t("Hosts", "主机"),
+    t("Notes", "备注"),
+  ];
+  return programs.length > 0 && card(t("Workers and jobs", "后台进程与任务"), table(headings, page.map(row)), pager);
+}
+
+function row({ name, kind, state, why, running, min_instances: minimum, runs }) {
+  const isWorker = kind === "worker";
+  const ended = runs.find((each) => each.state !== "running");
+  const shown = isWorker || !ended ? runs.filter((each) => each.state === "running") : [ended];
+  const distinct = (field) => [...new Set(shown.map((each) => each[field]).filter(Boolean))].sort().join(", ") || "–";
+  return [
+    h("strong", name),
+    isWorker ? t("worker", "后台进程") : t("job", "任务"),
+    h(`span.badge.${TONES[state] ?? "soft"}`, state === "running" ? t(state, "运行中") : stateWord(state)),
+    running < minimum ? t(`${running}, needs ${minimum}`, `${running}，需要 ${minimum}`) : `${running}`,
+    distinct("version"),
+    distinct("host"),
+    [!isWorker && ended && [time(ended.time_ms), " "], h("span.soft", why)],
+  ];
+}

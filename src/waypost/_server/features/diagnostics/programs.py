@@ -1,0 +1,169 @@
+"""Decide the states of the workers and jobs, and report their problems and metrics.
+
+The catalog has the runs. A node adds only the time for which a worker has lacked replicas, or a
+job's run has been lost, so that neither a restart nor a reconnection is a problem.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.native.programs import ProgramHealth, ProgramRun, ProgramState
+from waypost._protocol.problems import NodeProblem, Severity
+from waypost._server.catalog.runs import split_runs
+from waypost._server.catalog.state import Applied
+from waypost._server.catalog.tables.declarations import Run
+from waypost._server.registry.metrics import Metric, metric
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import Steps, cooperatively, sorted_cooperatively
+from waypost._server.runtime.problems import Shows, per_service
+from waypost.model import Revision, ServiceName
+
+GRACE_NS: Final = 15_000_000_000
+"""How long a worker may lack replicas, or a job be out of contact, before that is a problem.
+
+It allows for a restart. Together with the lease, a dead machine is still reported within 30 s.
+"""
+STEADY_MS: Final = 10_000
+"""How long a replica must run to count after a failure. A crash loop is then one problem."""
+_LISTED_MAX: Final = 5
+"""The number of running processes that a list of all programs shows for each."""
+_LOST: Final = "lost contact with the registry, so it was probably killed or its machine is down"
+_PROBLEMS: Final[dict[ProgramState, tuple[str, Severity, str]]] = {
+    "down": ("WorkerDown", "error", "No replica of the worker {0} stays running."),
+    "failed": ("JobFailed", "error", "The latest run of the job {0} has failed."),
+    "degraded": ("WorkerDegraded", "warning", "The worker {0} has too few replicas."),
+}
+"""The kind, the severity and the message of each state that is a problem."""
+
+
+class ProgramStates:
+    """The only source of the state of a worker or a job."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._lacking_ns: dict[ServiceName, int] = {}
+        """The time since which each worker has lacked replicas, or each job has had a lost run."""
+        self._faulty: dict[ServiceName, ProgramHealth] = {}
+        node.observers.on_applied.append(self._note_runs)
+        node.problems.add_filtered(self._problems)
+
+    def update(self) -> Steps[None]:
+        """Judge all programs, and forget those that are no longer declared."""
+        table = self._node.catalog.declarations
+        for name in {*table.workers, *table.jobs, *self._lacking_ns, *self._faulty}:
+            self.judge(name)
+            yield
+
+    def _note_runs(self, _: Revision, applied: Applied) -> None:
+        for name in applied.ran:
+            self.judge(name)
+
+    async def listed(self, shows: Callable[[str], bool]) -> list[ProgramHealth]:
+        """Return the states of the selected programs by name, those with a problem first."""
+        table = self._node.catalog.declarations
+        names = await sorted_cooperatively([*table.workers, *table.jobs])
+        found = [
+            health
+            async for name in cooperatively(names)
+            if shows(name) and (health := self.judge(name))
+        ]
+        return sorted(found, key=lambda each: each.state not in _PROBLEMS)
+
+    async def metrics(self, shows: Callable[[str], bool]) -> list[Metric]:
+        states = [
+            ({"program": each.name, "kind": each.kind, "state": each.state}, 1.0)
+            for each in await self.listed(shows)
+        ]
+        return [metric("waypost_program_state", states)]
+
+    def judge(self, name: ServiceName, *, with_all_runs: bool = False) -> ProgramHealth | None:
+        """Return the state of a program, or None if it is not declared."""
+        catalog = self._node.catalog
+        self._faulty.pop(name, None)
+        if not (kind := catalog.declarations.program_kind(name)):
+            self._lacking_ns.pop(name, None)
+            return None
+        running, ended = split_runs(catalog, name)
+        minimum = None
+        if kind == "worker":
+            minimum = catalog.declarations.workers[name].min_instances
+            state, why = self._of_worker(name, minimum, running, ended)
+        else:
+            state, why = self._of_job(name, ended)
+        count = len(running)
+        if not with_all_runs:
+            running, ended = running[-_LISTED_MAX:], ended[-1:]
+        runs = [_view(each, is_running=True) for each in running]
+        runs += [_view(each, is_running=False) for each in reversed(ended)]
+        health = ProgramHealth(name, kind, state, why, count, minimum, runs)
+        if state in _PROBLEMS:
+            self._faulty[name] = health
+        return health
+
+    def _of_worker(
+        self, name: ServiceName, minimum: int, running: list[Run], ended: list[Run]
+    ) -> tuple[ProgramState, str]:
+        count = len(running)
+        if failure := _failure_of(ended[-1]) if ended else "":
+            now_ms = self._node.writes.cluster_ms(self._node.clock())
+            count = sum(now_ms - each.since_ms >= STEADY_MS for each in running)
+        if not self._has_lasted(name, is_lacking=count < minimum):
+            return "running" if running else "absent", ""
+        why = f"It has {count} of the {minimum} that it needs. " if minimum > 1 else ""
+        if failure:
+            why += f"{_named('A replica', ended[-1])} {failure}. Read its log, and restart it."
+        else:
+            why += "Start it with 'waypost run --file', or change the declaration."
+        return "degraded" if count else "down", why
+
+    def _of_job(self, name: ServiceName, ended: list[Run]) -> tuple[ProgramState, str]:
+        if not self._has_lasted(name, is_lacking=any(each.session for each in ended)):
+            ended = [each for each in ended if not each.session]  # These may still reconnect.
+        if not ended:
+            return "never ran", ""
+        if not (failure := _failure_of(ended[-1])):
+            return "succeeded", ""
+        return "failed", f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again."
+
+    def _has_lasted(self, name: ServiceName, *, is_lacking: bool) -> bool:
+        """Note whether a program lacks something now, and return True if the grace has ended."""
+        # The clients of a node that was cut off need time to return.
+        if not is_lacking or self._node.is_cut_off:
+            self._lacking_ns.pop(name, None)
+            return False
+        now_ns = self._node.clock()
+        return now_ns - self._lacking_ns.setdefault(name, now_ns) >= GRACE_NS
+
+    def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
+        if self._node.is_cut_off or not self._faulty:
+            return
+        for state, (kind, severity, message) in _PROBLEMS.items():
+            names = {k: "" for k, v in self._faulty.items() if v.state == state and shows(k)}
+            for problem in per_service(kind, severity, "", message, names):
+                name, plural = problem.service, "jobs" if state == "failed" else "workers"
+                yield replace(
+                    problem,
+                    message=f"{problem.message} {self._faulty[name].why if name else ''}".strip(),
+                    subject=name,
+                    service="",
+                    command=f"waypost list {plural} --namespace /",
+                )
+
+
+def _failure_of(ended: Run) -> str:
+    return _LOST if ended.exit_code is None and not ended.failure else ended.failure
+
+
+def _named(noun: str, run: Run) -> str:
+    return f"{noun}{run.version and f' of version {run.version}'} on {run.host}"
+
+
+def _view(run: Run, *, is_running: bool) -> ProgramRun:
+    view = ProgramRun(run.id, run.host, run.version, "running", run.time_ms, run.exit_code, "")
+    if is_running:
+        return view
+    failure = _failure_of(run)
+    state = "failed" if run.failure else "lost" if failure else "ended"
+    return replace(view, state=state, failure=failure)
