@@ -36,6 +36,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
     summaries = [by_name[name] for name in sorted(by_name)]
     states: dict[str, ServiceState] = {each.service: each.state for each in healths}
+    by_service = {each.service: each for each in healths}
     traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
@@ -56,7 +57,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         (
             each.shown_service,
             output.state_text(states[each.service]) if each.service in states else "-",
-            _usable_text(each, minimums.get(each.service, 0)),
+            _usable_text(each, by_service.get(each.service)),
             *_traffic_cells(traffic.get(each.service)),
         )
         for each in summaries
@@ -87,9 +88,12 @@ async def _traffic(registry: "waypost.Registry") -> dict[str, TrafficSummary]:
     return msgspec.json.decode(body, type=TrafficList).services
 
 
-def _usable_text(summary: ServiceSummary, minimum: int) -> str:
+def _usable_text(summary: ServiceSummary, health: ServiceHealth | None) -> str:
     counts = f"{summary.pickable}/{summary.instances}"
-    return f"{counts}, needs {minimum}" if summary.pickable < minimum else counts
+    if health is None or not health.is_below_minimum:
+        return counts
+    rejected = f" ({health.rejected} rejected)" if health.rejected else ""
+    return f"{counts}{rejected}, needs {health.min_instances}"
 
 
 def _traffic_cells(figures: TrafficSummary | None) -> tuple[str, str, str, str]:

@@ -309,6 +309,12 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """Those of the versions that a rollout has accepted without measuring them."""
     faulty: tuple[InstanceId, ...] = ()
     """The ids of the instances that ``why`` names. A crashed one is no longer registered."""
+    rejected: int = 0
+    """The number of usable instances of rejected versions. They do not count toward the minimum."""
+
+    @property
+    def is_below_minimum(self) -> bool:
+        return self.pickable - self.rejected < (self.min_instances or 0)
 
 
 class ServiceDetails(msgspec.Struct, frozen=True):

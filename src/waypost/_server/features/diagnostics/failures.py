@@ -30,14 +30,14 @@ def explain(health: ServiceHealth, crash: Crash | None) -> str:
     """Explain a service's state by its instance counts, or return "" if they show no fault."""
     if health.state == "registered":
         return "No health check or reported response shows whether the service works."
-    is_complete = health.pickable >= max(health.instances, health.min_instances or 1)
+    is_complete = health.pickable >= max(health.instances, 1) and not health.is_below_minimum
     if health.state == "healthy" or is_complete:
         return ""
     if health.instances:
         counts = ", ".join(f"{count} {state}" for state, count in health.by_health.items())
         usable = f"Usable instances: {health.pickable} of {health.instances} ({counts})."
-        is_short = health.pickable < (health.min_instances or 0)
-        return f"{usable} The declared minimum is {health.min_instances}." if is_short else usable
+        minimum = f"The declared minimum is {health.min_instances}."
+        return f"{usable} {minimum}" if health.is_below_minimum else usable
     if crash is not None:
         return f"The last instance, {crash.id}, was removed ({crash.why})."
     if health.cause == "called":
@@ -45,6 +45,13 @@ def explain(health: ServiceHealth, crash: Crash | None) -> str:
     if health.cause == "declared":
         return "The service is declared, but has no instances."
     return "The service has no instances, and needs none."
+
+
+def explain_rejected(health: ServiceHealth) -> str:
+    """Explain why usable instances do not meet the minimum, or return "" if none is rejected."""
+    if not (health.rejected and health.is_below_minimum):
+        return ""
+    return f"Instances of a rejected version do not count ({health.rejected}). Replace them."
 
 
 def located(instance: Instance) -> str:

@@ -19,7 +19,12 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.call_faults import CallFaults
-from waypost._server.features.diagnostics.failures import explain, explain_fault, located
+from waypost._server.features.diagnostics.failures import (
+    explain,
+    explain_fault,
+    explain_rejected,
+    located,
+)
 from waypost._server.features.diagnostics.losses import Losses
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.traffic.instance_calls import InstanceFault
@@ -136,7 +141,7 @@ class ServiceStates:
                 cause, advice = _cause_of(kinds["failing"], kinds["blocked"], health.pickable), ""
             if kinds["failing"] or kinds["blocked"] or name in self._traffic.call_health.failing:
                 reason = "bad calls"
-            elif health.pickable < (minimum or 0):
+            elif health.is_below_minimum:
                 reason = "too few"
             elif instances.needs_suspects:
                 reason = "partly silent"
@@ -146,7 +151,7 @@ class ServiceStates:
             state = "degraded" if reason else "healthy" if is_proven else "registered"
         named = list(notes)[:_NAMED_MAX] if reason else []
         more = "Further instances are affected." if named and len(notes) > len(named) else ""
-        details = _joined(*(notes[each] for each in named), more, advice)
+        details = _joined(*(notes[each] for each in named), more, advice, explain_rejected(health))
         health = replace(health, state=state, cause=cause, faulty=tuple(named))
         crash = self._missing.crash_of(name)
         why = _joined(explain(health, crash), "" if crash and named == [crash.id] else details)
@@ -182,12 +187,13 @@ class ServiceStates:
         if (cached := self._cache.get(name)) is not None and cached.revisions == revisions:
             return cached
         found = _Instances(ServiceHealth(name, 0, 0, {}), revisions)
-        pickable, counts, versions = 0, Counter[str](), Counter[str]()
+        pickable, rejected, counts, versions = 0, 0, Counter[str](), Counter[str]()
         for record in catalog.records(name):
             counts["suspect" if record.suspect else record.health] += 1
             versions[record.instance.version] += 1
             if is_pickable(record):
                 pickable += 1
+                rejected += self._is_rejected(record)
                 found.is_checked = found.is_checked or bool(catalog.checks.own(key_of(record)))
             elif is_resolvable(record) or self._has_failed(record):
                 found.has_failures = True
@@ -199,7 +205,7 @@ class ServiceStates:
             yield
         found.needs_suspects = found.has_suspects and (yield from self._needs_silent(name))
         common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
-        found.health = ServiceHealth(name, counts.total(), pickable, dict(counts), versions=common)
+        found.health = ServiceHealth(name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected)
         if counts and self._revisions(name) == revisions:
             self._cache[name] = found
             if pickable or found.has_suspects:

@@ -8,8 +8,10 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
 from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Deregister, Expire, PutCheck, Suspect
+from waypost._protocol.native.commands import Apply, Deregister, Expire, PutCheck, SetRouting, Suspect
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.tally import Tally
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.losses import LOST_MS, STABLE_MS
 from waypost.model import Instance
 
@@ -77,6 +79,22 @@ async def test_only_instance_degrades_its_service_while_it_fails(status: str) ->
         assert await state(server) == "degraded"
         report(server, "web", a="")
         assert await state(server) == "healthy"
+
+
+async def test_rejected_version_does_not_count_toward_the_minimum() -> None:
+    async with running_server() as server:
+        await server.registry.write([Apply("git", {"web": DeclaredService(min_instances=2)})])
+        await server.register("web", "a", version="1")
+        await server.register("web", "b", version="2")
+        assert await state(server) == "registered"
+
+        await server.registry.write([SetRouting("web", RoutingRule(rejected=("2",)), cas=0)])
+        assert await state(server) == "degraded"
+        (problem,) = server.node.problems.of_service("web", with_private=False)
+        assert "a rejected version do not count (1)" in problem.message
+
+        await server.register("web", "c", version="1")
+        assert await state(server) == "registered"
 
 
 async def test_crash_shows_until_a_replacement_stays() -> None:

@@ -30,7 +30,7 @@ export function toneOf({ state, cause, pickable, by_health: counts, traffic }) {
   return !pickable || (cause && cause !== "impaired") ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
 /** Returns the reason why a service lacks instances or serves no calls, or "". */
-export function causeText({ state, cause, pickable, min_instances: minimum }) {
+export function causeText({ state, cause, pickable, rejected, min_instances: minimum }) {
   if (cause === "instance") return t("an instance fails calls", "有实例调用失败");
   if (cause === "impaired") return t("an instance is slow or unreliable", "有实例缓慢或不稳定");
   if (cause === "unreachable") return t("cannot connect", "无法连接");
@@ -40,6 +40,8 @@ export function causeText({ state, cause, pickable, min_instances: minimum }) {
   if (cause === "called") return t("Called, but no instances.", "仍有调用，但没有任何实例。");
   if (cause === "declared") return t("Declared, but no instances.", "已声明，但没有任何实例。");
   if (pickable < minimum) return t(`Below its minimum of ${minimum}.`, `低于声明的最少实例数 ${minimum}。`);
+  if (pickable - rejected < minimum)
+    return t(`Below its minimum of ${minimum} without the rejected version.`, `不计已拒绝的版本，低于声明的最少实例数 ${minimum}。`);
   return state === "degraded" ? t("an instance has failed", "有实例故障") : "";
 }
 /** Like `toneOf`, but only successful calls can make a service green. */
