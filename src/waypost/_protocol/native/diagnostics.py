@@ -299,7 +299,7 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """Why a service without instances is down, or why usable ones serve calls badly, or None.
 
     With ``instance``, only some instances fail their calls. With ``impaired``, some are much
-    slower, or fail a part of their calls.
+    slower, or a part of the calls fails.
     """
     min_instances: int | None = None
     """The declared minimum of usable instances, or None if the service is not declared."""

@@ -67,9 +67,19 @@ def explain_fault(instance: Instance, fault: InstanceFault) -> str:
         return f"{located(instance)} did not respond to its latest call."
     if fault.kind == "blocked":
         return f"{located(instance)} does not respond to some of its callers."
-    status = _STATUS_TEXTS.get(fault.detail, f"status {fault.detail}")
-    share = "some" if fault.kind == "flaky" else "many"
+    share, status = _share_and_status(fault)
     return f"{located(instance)} fails {share} of its calls ({status})."
+
+
+def explain_common_fault(fault: InstanceFault) -> str:
+    """Describe failures that no instance is to blame for."""
+    share, status = _share_and_status(fault)
+    return f"The service fails {share} of its calls ({status}), and no instance stands out."
+
+
+def _share_and_status(fault: InstanceFault) -> tuple[str, str]:
+    status = _STATUS_TEXTS.get(fault.detail, f"status {fault.detail}")
+    return "some" if fault.kind == "flaky" else "many", status
 
 
 def explain_dependencies(names: list[ServiceName]) -> str:

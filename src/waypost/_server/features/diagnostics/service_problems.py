@@ -42,6 +42,7 @@ _MESSAGES: Final[dict[Reason, str]] = {
         "starting or were taken out of use."
     ),
     "bad calls": "Not all instances of {0} serve their calls.",
+    "common errors": "Calls to {0} fail.",
     "too few": "There are fewer usable instances of {0} than the configuration declares.",
     "partly silent": "Most instances of {0}, or of its main version, are suspect.",
     "impaired": "The state of {0} is degraded.",
@@ -51,8 +52,16 @@ _CALL_ERRORS: Final = {
     CONNECT: " The callers cannot connect.",
     NO_INSTANCE: " The callers find no instance.",
 }
-_DEGRADED: Final = ("bad calls", "too few", "partly silent", "impaired")
-_ERRORS: Final = ("crashed", "declared", "lost", "suspect", "required", "bad calls")
+_DEGRADED: Final = ("bad calls", "common errors", "too few", "partly silent", "impaired")
+_ERRORS: Final = (
+    "crashed",
+    "declared",
+    "lost",
+    "suspect",
+    "required",
+    "bad calls",
+    "common errors",
+)
 """The reasons that are errors. A called service is not, because any client can invent a name."""
 _DEPTH_MAX: Final = 8
 """The longest chain of failing services that is ordered. The limit also ends a cycle."""

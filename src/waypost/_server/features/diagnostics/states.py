@@ -21,6 +21,7 @@ from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.call_faults import CallFaults
 from waypost._server.features.diagnostics.failures import (
     explain,
+    explain_common_fault,
     explain_fault,
     explain_rejected,
     located,
@@ -44,7 +45,7 @@ from waypost.model import (
 
 Reason = Literal[
     "crashed", "declared", "called", "lost", "suspect", "out of use", "required",
-    "bad calls", "too few", "partly silent", "impaired",
+    "bad calls", "common errors", "too few", "partly silent", "impaired",
 ]  # fmt: skip
 """Why a service is down (first line) or degraded (second line)."""
 _NAMED_MAX: Final = 3
@@ -132,15 +133,19 @@ class ServiceStates:
             state = "down" if reason else "absent"
         else:
             faults = yield from self._instance_faults(name)
-            first = faults[: _NAMED_MAX + 1]
+            first = [each for each in faults if each[1].stands_out][: _NAMED_MAX + 1]
             notes = {each.id: explain_fault(each, fault) for each, fault in first} | notes
             blocked = next((fault.detail for _, fault in faults if fault.kind == "blocked"), "")
             kinds = Counter(fault.kind for _, fault in faults)
             cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
             if (cause is None and faults) or (cause == "failing" and kinds["failing"]):
                 cause, advice = _cause_of(kinds["failing"], kinds["blocked"], health.pickable), ""
+            if is_common := bool(faults and not first):
+                worst = min((fault for _, fault in faults), key=lambda each: each.kind != "failing")
+                advice = _joined(explain_common_fault(worst), advice)
+                cause = "failing" if cause == "instance" else cause
             if kinds["failing"] or kinds["blocked"] or name in self._traffic.call_health.failing:
-                reason = "bad calls"
+                reason = "common errors" if is_common else "bad calls"
             elif health.is_below_minimum:
                 reason = "too few"
             elif instances.needs_suspects:
@@ -205,7 +210,9 @@ class ServiceStates:
             yield
         found.needs_suspects = found.has_suspects and (yield from self._needs_silent(name))
         common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
-        found.health = ServiceHealth(name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected)
+        found.health = ServiceHealth(
+            name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
+        )
         if counts and self._revisions(name) == revisions:
             self._cache[name] = found
             if pickable or found.has_suspects:

@@ -66,6 +66,8 @@ class InstanceFault(NamedTuple):
     """
     detail: str
     """The status of the failures, the machines of the blocked callers, or the latency."""
+    stands_out: bool = True
+    """False if the other instances are not known to fail less, so the service may be at fault."""
 
 
 class _Period(msgspec.Struct, gc=False):
@@ -135,6 +137,12 @@ class _Attempts(msgspec.Struct, gc=False):
         is_ongoing = sum(mixed) >= _EVIDENCE and any(mixed[-_EVIDENCE:])
         return is_ongoing and level_of(failed, total) != "normal"
 
+    def latest(self) -> tuple[int, int]:
+        """Return the numbers of the latest failures and attempts, for a comparison."""
+        periods = self.periods[-_EVIDENCE:]
+        failed = sum(each.failed for each in periods)
+        return failed, failed + sum(each.answered for each in periods)
+
     def final_failures(self, total: int, reported_s: float) -> int:
         """Count the failures after which the instance has served no call in any later report.
 
@@ -176,7 +184,9 @@ class _Side(msgspec.Struct, gc=False):
 
     def faults(self, now_s: float) -> Steps[dict[InstanceId, InstanceFault]]:
         faults, quickest = dict[InstanceId, InstanceFault](), dict[InstanceId, int]()
+        latest = dict[InstanceId, tuple[int, int]]()
         for instance_id, each in list(self.instances.items()):
+            latest[instance_id] = each.latest()
             final = each.final_failures(self.total, self.reported_s)
             needed = _UNANSWERED_MIN if each.status in _UNANSWERED else FAILURES_MIN
             is_recent = now_s - each.periods[-1].began_s < _UNCONFIRMED_S
@@ -192,6 +202,7 @@ class _Side(msgspec.Struct, gc=False):
             else:
                 quickest[instance_id] = each.quickest()
             yield
+        yield from _compare_failures(faults, latest)
         best = min((bucket for bucket in quickest.values() if bucket >= 0), default=BUCKETS)
         limit = max(_SLOW_BUCKET, best + _SLOWER_BUCKETS)
         if slow := {key: bucket for key, bucket in quickest.items() if bucket >= limit}:
@@ -214,6 +225,29 @@ class _Side(msgspec.Struct, gc=False):
             return None
         # With a lower quantile, a few calls to a slow route would make an instance seem slow.
         return Counts(latency=responses).quantile_bucket(0.95)
+
+
+def _compare_failures(
+    faults: dict[InstanceId, InstanceFault], latest: dict[InstanceId, tuple[int, int]]
+) -> Steps[None]:
+    """Mark the faults whose failures are about as frequent on the other instances."""
+    total, faultless = Counter[str](), Counter[str]()
+    for instance_id, (failed, attempts) in latest.items() if faults else ():
+        for counts in (total,) if instance_id in faults else (total, faultless):
+            counts.update(failed=failed, attempts=attempts)
+        yield
+    for instance_id, fault in list(faults.items()):
+        # A refused connection concerns one address, whatever the other instances do.
+        if fault.kind in ("failing", "flaky") and fault.detail != CONNECT:
+            failed, attempts = latest[instance_id]
+            others = total - Counter(failed=failed, attempts=attempts)
+            # At this instance's rate, they would have had twice the failures, and at least one.
+            is_worse = any(
+                failed * each["attempts"] >= (2 * each["failed"] + 1) * attempts
+                for each in (others, faultless)
+            )
+            faults[instance_id] = fault._replace(stands_out=is_worse)
+        yield
 
 
 class _Service(msgspec.Struct, gc=False):
@@ -287,7 +321,11 @@ class InstanceCalls:
         providers, callers = self._services[name].sides
         now_s = self._expired_s + RETAINED_S
         served, called = (yield from providers.faults(now_s)), (yield from callers.faults(now_s))
-        return served | called | {key: e for key, e in served.items() if e.kind == "failing"}
+        faults = served | called | {key: e for key, e in served.items() if e.kind == "failing"}
+        for key in served.keys() & called.keys():  # Only one side may know the other instances.
+            stands_out = served[key].stands_out or called[key].stands_out
+            faults[key] = faults[key]._replace(stands_out=stands_out)
+        return faults
 
     def has_answered(self, name: ServiceName) -> bool:
         """Return True if a recent attempt on a service has succeeded."""

@@ -8,7 +8,14 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
 from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Apply, Deregister, Expire, PutCheck, SetRouting, Suspect
+from waypost._protocol.native.commands import (
+    Apply,
+    Deregister,
+    Expire,
+    PutCheck,
+    SetRouting,
+    Suspect,
+)
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.routing.rules import RoutingRule
@@ -81,6 +88,39 @@ async def test_only_instance_degrades_its_service_while_it_fails(status: str) ->
         assert await state(server) == "healthy"
 
 
+@pytest.mark.parametrize(
+    ("failures", "blamed"),
+    [
+        ({"a": 8, "b": 7, "c": 4}, ""),
+        ({"a": 8, "b": 0, "c": 1}, "a"),
+        ({"a": 60, "b": 55, "c": 45}, ""),
+        ({"a": 90, "b": 8, "c": 8}, "a"),
+        ({"a": 60, "b": 60, "c": 0}, "ab"),
+        ({"a": 60}, ""),
+    ],
+)
+async def test_instance_is_blamed_only_if_the_others_are_better(
+    failures: dict[str, int], blamed: str
+) -> None:
+    async with running_server() as server:
+        for name in failures:
+            await server.register("web", name)
+        for _ in range(4):
+            tally = Tally()
+            for name, count in failures.items():
+                tally.add("web", name, "", "", None, 100 - count)
+                if count:
+                    tally.add("web", name, "", "500", None, count)
+            server.features.traffic.report("", *tally.take_reports("python", "shop", 1))
+            await asyncio.sleep(5)
+        assert await state(server) == "degraded"
+        details = await server.features.diagnostics.details("web")
+
+    assert details.health.faulty == tuple(blamed)
+    assert ("Instance " in details.problems[0].message) == bool(blamed)
+    assert ("no instance stands out" in details.problems[0].message) != bool(blamed)
+
+
 async def test_rejected_version_does_not_count_toward_the_minimum() -> None:
     async with running_server() as server:
         await server.registry.write([Apply("git", {"web": DeclaredService(min_instances=2)})])
@@ -90,11 +130,11 @@ async def test_rejected_version_does_not_count_toward_the_minimum() -> None:
 
         await server.registry.write([SetRouting("web", RoutingRule(rejected=("2",)), cas=0)])
         assert await state(server) == "degraded"
-        (problem,) = server.node.problems.of_service("web", with_private=False)
+        problem, _rollback = server.node.problems.of_service("web", with_private=False)
         assert "a rejected version do not count (1)" in problem.message
 
         await server.register("web", "c", version="1")
-        assert await state(server) == "registered"
+        assert (await server.features.diagnostics.details("web")).health.state == "registered"
 
 
 async def test_crash_shows_until_a_replacement_stays() -> None:

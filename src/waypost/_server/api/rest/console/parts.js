@@ -30,8 +30,9 @@ export function toneOf({ state, cause, pickable, by_health: counts, traffic }) {
   return !pickable || (cause && cause !== "impaired") ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
 /** Returns the reason why a service lacks instances or serves no calls, or "". */
-export function causeText({ state, cause, pickable, rejected, min_instances: minimum }) {
+export function causeText({ state, cause, pickable, rejected, faulty, min_instances: minimum }) {
   if (cause === "instance") return t("an instance fails calls", "有实例调用失败");
+  if (cause === "impaired" && !faulty?.length) return t("some calls fail", "部分调用失败");
   if (cause === "impaired") return t("an instance is slow or unreliable", "有实例缓慢或不稳定");
   if (cause === "unreachable") return t("cannot connect", "无法连接");
   if (cause === "rejecting") return t("rejects every call", "拒绝所有调用");
