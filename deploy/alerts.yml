@@ -90,6 +90,21 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "Consumers or providers report that the calls to {{ $labels.service }} fail.", runbook: "docs/how-to/runbook.md#waypostcallsfailing"}
       # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
+      - alert: WaypostWorkerDown
+        expr: max by (job, program) (waypost_program_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "No replica of the worker {{ $labels.program }} stays running.", runbook: "docs/how-to/runbook.md#waypostworkerdown"}
+      - alert: WaypostWorkerDegraded
+        expr: max by (job, program) (waypost_program_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The worker {{ $labels.program }} has fewer replicas than its declared minimum.", runbook: "docs/how-to/runbook.md#waypostworkerdegraded"}
+      - alert: WaypostJobFailed
+        expr: max by (job, program) (waypost_program_state{state="failed"} unless on (job, instance) waypost_hears_majority == 0)
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "The latest run of the job {{ $labels.program }} has failed.", runbook: "docs/how-to/runbook.md#waypostjobfailed"}
       - alert: WaypostRolloutRolledBack
         expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutRolledBack"} unless on (job, instance) waypost_hears_majority == 0)
         labels: {severity: warning}

@@ -58,6 +58,11 @@ def page() -> Iterator[str]:
                 yield from _section(f"{kind}.NAME.{key}", inner)
             for section, program in CALLER_TABLES.items():
                 yield from _section(f"{section}.NAME", program)
+            yield (
+                "A worker or a job needs no `command` if it is only [declared](../how-to/monitor.md"
+                "#watch-workers-and-jobs), as in an export. It then has no other key than "
+                "`min_instances`. A name belongs to only one service, worker or job."
+            )
 
 
 def _section(title: str, cls: type) -> Iterator[str]:
@@ -101,6 +106,8 @@ def schema_text() -> str:
     _, definitions = msgspec.json.schema_components(
         [ConfigurationFile], ref_template="#/definitions/{name}"
     )
+    for cls in CALLER_TABLES.values():  # Without a command, the table is only a declaration.
+        definitions[cls.__name__]["required"] = []
     root = definitions.pop(ConfigurationFile.__name__) | {"title": "Waypost configuration"}
     schema = {"$schema": "http://json-schema.org/draft-07/schema#", **root}
     encoded = msgspec.json.encode(schema | {"definitions": definitions})

@@ -8,7 +8,7 @@ from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.app import Server
 from waypost._server.catalog.state import Applied
@@ -128,6 +128,11 @@ CONFIGURATIONS: st.SearchStrategy[Apply] = st.builds(
         ),
         max_size=4,
     ),
+    workers=st.dictionaries(
+        st.sampled_from(["mail", "staging/mail"]),
+        _struct(DeclaredWorker, min_instances=st.integers(0, 100)),
+    ),
+    jobs=st.dictionaries(st.sampled_from(["migrate", "staging/migrate"]), st.just(DeclaredJob())),
     identities=st.dictionaries(
         st.sampled_from(["orders", "Ci.job", "anyone"]), _grants().map(validate_grants)
     ),

@@ -18,7 +18,7 @@ from waypost._cli.terminal import visible_json, warn
 from waypost._client.registry import core_of
 from waypost._protocol.access.connection_string import parse_connection_string, without_token
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native.programs import ProgramHealth, not_a_service
+from waypost._protocol.native.programs import ProgramHealth, ProgramList, not_a_service
 from waypost._protocol.native.wire import Inspect
 from waypost.errors import (
     Invalid,
@@ -94,7 +94,7 @@ async def _connected(
 async def programs_of(registry: "waypost.Registry", name: str = "") -> list[ProgramHealth]:
     """Return the visible workers and jobs, or only the one with the given name."""
     body = await core_of(registry).inspect(Inspect("programs", name))
-    return msgspec.json.decode(body, type=list[ProgramHealth])
+    return msgspec.json.decode(body, type=ProgramList).programs
 
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:

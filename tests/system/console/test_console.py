@@ -14,6 +14,8 @@ from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import TIMEOUT_S, poll_until
+from waypost._protocol.native.commands import Apply, RecordRun
+from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
 
@@ -227,6 +229,21 @@ def test_banner_shows_only_problems_of_the_registry() -> None:
         expect(page.locator("#alarm")).to_be_empty()
         problems.append(waypost.NodeProblem("BackupOverdue", "error", "No backup."))
         expect(page.locator("#alarm")).to_contain_text("No backup.")
+
+
+def test_overview_of_one_node_shows_workers_and_jobs_but_no_consensus() -> None:
+    declared = Apply("git", workers={"mail": DeclaredWorker()}, jobs={"migrate": DeclaredJob()})
+    failed = RecordRun("migrate", "1", "m1", "r3", exit_code=3, failure="exited with code 3")
+    with server_in_thread() as node, chromium() as page:
+        node.submit(node.server.registry.write([declared, failed])).result()
+
+        page.goto(f"http://{node.server.http_address}/")
+
+        expect(page.locator("main [data-kind=JobFailed]")).to_contain_text("exited with code 3")
+        expect(page.locator("#alarm")).to_be_empty()
+        expect(page.get_by_role("row", name="migrate")).to_contain_text(re.compile("failed.*r3m1"))
+        expect(page.get_by_role("row", name="mail")).to_contain_text("0, needs 1")
+        expect(page.locator(".tile")).to_have_text([re.compile("^Services")] * 3)
 
 
 def test_overview_begins_with_the_problems_and_cuts_no_note() -> None:

@@ -26,7 +26,7 @@ from tests.support.mutual_tls import PROGRAM
 from tests.support.next_release import build_next_release
 from tests.support.paths import SAMPLES
 from tests.support.ports import free_port, free_ports
-from tests.support.processes import NodeProcess
+from tests.support.processes import NodeProcess, Process
 from tests.support.waiting import poll_until
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
@@ -359,6 +359,43 @@ def declare_more_instances(lab: Lab) -> Iterator[NodeProcess]:
     assert lab.run(node, "apply", str(path))[0] == 0
     yield node
     lab.register(node, "orders", "second")
+
+
+def _declare(lab: Lab, text: str) -> tuple[NodeProcess, Callable[[str], Process]]:
+    """Apply a file to a new node. Return the node, and a function that starts a program."""
+    node = lab.single()
+    (path := lab.folder / "programs.toml").write_text(text)
+    assert lab.run(node, "apply", str(path))[0] == 0
+
+    def start(name: str) -> Process:
+        command = sys.executable, "-m", "waypost", "run", "--file", path, name
+        return lab.cleanup.enter_context(Process([*command, "--server", node.address]))
+
+    return node, start
+
+
+@causes("WorkerDown", "error")
+def declare_a_worker(lab: Lab) -> Iterator[NodeProcess]:
+    node, start = _declare(lab, '[workers.mail]\ncommand = "sleep 600"')
+    yield node
+    start("mail")
+
+
+@causes("WorkerDegraded", "warning")
+def declare_more_replicas(lab: Lab) -> Iterator[NodeProcess]:
+    node, start = _declare(lab, '[workers.mail]\ncommand = "sleep 600"\nmin_instances = 2')
+    start("mail")
+    yield node
+    start("mail")
+
+
+@causes("JobFailed", "error")
+def fail_a_job(lab: Lab) -> Iterator[NodeProcess]:
+    node, start = _declare(lab, '[jobs.migrate]\ncommand = "test -e repaired"')
+    assert start("migrate").wait().code == 1
+    yield node
+    (lab.folder / "repaired").touch()
+    assert start("migrate").wait().code == 0
 
 
 @causes("CallsFailing", "error")

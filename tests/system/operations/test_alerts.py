@@ -21,6 +21,7 @@ ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}, "LeasesExpiring": {"ServiceDegraded"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
 WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"}
+WITH_OWN_METRIC |= {"WorkerDown", "WorkerDegraded", "JobFailed"}
 """The kinds whose alerts do not select a metric by its label ``kind``."""
 NOT_ABOUT_THE_CLUSTER = {*WITH_OWN_METRIC, "LoginFailing", "MtlsUnconfirmed", "MtlsNotEnforced"}
 """The errors that the web console shows without its banner."""
@@ -112,7 +113,7 @@ def test_failure_turns_every_signal_red_until_it_is_repaired(
     poll_until(alerts_are(lab, incidental))
     poll_until(lambda: lab.request(node, "GET", "/readyz").status_code == 200)
     page.goto(f"http://{node.http}/")
-    expect(page.locator("main")).to_contain_text("accepted")
+    expect(page.locator("main")).to_contain_text("Services down")
     expect(shown).to_have_count(0)
     expect(page.locator("#alarm")).to_be_empty()
     page.goto("about:blank")

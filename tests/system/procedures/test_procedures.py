@@ -40,6 +40,7 @@ ELSEWHERE = {
     "Schedule backups": "tests/system/procedures/installation.py",
     "Let a service call another one": "tests/system/docs/test_tutorial.py",
     "Scrape your services": "tests/system/docs/test_tutorial.py",
+    "Watch workers and jobs": "tests/system/scenarios/test_programs.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
 }
 MARKS = {

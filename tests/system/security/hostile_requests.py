@@ -29,6 +29,7 @@ from waypost._protocol.native.commands import (
     Override,
     PutCheck,
     PutNode,
+    RecordRun,
     Register,
     RegisterChecked,
     ReportCheck,
@@ -150,6 +151,7 @@ _REST = {
     ),
     "POST /api/v1/session": _bodies({"token": "@/etc/passwd"}, {"token": HUGE}),
     **_cases("GET /api/v1/session", "DELETE /api/v1/session", of=_PLAIN),
+    "GET /api/v1/programs": _queries("", "name=odd", "name=orders"),
     "GET /api/v1/history": _queries("limit=1000", "service=odd"),
     **_cases(
         *(f"GET /api/v1/{path}" for path in ("past/{service}", "services", "overview", "graph")),
@@ -357,6 +359,11 @@ COMMANDS: dict[type, list[ClientCommand]] = {
         Override("odd", ID, OperatorValues(5e-324, enabled=False, why="\0" * 480)),
         Override("odd", ID, OperatorValues(meta={"nacos.alias": "orders"})),
         Override("odd", ID, OperatorValues(float("nan")), ("weight",) * 1_000),
+    ],
+    RecordRun: [
+        RecordRun("odd", ID, "h" * 253, "v" * 253, exit_code=NUMBER_MAX, failure="{0}" * 80),
+        RecordRun("odd", ID, "\0", session="s"),
+        RecordRun("orders", ID, "h", exit_code=1, failure="failed"),
     ],
     SetRouting: [
         SetRouting("odd", RoutingRule({"1": float("nan")})),

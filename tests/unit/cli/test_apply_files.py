@@ -157,8 +157,8 @@ def test_grants_follow_from_the_dependencies(tmp_path: Path) -> None:
 
     web, report = entries.pop(("identities", "web")), entries.pop(("identities", "report"))
     assert web == Grants(register=("web",), calls=("ads", "cart", "db", "prices"), keys=("web/*",))
-    assert report == Grants(calls=("redis",))
-    assert list(entries) == [("services", "web")]
+    assert report == Grants(register=("report",), calls=("redis",))
+    assert list(entries) == [("jobs", "report"), ("services", "web")]
 
 
 @pytest.mark.parametrize("page", ["gitops", "up"])

@@ -152,7 +152,8 @@ def _declaration_in(kind: EntryKind, values: Any) -> Any:
     """Return a table without the keys of a worker's or a job's program."""
     if kind not in CALLER_TABLES or not isinstance(values, dict):
         return values
-    return {key: values[key] for key in TABLES[kind].__struct_fields__ if key in values}
+    table = cast("dict[str, Any]", values)
+    return {key: table[key] for key in TABLES[kind].__struct_fields__ if key in table}
 
 
 def _check_names(

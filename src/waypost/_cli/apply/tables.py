@@ -342,7 +342,8 @@ class ServiceTable(_Table, frozen=True, kw_only=True):
     min_instances: Annotated[
         int,
         _about(
-            "The number of usable instances below which the service is degraded.",
+            "The number of usable instances below which the service is degraded. Those of a "
+            "rejected version do not count.",
             minimum=0,
             maximum=INSTANCES_PER_SERVICE_MAX,
         ),

@@ -3,7 +3,7 @@
 The record of a running program names a session, so the registry notices a killed wrapper or a dead
 machine as it does for an instance.
 
-Invariant: Recording never raises an exception, and delays the exit by at most ``PATIENCE_S``.
+Invariant: No error of the registry reaches the caller, and no outage delays the program's start.
 """
 
 import asyncio
@@ -34,13 +34,13 @@ from waypost._client.link.write_sender import WriteSender
 from waypost._client.settings.options import TIMEOUT_S, ConnectOptions, connect_options
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import Outcome, RecordRun, Refused
-from waypost._protocol.native.programs import REPLICAS_MAX, ProgramHealth
+from waypost._protocol.native.programs import REPLICAS_MAX, ProgramList
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
 
 PATIENCE_S: Final = 1.0
-"""How long the exit waits for the registry, which is as long as a deregistration waits."""
+"""How long the exit waits for a connection, and then for the write, as a deregistration does."""
 LEASE_MS: Final = 8_000
 """The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s."""
 REVIEW_S: Final = 10.0
@@ -126,7 +126,7 @@ class Recorder:
         try:
             async with asyncio.timeout_at(since_s + PATIENCE_S):
                 await channel.connected(patient=self._kind == "job")
-            async with asyncio.timeout_at(since_s + PATIENCE_S):
+            async with asyncio.timeout(PATIENCE_S):
                 run = replace(self._run, exit_code=exit_code, failure=_text(failure))
                 _require((await writes.write(run, TIMEOUT_S)).outcome)
         except (TimeoutError, WaypostError) as error:
@@ -185,7 +185,7 @@ class Recorder:
         return any(
             program.running < REPLICAS_MAX
             and not any((e.id, e.state) == (self._run.id, "running") for e in program.runs)
-            for program in msgspec.json.decode(body, type=list[ProgramHealth])
+            for program in msgspec.json.decode(body, type=ProgramList).programs
         )
 
     def _note_stop(self) -> None:

@@ -50,6 +50,13 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     """
 
 
+class ProgramList(msgspec.Struct, frozen=True):
+    """The declared workers and jobs."""
+
+    programs: list[ProgramHealth]
+    """The programs in the order of their names, those with a problem first."""
+
+
 def not_a_service(name: str, kind: str) -> str:
     """Build the error message for an attempt to use a worker or a job as a service."""
     return (

@@ -42,7 +42,7 @@ from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Shar
 from waypost.errors import Denied, Invalid, Rejected
 
 DECLARATIONS_MAX: Final = 4_096
-"""The maximum number of declared services, workers and jobs in an open registry, which has no quotas."""
+"""The maximum number of services, workers and jobs in an open registry, which has no quotas."""
 _DECLARATION_BYTES: Final = 8 << 10
 """The bytes that a declaration counts toward a quota, in addition to its own size.
 
@@ -159,7 +159,8 @@ def _refusal_of_names(catalog: Catalog, changes: list[EntryChange]) -> Refused |
     for (kind, name), action in actions.items():
         if action != "add" or kind not in NAMED_KINDS:
             continue
-        for other in ((each, name) for each in NAMED_KINDS if each != kind):
+        others: list[EntryKey] = [(each, name) for each in NAMED_KINDS if each != kind]
+        for other in others:
             exists = other in actions or other in catalog.declarations.sources
             if exists and actions.get(other) != "remove":
                 message = f"The name is also that of {key_text(other)}. Rename or prune one."

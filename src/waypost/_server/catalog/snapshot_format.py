@@ -88,8 +88,8 @@ from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
 from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog, Crash
-from waypost._server.catalog.tables.declarations import Run
 from waypost._server.catalog.tables.checks import CheckedInstance, States
+from waypost._server.catalog.tables.declarations import Run
 from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.catalog.tables.identities import ConsoleSession
 from waypost._server.catalog.tables.keys import Pair

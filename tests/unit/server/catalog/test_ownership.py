@@ -208,6 +208,7 @@ def test_every_client_command_is_charged_or_known_to_be_free() -> None:
     # These remove data, replace a bounded field, or write to a buffer of fixed size.
     free = {"Deregister", "DropKey", "DropNode", "CloseLockSession"}
     free |= {"SetHealth", "ReportCheck", "FireEvent"}
+    free |= {"RecordRun"}  # The declaration of the worker or the job pays for its runs.
 
     names = {command.__name__ for command in get_args(ClientCommand | KeyCommand)}
 

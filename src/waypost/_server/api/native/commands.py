@@ -36,7 +36,9 @@ from waypost.model import validate_instance, validate_instance_id, validate_serv
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, TEXT_CHARS_MAX
 
 ChecksFrom = Callable[[tuple[Check, ...]], tuple[Check, ...]]
-_Command = TypeVar("_Command", bound=ServiceCommand | PutCheck | DropCheck | ReportCheck | RecordRun)
+_Command = TypeVar(
+    "_Command", bound=ServiceCommand | PutCheck | DropCheck | ReportCheck | RecordRun
+)
 
 
 def prepare_commands(

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.native.programs import not_a_service
+from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.native.wire import Consistency, Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.requests import read_number

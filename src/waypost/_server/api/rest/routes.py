@@ -7,8 +7,8 @@ cannot disagree.
 from typing import Final
 
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
-from waypost._protocol.native.programs import ProgramHealth
 from waypost._protocol.native.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
+from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.overrides import OverrideList
 from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt
@@ -173,7 +173,7 @@ _CONSOLE_OPERATIONS: Final = (
         console.programs,
         "List the declared workers and jobs, those with a problem first",
         Access.FILTERED,
-        list[ProgramHealth],
+        ProgramList,
         Parameter("name", "Only include this worker or job, with all of its recorded runs."),
         _IN_NAMESPACE,
     ),

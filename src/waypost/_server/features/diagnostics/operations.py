@@ -23,7 +23,7 @@ from waypost._protocol.native.diagnostics import (
     TrafficFigures,
     TrafficList,
 )
-from waypost._protocol.native.programs import ProgramHealth
+from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.routing.rules import split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.features.agents.survey import AgentHealth, agents_of
@@ -281,14 +281,14 @@ class Diagnostics:
         names = await sorted_cooperatively(self._known_names())
         return [await self._health(name) async for name in cooperatively(names)]
 
-    async def programs(self, name: str = "", namespace: str = "") -> list[ProgramHealth]:
+    async def programs(self, name: str = "", namespace: str = "") -> ProgramList:
         """Return the visible workers and jobs of a namespace, or the named one with all runs."""
         self._node.admit("list")
         shows = self._in(namespace)
         if not name:
-            return await self._programs.listed(shows)
+            return ProgramList(await self._programs.listed(shows))
         health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
-        return [health] if health else []
+        return ProgramList([health] if health else [])
 
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""
@@ -323,7 +323,9 @@ class Diagnostics:
         shows = self._registry.visible().catalog.shows
         traffic = await traffic_metrics(self._traffic, shows)
         rollouts = await self._rollouts.metrics(shows)
-        return metrics_of_services(services) + traffic + rollouts + await self._programs.metrics(shows)
+        return (
+            metrics_of_services(services) + traffic + rollouts + await self._programs.metrics(shows)
+        )
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
         catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows

@@ -125,7 +125,10 @@ class ProgramStates:
             return "never ran", ""
         if not (failure := _failure_of(ended[-1])):
             return "succeeded", ""
-        return "failed", f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again."
+        return (
+            "failed",
+            f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again.",
+        )
 
     def _has_lasted(self, name: ServiceName, *, is_lacking: bool) -> bool:
         """Note whether a program lacks something now, and return True if the grace has ended."""

@@ -14,7 +14,7 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._protocol.native.commands import Apply, Deregister
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.declarations import DeclaredService, DeclaredWorker
 from waypost._protocol.reports.traffic import CallCounts, TrafficReport
 from waypost._server.features.diagnostics import missing, node_metrics
 
@@ -87,11 +87,20 @@ async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() 
             await asyncio.sleep(2 * missing.WANTED_S)
             await dns.query("example.com.service.consul")
             await dns.query("db.service.consul")
-            await server.request("/api/v1/services/cache")
+            await server.request("/api/v1/services/cache", status=404)
 
         await wait_until(lambda: "of db," in problems(server).get("called", ""))
         assert await states(server) == {"cache": "down", "db": "down"}
         assert (await server.features.diagnostics.details("db")).called_by == "dns"
+
+
+async def test_called_worker_is_no_missing_service() -> None:
+    async with running_server() as server:
+        await server.registry.write([Apply("git", workers={"mail": DeclaredWorker()})])
+        report_calls(server, "shop", "mail", "typo")
+
+        await wait_until(lambda: "of typo," in problems(server).get("called", ""))
+        assert await states(server) == {"typo": "down"}
 
 
 async def test_tenant_adds_few_names_and_sees_only_its_own(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ export const title = () => t("Overview", "概览");
 
 export async function show(place) {
   const { name, order, offset } = place;
-  const [now, programs, past] = await Promise.all([
+  const [now, { programs }, past] = await Promise.all([
     get("overview", { name, order, offset, limit: PAGE_SIZE, namespace: namespace(), ...conditions(place) }),
     get("programs", { namespace: namespace() }),
     get("history", { since: "15m", limit: 8, namespace: namespace() }).catch(() => ({ changes: [] })),
