@@ -273,18 +273,18 @@ def test_silent_node_is_not_shown_as_connected(waypost_registry: TemporaryRegist
     with launched() as browser:
         page = browser.new_page()
         page.goto(url)
-        header, writes = page.locator("header"), page.get_by_text("accepted", exact=True)
-        expect(writes).to_be_visible()
+        header, figure = page.locator("header"), page.locator(".tile strong").first
+        expect(figure).to_be_visible()
 
         page.context.set_offline(True)
         expect(page.locator("#alarm")).to_contain_text("not responding")
         assert "Connected" not in header.inner_text()
-        assert not writes.is_visible()
+        assert not figure.is_visible()
 
         page.context.set_offline(False)
         expect(header).to_contain_text("Connected")
         expect(page.locator("#alarm")).to_be_empty()
-        expect(writes).to_be_visible()
+        expect(figure).to_be_visible()
 
 
 def test_alarm_turns_red_when_the_majority_is_killed(tmp_path: Path) -> None:

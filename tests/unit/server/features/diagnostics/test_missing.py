@@ -87,7 +87,7 @@ async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() 
             await asyncio.sleep(2 * missing.WANTED_S)
             await dns.query("example.com.service.consul")
             await dns.query("db.service.consul")
-            await server.request("/api/v1/services/cache", status=404)
+            await server.request("/api/v1/services/cache")
 
         await wait_until(lambda: "of db," in problems(server).get("called", ""))
         assert await states(server) == {"cache": "down", "db": "down"}
