@@ -224,6 +224,20 @@ def test_callers_wait_for_the_program_in_the_second_terminal(up: Up, cli: Cli) -
         assert _get(_replicas(process)["web"], "http://$HOST:$ORDERS_PORT/").endswith(" 1 red")
 
 
+def test_left_out_job_counts_once_it_has_succeeded(up: Up, cli: Cli) -> None:
+    process = up(MIGRATION.replace("calls =", 'zone = "$ZONE"\ncalls ='), "--without", "migrate")
+    process.wait_for_stderr("Run it in a second terminal")
+    login, _, *arguments = shlex.split(re.findall(r" WAYPOST=.*", process.err)[0])
+    server = login.removeprefix("WAYPOST=")
+    (cli.directory / "code").write_text("0")
+
+    assert cli.spawn(*arguments, server=server).code == 64
+    assert cli.run("list", "jobs", server=server).json["jobs"][0]["state"] == "failed"
+    assert "Starting web" not in process.err
+    assert cli.spawn(*arguments[:-1], "--zone", "a", "migrate", server=server).code == 0
+    assert _get(_replicas(process)["web"])
+
+
 def test_command_gets_the_upstreams_and_its_code_is_returned(up: Up, cli: Cli) -> None:
     cli.env["HOST"] = "production.invalid"
     seed = "[jobs.seed]\ncommand = \"sh -c 'sleep 2; touch seeded'\""
@@ -359,7 +373,7 @@ MISTAKES = {
     f'[services.web.run]\n{SERVE}\ncalls = ["wbe"]': "run.calls: The file has no service 'wbe'",
     f"[services.a.run]\n{SERVE}\nport = 1\nreplicas = 2": "run.port: Several replicas cannot",
     f"[services.a.run]\n{SERVE}\nport = BUSY": "services.a.run.port: The port",
-    f'[jobs.a]\n{SERVE}\ncalls = ["a"]': "jobs.a.calls: a is a job, and has no port.",
+    f'[jobs.a]\n{SERVE}\ncalls = ["a"]': "jobs.a.calls: a is a job, which cannot be called.",
     f'[services.a.run]\n{SERVE}\nport = "${{P:-http}}"': "services.a.run.port: ",
     f'[services.a.run]\n{SERVE}\ncheck = "ping"': "services.a.run.check",
     f'[services.a.run]\n{SERVE}\nopen = "/metrics"': "services.a.run",

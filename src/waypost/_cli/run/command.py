@@ -20,7 +20,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from waypost._cli.options import GroupedCommand, is_given
+from waypost._cli.options import SERVER_DEFAULT, GroupedCommand, is_given
 from waypost._cli.proxy import access_log_variables, announcement, serving
 from waypost._cli.run.register import settings_of
 from waypost._cli.run.supervisor import die_of, fork_supervisor
@@ -47,12 +47,14 @@ from waypost._proxy.outbound.upstreams import (
     open_in_pair,
     open_in_variable,
 )
+from waypost.errors import Invalid
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from waypost._cli.apply.local_programs import LocalProgram
+    from waypost._cli.apply.programs import FileProgram
     from waypost._cli.run.child import Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]
@@ -109,7 +111,13 @@ class _RunCommand(GroupedCommand):
         if written.kind == "service":
             port["PORT"] = texts.get("port") or fixed_port(written) or _offered_port()
         overridden = [key for key, value in given.items() if isinstance(value, str | list)]
-        program = on_this_machine(written, port, overridden)
+        try:
+            program = on_this_machine(written, port, overridden)
+        except Invalid:
+            server = texts.get("server") or os.environ.get(ADDRESS_VARIABLE) or SERVER_DEFAULT
+            options = {"server": server, "namespace": texts.get("namespace"), "version": ""}
+            _record_error(written, options)
+            raise
         ctx.default_map = program.options
         return program
 
@@ -117,10 +125,8 @@ class _RunCommand(GroupedCommand):
         try:
             return super().invoke(ctx)
         except Exception:
-            if (program := ctx.params["program"]) is not None and program.kind != "service":
-                from waypost._cli.run.records import Recorder
-
-                Recorder(program.name, program.kind, ctx.params).record_error()
+            if (program := ctx.params["program"]) is not None:
+                _record_error(program, ctx.params)
             raise
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
@@ -218,6 +224,14 @@ def run(
     if sys.platform != "win32" and (status := result.ended.result()) < 0:
         die_of(-status)  # Shells and systemd treat an exit code differently.
     return result.exit_code
+
+
+def _record_error(program: "FileProgram", options: Mapping[str, Any]) -> None:
+    """Record that a worker or a job has failed before its start."""
+    if program.kind != "service":
+        from waypost._cli.run.records import Recorder
+
+        Recorder(program.name, program.kind, options).record_error()
 
 
 def _offered_port() -> str:

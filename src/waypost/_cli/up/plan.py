@@ -62,10 +62,6 @@ def _check_dependencies(program: FileProgram, configuration: Configuration) -> N
     declared = [name for kind, name in configuration.entries if kind == "services"]
     for service, key in called_by(program).items():
         full = qualified(service, "")
-        other = configuration.programs.get(full) or configuration.excluded.get(full)
-        if other is not None and other.kind != "service":
-            fix = "Move it to after." if other.kind == "job" else "Remove the name."
-            raise program.invalid(key, f"{service} is a {other.kind}, and has no port. {fix}")
         if full in configuration.excluded:
             warn(f"{program.name} calls {service}, which runs only in production.")
         elif "*" not in service and full not in declared:

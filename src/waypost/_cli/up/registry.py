@@ -18,7 +18,7 @@ from waypost._protocol.access.identities import EVERYTHING, Grants, sha256_of, t
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.declarations import DeclaredService, DeclaredWorker
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -60,7 +60,7 @@ class LocalRegistry:
         entries = {key: each.entry for key, each in configuration.entries.items()}
         for key, entry in entries.items():
             is_absent = key[1] in configuration.programs and key[1] not in expected
-            if is_absent and isinstance(entry, DeclaredService):
+            if is_absent and isinstance(entry, DeclaredService | DeclaredWorker):
                 entries[key] = replace(entry, min_instances=0)
         # With the file's source, the admin would be pruned by the user's own 'waypost apply'.
         developer = Apply(
@@ -100,11 +100,13 @@ class LocalRegistry:
         return self._thread.submit(find()).result()
 
     def is_ready(self, name: str) -> bool:
-        """Return True if a service has a usable instance."""
+        """Return True if a service has a usable instance, or a job has succeeded."""
 
         async def look() -> bool:
-            records = self.server.node.catalog.records(name)
-            return any(each.health in _USABLE for each in records)
+            catalog = self.server.node.catalog
+            if runs := catalog.declarations.runs.get(name):
+                return any(each.exit_code == 0 for each in runs)
+            return any(each.health in _USABLE for each in catalog.records(name))
 
         return self._thread.submit(look()).result()
 
