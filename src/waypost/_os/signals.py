@@ -17,6 +17,16 @@ On Windows, Ctrl-Break is the only one that a program can send to a single child
 """
 HANGUP: Final = _existing("SIGHUP")
 """SIGHUP, if the system has it."""
+_CONTROL_C_EXIT: Final = 0xC000013A
+"""The exit code of a Windows program that does not handle Ctrl-Break."""
+
+
+def is_ended_by(status: int, numbers: Iterable[int]) -> bool:
+    """Return True if an exit code or a negated signal shows that one of these signals caused it.
+
+    A JVM, a shell and npm handle the signal N, and then exit with the code 128 + N.
+    """
+    return any(status in (-each, 128 + each, _CONTROL_C_EXIT) for each in numbers)
 
 
 def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> ExitStack:

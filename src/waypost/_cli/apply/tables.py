@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict, replace
 
 from waypost._cli.run_options import options_by_key
+from waypost._lifecycle.settings import DRAIN_S
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
 from waypost._protocol.calls.call_settings import (
@@ -50,7 +51,14 @@ _CALLER_OPTIONS: Final = (
     "upstream_ca",
     "access_log",
     "no_patch",
+    "stop_signal",
+    "drain",
 )
+_CALLER_DRAIN: Final = (
+    "How long the program may take to stop, after which 'waypost up' kills it. The default is "
+    f"{DRAIN_S:g}s. In production, your platform sets that limit."
+)
+"""The description of ``drain`` for a worker or a job, whose work Waypost cannot see."""
 _RUN_DURATIONS: Final = [key for key, option in OPTIONS.items() if option.type.name == "duration"]
 DURATIONS: Final = (*_PLAN_DURATIONS, *_CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
 """The keys whose values are durations."""
@@ -264,6 +272,8 @@ def _with_options(name: str, doc: str, keys: Iterable[str]) -> type[_ProgramTabl
 
     def about(option: click.Option) -> Meta:
         text = f"As {option.opts[0]}. {str(option.help).replace(' Can be repeated.', '')}"
+        if option.name == "drain" and keys is _CALLER_OPTIONS:
+            text = _CALLER_DRAIN
         return _duration(text) if option.type.name == "duration" else _about(text)
 
     fields = [

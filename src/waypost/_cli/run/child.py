@@ -48,7 +48,7 @@ class Program(Protocol):
 
     @property
     def crash(self) -> str:
-        """How the program has ended, or "" if it has succeeded or obeyed a forwarded signal."""
+        """How the program has ended, or "" if it has succeeded or obeyed a request to stop."""
         ...
 
     def pass_signals_on(self, but: Container[int]) -> None:
@@ -81,7 +81,7 @@ class _SupervisedProgram:
         self._writer = writer
         self._goes_on = goes_on
         self._stop_signals = 0
-        self._forwarded = set[int]()
+        self._forwarded, self._stop_requests = set[int](), set[int]()
         self.ended = asyncio.create_task(self._follow())
         """Its result is the exit status, or the negated number of the signal that killed it."""
 
@@ -99,9 +99,10 @@ class _SupervisedProgram:
     def crash(self) -> str:
         status = self.ended.result()
         # A closed terminal and Ctrl-\ request a stop, although some servers survive these signals.
-        if self.exit_code - 128 in self._forwarded & {signal.SIGHUP, signal.SIGQUIT}:
-            return ""
-        if self.exit_code - 128 == signal.SIGINT and os.isatty(0):  # The program received Ctrl-C.
+        requests = self._forwarded & {signal.SIGHUP, signal.SIGQUIT} | self._stop_requests
+        if os.isatty(0):  # The program may have received Ctrl-C.
+            requests.add(signal.SIGINT)
+        if signals.is_ended_by(status, requests - {signal.SIGKILL}):
             return ""
         if status >= 0:
             return f"the program exited with code {status}" if status else ""
@@ -130,6 +131,7 @@ class _SupervisedProgram:
 
     def end(self, number: int) -> None:
         self._stop_signals = number
+        self._stop_requests.add(number)
         self.send(number)
 
     def kill(self) -> None:
@@ -197,8 +199,11 @@ async def follow_program(
     return _SupervisedProgram(reader, writer, goes_on)
 
 
-async def follow_unregistered(start: Start) -> Program | OSError:
-    """Forward all signals, and return the program after it has ended, or the error of its start."""
+async def follow_unregistered(start: Start, stop_signal: int) -> Program | OSError:
+    """Forward all signals, and return the program after it has ended, or the error of its start.
+
+    Unless ``stop_signal`` is 0, the program gets it in place of SIGTERM and SIGINT.
+    """
 
     async def has_daemon() -> bool:
         return bool(await asyncio.to_thread(lambda: listeners_of(descendants())))
@@ -207,8 +212,9 @@ async def follow_unregistered(start: Start) -> Program | OSError:
         program = await start(has_daemon)
     except OSError as error:
         return error
-    signals.on_signals(signals.STOP, program.end)
-    program.pass_signals_on(but=signals.STOP)
+    ends = {*signals.STOP, stop_signal or signal.SIGTERM}
+    signals.on_signals(ends, lambda number: program.end(stop_signal or number))
+    program.pass_signals_on(but=ends)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
     await program.ended
     await program.close()

@@ -181,10 +181,10 @@ def run(
     if upstreams:
         env |= loopback_exemptions(os.environ | env)
     launch = _Launch(command, env, program and program.directory)
+    number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
     if settings is None:
-        follow = _start_caller(launch, sockets)
+        follow = _start_caller(launch, sockets, number)
     else:
-        number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
         expects = program is not None and program.expects_enforcement
         inbound = _Inbound(mtls_port, open_paths, expects) if mtls else None
         follow = _start_provider(launch, sockets, settings, number, load_from, inbound)
@@ -265,7 +265,7 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
     return upstreams
 
 
-def _start_caller(launch: _Launch, sockets: _Sockets) -> "_Follow":
+def _start_caller(launch: _Launch, sockets: _Sockets, stop_signal: int) -> "_Follow":
     """Start a program that is not registered."""
     start = _start(launch, sockets)
 
@@ -273,7 +273,7 @@ def _start_caller(launch: _Launch, sockets: _Sockets) -> "_Follow":
     from waypost._cli.run.child import follow_unregistered
 
     log_events()
-    return follow_unregistered(start)
+    return follow_unregistered(start, stop_signal)
 
 
 def _start_provider(

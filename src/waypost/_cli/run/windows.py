@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from waypost._cli.terminal import warn
+from waypost._os.signals import is_ended_by
 
 assert sys.platform == "win32"
 
@@ -35,6 +36,7 @@ class WindowsProgram:
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
+        self._stop_requests = set[int]()
         self.ended = asyncio.create_task(process.wait())
 
     @property
@@ -44,12 +46,15 @@ class WindowsProgram:
 
     @property
     def crash(self) -> str:
+        if is_ended_by(self.ended.result(), self._stop_requests):
+            return ""
         return f"the program exited with code {self.exit_code}" if self.exit_code else ""
 
     def pass_signals_on(self, but: Container[int]) -> None:
         """Do nothing, because Windows has only signals that stop a program."""
 
-    def end(self, number: int) -> None:  # noqa: ARG002
+    def end(self, number: int) -> None:
+        self._stop_requests.add(number)
         # In Python 3.11, send_signal raises SystemError if this call fails.
         if not _kernel.GenerateConsoleCtrlEvent(signal.CTRL_BREAK_EVENT, self._process.pid):
             error = ctypes.WinError(ctypes.get_last_error())  # For example, there is no console.

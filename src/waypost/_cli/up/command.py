@@ -46,8 +46,6 @@ A program can take seconds to load, and waiting that long would delay every star
 """
 _REMINDER_S: Final = 5.0
 """The time between two lines about the programs that the command is waiting for."""
-_STOP_S_MAX: Final = 60.0
-"""How long a stop may take before the rest is killed. It covers two default drains."""
 _COLORS: Final = "cyan", "green", "yellow", "magenta", "blue"
 _IGNORED_VARIABLES: Final = (
     "WAYPOST",
@@ -229,18 +227,25 @@ class _Application:
 
     def _stop(self) -> None:
         """Stop each program once its callers have exited. A further signal kills the rest."""
-        signals_before, ends_s = min(self._signals, 1), time.monotonic() + _STOP_S_MAX
-        self._reminded_s = time.monotonic()
+        signals_before, self._reminded_s = min(self._signals, 1), time.monotonic()
         if any(each.is_running for each in self._replicas):
             say(self._prefix, "Stopping the programs, callers first.")
-        while running := [e for e in self._replicas if not e.poll() and e.is_running]:
+        while running := [each for each in self._replicas if each.is_running]:
             called = {name for each in running for name in self._prerequisites[each.service]}
             for each in running:
-                if self._signals > signals_before or time.monotonic() > ends_s:
+                if each.poll():
+                    each.wait_for_output(_IDLE_POLL_S)
+                    say(self._prefix, f"{each.name} {each.ending}.")
+                elif self._signals > signals_before:
+                    each.kill()
+                elif each.is_overdue:
+                    problem = f"it has not stopped within its drain of {each.drain_s:g}s"
+                    fix = "Raise drain in its table, or set the stop_signal that it obeys."
+                    say(self._prefix, f"Killing {each.name}, because {problem}. {fix}")
                     each.kill()
                 elif each.service not in called:
                     each.stop()
-            stopping = (each for each in running if each.is_stopping)
+            stopping = (each for each in running if each.is_stopping and each.is_running)
             self._remind("Waiting for {} to stop. Press Ctrl-C to kill all programs.", stopping)
             time.sleep(_BUSY_POLL_S)
         for each in self._replicas:

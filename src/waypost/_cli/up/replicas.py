@@ -7,6 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from time import monotonic
 from typing import IO, Final
@@ -14,12 +15,22 @@ from typing import IO, Final
 import click
 
 from waypost._cli.apply.programs import FileProgram
+from waypost._cli.options import duration
 from waypost._cli.up.workspace import Workspace
+from waypost._lifecycle.settings import DRAIN_S, LINGER_S
+from waypost._os import signals
 
 _LAST_LINES: Final = 15
 """The number of lines that are repeated after a failure, which fits the end of a traceback."""
 _LINE_BYTES_MAX: Final = 64 << 10
 """The length at which a line is split, so that an endless line cannot fill the memory."""
+_SHUTDOWN_S: Final = 5.0
+"""The time for a service's own shutdown after a drain that has taken all of its time.
+
+With the default drain, the sum is about the 30 s that Kubernetes allows.
+"""
+_EXIT_S: Final = 1.0
+"""How long ``waypost run`` may take to send its last reports after a worker or a job has ended."""
 
 
 def say(prefix: str, text: str) -> None:
@@ -46,7 +57,7 @@ class Replica:
         self.instance_id: str = program.options.get("id", self.name)
         self.prefix, self.address, self.obstacle = self.name, "", ""
         self.is_ready = self.is_stopping = False
-        self._started_s = 0.0
+        self._started_s = self._stopped_s = 0.0
         self.status: int | None = None
         self.last_lines = deque[str](maxlen=_LAST_LINES)
         self._process: subprocess.Popen[bytes] | None = None
@@ -67,12 +78,28 @@ class Replica:
 
     @property
     def has_crashed(self) -> bool:
-        """Whether the process has failed. Obeying a user's own SIGTERM is not a failure."""
-        return self.status not in (None, 0, -signal.SIGTERM)
+        """Whether the process has failed. Obeying a stop signal, also a user's, is no failure."""
+        own = getattr(signal, f"SIG{self.program.options.get('stop_signal', '')}".upper(), None)
+        requests = *signals.STOP, own or signal.SIGTERM
+        return bool(self.status) and not signals.is_ended_by(self.status or 0, requests)
+
+    @property
+    def drain_s(self) -> float:
+        return duration(self.program.options.get("drain", DRAIN_S))
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether ``stop`` was called longer ago than the program's table allows."""
+        extra_s = _EXIT_S
+        if self.program.kind == "service":
+            extra_s = duration(self.program.options.get("linger", LINGER_S)) + _SHUTDOWN_S
+        return self.is_stopping and monotonic() > self._stopped_s + self.drain_s + extra_s
 
     @property
     def ending(self) -> str:
         """The way in which the process has ended, as a predicate."""
+        if not self.has_crashed and (self.status or self.is_stopping):
+            return "has stopped" if self.is_stopping else "was stopped by a signal"
         if self.status is not None and self.status < 0:
             return f"was killed by signal {-self.status}"
         return f"exited with code {self.status}" if self.status else "has finished"
@@ -108,7 +135,7 @@ class Replica:
     def stop(self) -> None:
         """Let ``waypost run`` drain the instance, and stop the program."""
         if self._process is not None and not self.is_stopping:
-            self.is_stopping, self.obstacle = True, ""
+            self.is_stopping, self.obstacle, self._stopped_s = True, "", monotonic()
             try:
                 self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
             except (OSError, SystemError):  # Python 3.11 raises the second one on Windows.
@@ -117,7 +144,7 @@ class Replica:
 
     def kill(self) -> None:
         if self._process is not None:
-            self.is_stopping = True
+            self.is_stopping, self._stopped_s = True, inf
             self._process.kill()
 
     def wait_for_output(self, timeout_s: float) -> None:
