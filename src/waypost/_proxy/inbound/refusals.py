@@ -5,12 +5,12 @@ Only refused connections are parsed as HTTP, and nothing of them is forwarded.
 
 import asyncio
 import re
+from functools import cache
 from typing import Final
 
 from waypost._net.connection import Connection, Connections
 from waypost._net.http import grpc
 from waypost._net.http.h1_server import Http1Server
-from waypost._net.http.h2_server import Http2Server
 from waypost._net.http.stream import HTTP2_PREFACE, Part, Request, ServerStream, StreamError
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.access import mutual_tls
@@ -50,7 +50,7 @@ def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = ""
             send_and_close(caller, line)
         return
     (alone := Connections()).is_stopping = True
-    server = (_Http1Refusal if protocol == mutual_tls.HTTP1 else _Http2Refusal)(alone)
+    server = (_Http1Refusal if protocol == mutual_tls.HTTP1 else _http2_refusal())(alone)
     server.reason = error, target
     caller.set_reading(True)
     server.replace(caller)
@@ -87,8 +87,14 @@ class _Http1Refusal(_Refusing, Http1Server):
     pass
 
 
-class _Http2Refusal(_Refusing, Http2Server):
-    pass
+@cache
+def _http2_refusal() -> type[_Refusing]:
+    from waypost._net.http.h2_server import Http2Server  # Most processes never need ngh2.
+
+    class Http2Refusal(_Refusing, Http2Server):
+        pass
+
+    return Http2Refusal
 
 
 class _Responder:
