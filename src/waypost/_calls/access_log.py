@@ -31,9 +31,7 @@ from waypost.model import Instance
 log = SafeLogger("waypost.access")
 logger: Final = log.logger
 """Only its own level switches the log on, because many programs set the root logger to INFO."""
-FORM: Final = (
-    os.environ.get(ACCESS_LOG_VARIABLE, "").strip().lower() if is_on(ACCESS_LOG_VARIABLE) else ""
-)
+form = ""
 """The form of the lines on stderr, "text" or "json", or "" if only the logger gets them."""
 
 QUEUED_MAX: Final = 10_000
@@ -220,17 +218,24 @@ def _write(line: bytes) -> None:
 
 def _emit(level: int, line: LoggedCall | LoggedConnection | str) -> None:
     # This is no handler, because ``dictConfig`` can disable one, and gevent would delay it.
-    if FORM == "json":
+    if form == "json":
         _write(msgspec.json.encode({"warning": line} if isinstance(line, str) else line))
-    elif FORM:
+    elif form:
         _write(str(line).encode())
-    if not FORM or logger.handlers:
+    if not form or logger.handlers:
         log.log(level, "%s", line)
 
 
-if FORM:
-    logger.setLevel(logging.INFO)
-    logger.propagate = False
+def read_variable() -> None:
+    """Switch the log on if the environment requests that."""
+    global form  # noqa: PLW0603
+    if is_on(ACCESS_LOG_VARIABLE) and (text := os.environ.get(ACCESS_LOG_VARIABLE, "").strip()):
+        form = text.lower()
+        logger.setLevel(logging.INFO)
+        logger.propagate = False
+
+
+read_variable()
 _writer: Final = _Writer()
 flush: Final = atexit.register(_writer.flush)
 """Wait briefly until the queued lines have been written."""

@@ -136,7 +136,7 @@ class BalancedCall(ABC, Generic[_R]):
             self._report = CallReport(
                 service.name, settings=dict(settings.values), sources=dict(settings.sources)
             )
-        if access_log.FORM or 0 < access_log.logger.level <= INFO:
+        if access_log.form or 0 < access_log.logger.level <= INFO:
             self._entry = access_log.AccessEntry(service.name, *self.method_and_target())
 
     # The methods with which an adapter describes its library

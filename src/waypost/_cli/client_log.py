@@ -9,8 +9,12 @@ from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
 
 def log_warnings() -> None:
     """Send the client library's warnings to stderr."""
+    if has_access_log := bool(os.environ.get(ACCESS_LOG_VARIABLE)):
+        from waypost._calls import access_log
+
+        access_log.read_variable()  # 'waypost up' imports the module before it forks a replica.
     # The access log can fill a pipe, which must not block the proxy's thread at its next warning.
-    handler = Unhindered() if os.environ.get(ACCESS_LOG_VARIABLE) else logging.StreamHandler()
+    handler = Unhindered() if has_access_log else logging.StreamHandler()
     handler.setFormatter(OneLine("waypost: %(message)s"))
     logging.getLogger("waypost").addHandler(handler)
 
