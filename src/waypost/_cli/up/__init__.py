@@ -2,4 +2,5 @@
 
 ``plan`` checks the file and orders its programs. ``registry`` runs the node, and ``replicas`` runs
 ``waypost run --file`` for each copy of a program. ``workspace`` ensures that nothing is left over.
+``standby`` forks those processes in advance, and ``program_output`` reads their output.
 """

@@ -79,12 +79,19 @@ def up(file: Path) -> int:
         os.environ.pop(name, None)
     configuration = read_configuration(file, "", "up")
     plan.check(file, configuration)
-    # The node would report every service as down until it has started.
-    logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
-    with Workspace() as workspace, LocalRegistry(workspace.folder) as registry:
-        application = _Application(file.absolute(), configuration, workspace, registry)
-        asyncio.run(registry.configure(configuration))
-        return application.run()
+    with Workspace() as workspace:
+        # A replica forks, so it must not inherit the registry's thread and keys, or the log format.
+        replicas = [
+            Replica(service, program, number + 1, workspace)
+            for service, program in configuration.programs.items()
+            for number in range(program.replicas)
+        ]
+        # The node would report every service as down until it has started.
+        logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
+        with LocalRegistry(workspace.folder) as registry:
+            application = _Application(file.absolute(), configuration, replicas, registry)
+            asyncio.run(registry.configure(configuration))
+            return application.run()
 
 
 class _Application:
@@ -92,16 +99,12 @@ class _Application:
         self,
         file: Path,
         configuration: Configuration,
-        workspace: Workspace,
+        replicas: list[Replica],
         registry: LocalRegistry,
     ) -> None:
         self._file, self._registry, programs = file, registry, configuration.programs
         self._prerequisites = plan.prerequisites(programs)
-        self._replicas = [
-            Replica(service, program, number + 1, workspace)
-            for service, program in programs.items()
-            for number in range(program.replicas)
-        ]
+        self._replicas = replicas
         width = max(len("waypost"), *(len(each.name) for each in self._replicas))
         colors = dict(zip(programs, cycle(_COLORS)))
         for each in self._replicas:
@@ -249,6 +252,7 @@ class _Application:
             self._remind("Waiting for {} to stop. Press Ctrl-C to kill all programs.", stopping)
             time.sleep(_BUSY_POLL_S)
         for each in self._replicas:
+            each.close()
             each.wait_for_output(END_S_MAX + 1)
 
     def _remind(self, text: str, replicas: Iterable[Replica]) -> None:

@@ -1,29 +1,31 @@
 """One copy of a program under ``waypost up``, which is a process of ``waypost run --file``."""
 
+import os
 import signal
 import subprocess
 import sys
-import threading
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from pathlib import Path
 from time import monotonic
-from typing import IO, Final
+from typing import Final
 
 import click
 
 from waypost._cli.apply.programs import FileProgram
 from waypost._cli.options import duration
+from waypost._cli.up.program_output import ProgramOutput
+from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
 from waypost._lifecycle.settings import DRAIN_S, LINGER_S
 from waypost._os import signals
 
 _LAST_LINES: Final = 15
 """The number of lines that are repeated after a failure, which fits the end of a traceback."""
-_LINE_BYTES_MAX: Final = 64 << 10
-"""The length at which a line is split, so that an endless line cannot fill the memory."""
+_NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
+"""On a terminal, a program such as git would start a pager, which waits for a key forever."""
 _SHUTDOWN_S: Final = 5.0
 """The time for a service's own shutdown after a drain that has taken all of its time.
 
@@ -40,7 +42,7 @@ def say(prefix: str, text: str) -> None:
 
 
 class Replica:
-    """A process that may not have started yet.
+    """A process that may not have started yet. It starts faster if it is created before any thread.
 
     Attributes:
         address: The program's address, once it is ready.
@@ -60,8 +62,10 @@ class Replica:
         self._started_s = self._stopped_s = 0.0
         self.status: int | None = None
         self.last_lines = deque[str](maxlen=_LAST_LINES)
-        self._process: subprocess.Popen[bytes] | None = None
-        self._reader: threading.Thread | None = None
+        self._process: subprocess.Popen[bytes] | Standby | None = None
+        self._output: ProgramOutput | None = None
+        self._input: int | None = None
+        self._standby = fork_standby(self.name)
 
     @property
     def is_running(self) -> bool:
@@ -108,24 +112,25 @@ class Replica:
         options = ["--id", self.instance_id] if self.program.kind == "service" else []
         if "mtls_port" in self.program.options:
             options += "--mtls-port", "0"  # Only other machines need a fixed one.
-        command = "-P", "-m", "waypost", "run", "--file", str(file), *options, self.program.name
-        self._process = subprocess.Popen(
-            [sys.executable, *command],
-            env=env,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            # Ctrl-C must reach only 'waypost up', which stops the callers first.
-            start_new_session=True,
-            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
-        )
+        arguments = "run", "--file", str(file), *options, self.program.name
+        if self.program.kind == "job":  # A question must fail, because nobody can respond.
+            stdin = os.open(os.devnull, os.O_RDONLY)
+        else:  # Watchers such as 'tailwindcss --watch' exit at the end of their input.
+            stdin, self._input = os.pipe()
+        output = self._output = ProgramOutput(self._print, len(click.unstyle(f"{self.prefix} | ")))
+        try:
+            env = {**env, **_NO_PAGER} if output.is_terminal else env
+            self._process = self._spawn(arguments, env, stdin, output.descriptor)
+        finally:
+            os.close(stdin)
+            os.close(output.descriptor)
         self._workspace.note(self._process.pid, is_running=True)
         self._started_s = monotonic()
-        self._reader = threading.Thread(target=self._copy, args=[self._process.stdout], daemon=True)
-        self._reader.start()
 
     def poll(self) -> bool:
-        """Return True, only once, when the process has ended."""
+        """Return True, only once, when the process has ended. Call this method regularly."""
+        if self._output is not None:
+            self._output.refresh()
         if self._process is None or not self.is_running or self._process.poll() is None:
             return False
         self.status = self._process.returncode
@@ -149,11 +154,34 @@ class Replica:
 
     def wait_for_output(self, timeout_s: float) -> None:
         """Wait until the program and its descendants have closed their output."""
-        if self._reader is not None:
-            self._reader.join(timeout_s)
+        if self._output is not None:
+            self._output.wait(timeout_s)
 
-    def _copy(self, output: IO[bytes]) -> None:
-        with output:
-            while line := output.readline(_LINE_BYTES_MAX):
-                self.last_lines.append(text := line.decode(errors="replace").rstrip("\r\n"))
-                say(self.prefix, text)
+    def close(self) -> None:
+        """Release the resources of a replica that has ended, or will never start."""
+        if self._input is not None:
+            os.close(self._input)
+        if self._standby is not None and self._process is None:
+            self._standby.discard()
+        self._input = self._standby = None
+
+    def _spawn(
+        self, arguments: Sequence[str], env: Mapping[str, str], stdin: int, output: int
+    ) -> "subprocess.Popen[bytes] | Standby":
+        if self._standby is not None:
+            self._standby.run(arguments, env, (stdin, output))
+            return self._standby
+        return subprocess.Popen(
+            [sys.executable, "-P", "-m", "waypost", *arguments],
+            env=env,
+            stdin=stdin,
+            stdout=output,
+            stderr=output,
+            # Ctrl-C must reach only 'waypost up', which stops the callers first.
+            start_new_session=True,
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
+        )
+
+    def _print(self, line: str) -> None:
+        self.last_lines.append(line)
+        say(self.prefix, line)

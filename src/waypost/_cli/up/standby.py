@@ -1,0 +1,168 @@
+"""Forks the process of a replica in advance, so that all replicas share the imported modules.
+
+Most of the CPU time and the memory of a new ``waypost run`` go into its imports. ``waypost up``
+knows all replicas before its first thread starts, and restarts none, so one early fork for each is
+enough. That is also before the registry has any key. The fork waits for its arguments, variables
+and streams, and then runs the command as a new interpreter would.
+
+A shared module must not retain the value of a variable, or anything else that differs between
+replicas, from the time of its import.
+"""
+
+import atexit
+import gc
+import importlib
+import os
+import signal
+import socket
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NoReturn
+
+import msgspec
+
+from waypost._cli.main import main
+from waypost._os.supervision import status_of
+
+SHARED_MODULES: Final = (
+    "waypost._calls.balancer",
+    "waypost._cli.client_log",
+    "waypost._cli.run.child",
+    "waypost._cli.run.command",
+    "waypost._cli.run.mtls",
+    "waypost._cli.run.provider",
+    "waypost._client.consumer.certificate",
+    "waypost._proxy.server",
+    "cryptography.hazmat.backends.openssl.backend",
+    "ctypes",
+    "encodings.idna",
+    "resource",
+    "uvloop",
+)
+"""The modules that ``waypost run`` imports on demand."""
+_Order = tuple[list[bytes], dict[bytes, bytes]]
+
+# The process of the workspace, which is the first fork, then shares these modules too.
+for _module in SHARED_MODULES if sys.platform == "linux" else ():
+    with suppress(ImportError):  # A replica that needs the module reports the error.
+        importlib.import_module(_module)
+
+
+def fork_standby(name: str) -> "Standby | None":
+    """Fork the process for a replica, or return None if that is unsafe."""
+    if sys.platform != "linux":  # The system libraries of macOS do not survive a fork.
+        return None
+    try:
+        if len(list(Path("/proc/self/task").iterdir())) > 1:  # Another thread may hold a lock.
+            return None
+    except OSError:
+        return None
+    gc.freeze()  # A collection would copy the shared pages.
+    ours, theirs = socket.socketpair()
+    with theirs:
+        if (pid := os.fork()) == 0:
+            _wait_and_run(theirs, name)
+    return Standby(pid, ours)
+
+
+class Standby:
+    """A forked child, with the methods of ``subprocess.Popen`` that a replica needs."""
+
+    def __init__(self, pid: int, channel: socket.socket) -> None:
+        self.pid, self._channel = pid, channel
+        self.returncode: int | None = None
+
+    def run(self, arguments: Sequence[str], env: Mapping[str, str], streams: Sequence[int]) -> None:
+        """Let the child run ``waypost``. ``streams`` has its input and its output."""
+        assert sys.platform == "linux"
+        variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
+        order: _Order = list(map(os.fsencode, arguments)), variables
+        with self._channel, suppress(ConnectionError):  # ``poll`` reports a killed child.
+            socket.send_fds(self._channel, [b"\0"], streams)
+            self._channel.sendall(msgspec.msgpack.encode(order))
+
+    def discard(self) -> None:
+        """End a child that has not run."""
+        self._channel.close()
+        self.kill()
+        if self.returncode is None:
+            os.waitpid(self.pid, 0)
+
+    def poll(self) -> int | None:
+        assert sys.platform == "linux"
+        if self.returncode is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
+            self.returncode = os.waitstatus_to_exitcode(ended[1])
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        assert sys.platform == "linux"
+        self.send_signal(signal.SIGKILL)
+
+
+def _wait_and_run(channel: socket.socket, name: str) -> NoReturn:
+    assert sys.platform == "linux"
+    code = 1
+    try:
+        _detach(channel)
+        _set_title(f"waypost: {name} has not started yet")
+        _, streams, _, _ = socket.recv_fds(channel, 1, 2)
+        if streams:  # Otherwise, 'waypost up' has ended.
+            for source, target in (streams[0], 0), (streams[1], 1), (streams[1], 2):
+                os.dup2(source, target)
+            for each in streams:
+                os.close(each)
+            with channel, channel.makefile("rb") as file:
+                arguments, env = msgspec.msgpack.decode(file.read(), type=_Order)
+            os.environb.update(env)
+            sys.argv[1:] = map(os.fsdecode, arguments)
+            _set_title(" ".join(["waypost", *sys.argv[1:]]))
+            code = main()
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else int(error.code is not None)
+    except BaseException as error:  # noqa: BLE001  (never unwind into the parent's code)
+        sys.excepthook(type(error), error, error.__traceback__)
+    finally:
+        try:
+            atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]  # They flush the logs.
+        finally:
+            os._exit(code)
+
+
+def _detach(channel: socket.socket) -> None:
+    """Drop the parent's session, signal handlers, descriptors and variables."""
+    assert sys.platform == "linux"
+    os.setsid()  # Ctrl-C must reach only 'waypost up', which stops the callers first.
+    for number in signal.valid_signals():
+        if callable(signal.getsignal(number)):
+            signal.signal(number, signal.SIG_DFL)
+    # A shell ignores SIGINT for a background command, and the program would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    null = os.open(os.devnull, os.O_RDWR)
+    for each in range(3):
+        os.dup2(null, each)
+    # The objects that own these descriptors are never finalized, because the stack never unwinds.
+    for each in [int(path.name) for path in Path("/proc/self/fd").iterdir()]:
+        if each > 2 and each != channel.fileno():
+            with suppress(OSError):  # The listing includes its own descriptor.
+                os.close(each)
+    os.environ.clear()
+
+
+def _set_title(title: str) -> None:
+    """Replace the command line that ``ps`` shows, and erase the variables of the process's start.
+
+    Linux continues a long command line in the memory of those variables, which follows it. They are
+    unused after ``os.environ.clear``. See the fields 48 to 51 in proc_pid_stat(5).
+    """
+    with suppress(OSError, ValueError):
+        start, end, env_start, env_end = map(int, status_of(os.getpid())[45:49])
+        size = (env_end if env_start == end else end) - start
+        with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
+            memory.seek(start)
+            memory.write(os.fsencode(title)[: size - 1].ljust(size, b"\0"))
