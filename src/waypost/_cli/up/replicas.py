@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from waypost._cli.apply.programs import FileProgram
+from waypost._cli.apply.local_programs import LocalProgram
 from waypost._cli.options import duration
 from waypost._cli.up.program_output import ProgramOutput
 from waypost._cli.up.standby import Standby, fork_standby
@@ -51,7 +51,7 @@ class Replica:
     """
 
     def __init__(
-        self, service: str, program: FileProgram, number: int, workspace: Workspace
+        self, service: str, program: LocalProgram, number: int, workspace: Workspace
     ) -> None:
         self.service, self.program, self._workspace = service, program, workspace
         name = service.replace("/", ".")
