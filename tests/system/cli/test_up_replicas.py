@@ -185,6 +185,18 @@ def test_program_inherits_nothing_from_the_command(up: Up, cli: Cli) -> None:
     assert err.count("['0', '1', '2', '3'] <built-in function default_int_handler> None") == 2
 
 
+def test_replica_ends_without_output_of_its_own(up: Up) -> None:
+    process = up("""
+        [services.web.run]
+        command = "python program.py 0"
+        [jobs.quiet]
+        command = "true"
+    """)
+    process.wait_for_stderr("quiet has finished.")
+
+    assert [each for each in process.stop().err.splitlines() if each.startswith("quiet")] == []
+
+
 def test_access_log_applies_only_to_its_program(up: Up) -> None:
     call = """command = ["python", "-c", "import urllib.request as r; r.urlopen('$URL/$NAME')"]"""
     process = up(f"""

@@ -144,13 +144,10 @@ def _detach(channel: socket.socket) -> None:
     # A shell ignores SIGINT for a background command, and the program would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     null = os.open(os.devnull, os.O_RDWR)
-    for each in range(3):
-        os.dup2(null, each)
-    # The objects that own these descriptors are never finalized, because the stack never unwinds.
-    for each in [int(path.name) for path in Path("/proc/self/fd").iterdir()]:
-        if each > 2 and each != channel.fileno():
-            with suppress(OSError):  # The listing includes its own descriptor.
-                os.close(each)
+    # The numbers stay in use, because the objects that own them may still close them.
+    for each in {int(path.name) for path in Path("/proc/self/fd").iterdir()}:
+        if each not in (null, channel.fileno()):
+            os.dup2(null, each, inheritable=each <= 2)
     os.environ.clear()
 
 
