@@ -202,10 +202,10 @@ def run(
     if upstreams:
         env |= loopback_exemptions(os.environ | env)
     launch = _Launch(command, env, program.directory if program else None)
+    number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
     if settings is None:
-        follow = _start_caller(launch, sockets, program, options)
+        follow = _start_caller(launch, sockets, number, program, options)
     else:
-        number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
         expects = program is not None and program.mtls == "enforced"
         inbound = _Inbound(mtls_port, open_paths, expects) if mtls else None
         follow = _start_provider(launch, sockets, settings, number, load_from, inbound)
@@ -301,7 +301,11 @@ def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]
 
 
 def _start_caller(
-    launch: _Launch, sockets: _Sockets, program: "LocalProgram | None", options: Mapping[str, Any]
+    launch: _Launch,
+    sockets: _Sockets,
+    stop_signal: int,
+    program: "LocalProgram | None",
+    options: Mapping[str, Any],
 ) -> "_Follow":
     """Start a program that is not registered. A file's worker or job is recorded instead."""
     start = _start(launch, sockets)
@@ -311,11 +315,11 @@ def _start_caller(
 
     log_events()
     if program is None:
-        return follow_unregistered(start)
+        return follow_unregistered(start, stop_signal)
 
     from waypost._cli.run.records import Recorder
 
-    return Recorder(program.name, program.kind, options).follow(start)
+    return Recorder(program.name, program.kind, options).follow(start, stop_signal)
 
 
 def _start_provider(

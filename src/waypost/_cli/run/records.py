@@ -67,10 +67,10 @@ class Recorder:
         self._link: tuple[Channel, WriteSender] | None = None
         self._opened_s = 0.0
 
-    async def follow(self, start: Start) -> Program | OSError:
+    async def follow(self, start: Start, stop_signal: int) -> Program | OSError:
         """Do the work of ``follow_unregistered``, and record the program's start and end."""
         self.open()
-        result = await follow_unregistered(start, self._note_stop)
+        result = await follow_unregistered(start, stop_signal, self._note_stop)
         if isinstance(result, OSError):
             code = NOT_FOUND if isinstance(result, FileNotFoundError) else NOT_EXECUTABLE
             await self.end(code, f"could not be started ({(result.strerror or 'error').lower()})")

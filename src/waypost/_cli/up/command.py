@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from itertools import cycle
 from pathlib import Path
 from typing import Final
@@ -18,7 +18,6 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.apply.files import read_configuration
-from waypost._cli.apply.local_programs import LocalProgram
 from waypost._cli.options import json_option
 from waypost._cli.terminal import echo, visible, warn
 from waypost._cli.ui import PageServer, RegistryHttp
@@ -44,8 +43,6 @@ _WORKER_START_S: Final = 1.0
 """How long a worker must run to count as started. It has no port that could show that."""
 _REMINDER_S: Final = 5.0
 """The time between two lines about the programs that the command is waiting for."""
-_STOP_S_MAX: Final = 60.0
-"""How long a stop may take before the rest is killed. It covers two default drains."""
 _COLORS: Final = "cyan", "green", "yellow", "magenta", "blue"
 _IGNORED_VARIABLES: Final = (
     "WAYPOST",
@@ -117,12 +114,19 @@ def up(
     selection = order.select(file, configuration, names, without)
     programs = plan.check(configuration, selection, allows_outside=allow_outside)
     foreground = Foreground(command, programs.values()) if command else None
-    # The node would report every service as down until it has started.
-    logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
-    with Workspace() as workspace, LocalRegistry(workspace.folder) as registry:
-        application = _Application(file.absolute(), selection, programs, workspace, registry)
-        asyncio.run(registry.configure(configuration, selection.started | selection.left_out))
-        return application.run(foreground)
+    with Workspace() as workspace:
+        # A replica forks, so it must not inherit the registry's thread and keys, or the log format.
+        replicas = [
+            Replica(service, program, number + 1, workspace)
+            for service, program in programs.items()
+            for number in range(program.replicas)
+        ]
+        # The node would report every service as down until it has started.
+        logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
+        with LocalRegistry(workspace.folder) as registry:
+            application = _Application(file.absolute(), selection, replicas, workspace, registry)
+            asyncio.run(registry.configure(configuration, selection.started | selection.left_out))
+            return application.run(foreground)
 
 
 class _Application:
@@ -130,20 +134,16 @@ class _Application:
         self,
         file: Path,
         selection: order.Selection,
-        programs: Mapping[str, LocalProgram],
+        replicas: list[Replica],
         workspace: Workspace,
         registry: LocalRegistry,
     ) -> None:
         self._file, self._workspace, self._registry = file, workspace, registry
         self._prerequisites, self._left_out = selection.prerequisites, selection.left_out
         self._announced = set[str]()
-        self._replicas = [
-            Replica(service, program, number + 1, workspace)
-            for service, program in programs.items()
-            for number in range(program.replicas)
-        ]
+        self._replicas = replicas
         width = max(len(name) for name in ("waypost", *(each.name for each in self._replicas)))
-        colors = dict(zip(programs, cycle(_COLORS)))
+        colors = dict(zip(dict.fromkeys(each.service for each in replicas), cycle(_COLORS)))
         for each in self._replicas:
             each.prefix = click.style(each.name.ljust(width), colors[each.service])
         self._prefix = click.style("waypost".ljust(width), bold=True)
@@ -316,21 +316,28 @@ class _Application:
 
     def _stop(self) -> None:
         """Stop each program once its callers have exited. A further signal kills the rest."""
-        signals_before, ends_s = min(len(self._signals), 1), time.monotonic() + _STOP_S_MAX
-        self._reminded_s = time.monotonic()
+        signals_before, self._reminded_s = min(len(self._signals), 1), time.monotonic()
         if any(each.is_running for each in self._replicas):
             say(self._prefix, "Stopping the programs, callers first.")
-        while running := [e for e in self._replicas if not e.poll() and e.is_running]:
+        while running := [each for each in self._replicas if each.is_running]:
             called = {name for each in running for name in self._prerequisites[each.service]}
             for each in running:
-                if len(self._signals) > signals_before or time.monotonic() > ends_s:
+                if each.poll():
+                    self._report_end(each)
+                elif len(self._signals) > signals_before:
+                    each.kill()
+                elif each.is_overdue:
+                    problem = f"it has not stopped within its drain of {each.drain_s:g}s"
+                    fix = "Raise drain in its table, or set the stop_signal that it obeys."
+                    say(self._prefix, f"Killing {each.name}, because {problem}. {fix}")
                     each.kill()
                 elif each.service not in called:
                     each.stop()
-            stopping = (each for each in running if each.is_stopping)
+            stopping = (each for each in running if each.is_stopping and each.is_running)
             self._remind("Waiting for {} to stop. Press Ctrl-C to kill all programs.", stopping)
             time.sleep(_BUSY_POLL_S)
         for each in self._replicas:
+            each.close()
             each.wait_for_output(END_S_MAX + 1)
 
     def _remind(self, text: str, replicas: Iterable[Replica], left_out: Iterable[str] = ()) -> None:
