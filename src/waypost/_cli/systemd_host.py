@@ -1,0 +1,164 @@
+"""The operations with which root installs users, files and units on a machine with systemd."""
+
+import contextlib
+import os
+import re
+import shutil
+import stat
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from waypost.errors import Rejected
+
+SYSTEMD_MIN: Final = 247
+"""The first version of systemd with ``LoadCredential``."""
+NODE_USER: Final = "waypost"
+_ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8"}
+"""The whole environment of a command, so that the caller's variables cannot redirect root."""
+_LINKS_MAX: Final = 40
+"""The number of symlinks after which Linux reports a loop."""
+
+
+def require_systemd() -> None:
+    """Raise ``Rejected`` unless this is root, on a machine that runs a recent systemd."""
+    if sys.platform != "linux" or not Path("/run/systemd/system").is_dir():
+        raise Rejected(
+            "This machine does not run systemd. Use a Linux machine that does, or start 'waypost "
+            "serve' and 'waypost run' with your own supervisor."
+        )
+    if os.geteuid() != 0:
+        raise Rejected("Only root can install users and units. Run the command with sudo.")
+    version = re.search(r"\d+", run("systemctl", "--version").stdout)
+    if version is None or int(version[0]) < SYSTEMD_MIN:
+        raise Rejected(
+            f"This machine has systemd {version[0] if version else 'of an unknown version'}. "
+            f"Upgrade it to {SYSTEMD_MIN} or later."
+        )
+
+
+def run(*words: str | Path, check: bool = True) -> subprocess.CompletedProcess[str]:
+    """Run a system command with a fixed environment and no input, and capture its output.
+
+    Raises:
+        Rejected: The command cannot be started, or ``check`` is set and the command has failed.
+    """
+    try:
+        done = subprocess.run(
+            words,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            env=_ENVIRONMENT,
+            cwd="/",
+            check=False,
+        )
+    except OSError as error:
+        raise Rejected(f"Cannot run {words[0]} ({error.strerror}). Install it.") from None
+    if check and done.returncode:
+        reason = " ".join((done.stderr or done.stdout).split()) or f"exit code {done.returncode}"
+        raise Rejected(
+            f"'{' '.join(map(str, words))}' has failed ({reason}). Fix that, and try again."
+        )
+    return done
+
+
+def write_file(path: Path, text: str, mode: int = 0o644, group: str | None = None) -> bool:
+    """Replace a file atomically and durably. Return True if its text, mode or group has changed.
+
+    The directory must exist, and no other user may be able to write to it.
+    """
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import grp
+
+    content = text.encode(errors="surrogateescape")
+    owner = os.geteuid(), os.getegid() if group is None else grp.getgrnam(group).gr_gid
+    with contextlib.suppress(FileNotFoundError):
+        status = path.lstat()
+        is_alike = (status.st_mode, status.st_uid, status.st_gid) == (stat.S_IFREG | mode, *owner)
+        if is_alike and path.read_bytes() == content:
+            return False
+    descriptor, temporary = tempfile.mkstemp(prefix=".waypost-", dir=path.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            os.fchown(descriptor, *owner)
+            os.fchmod(descriptor, mode)
+            file.write(content)
+            file.flush()
+            os.fsync(descriptor)
+        Path(temporary).replace(path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+    return True
+
+
+def ensure_user(name: str, comment: str, home: str | Path) -> None:
+    """Create a system user with its own group and no login, unless it exists.
+
+    Raises:
+        Rejected: The user exists with another comment, so it serves another purpose. The node's
+            user may have any comment, because an admin may have created it.
+    """
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import pwd
+
+    try:
+        user = pwd.getpwnam(name)
+    except KeyError:
+        shell = shutil.which("nologin", path=_ENVIRONMENT["PATH"]) or "/bin/false"
+        options = "--comment", comment, "--home-dir", home, "--shell", shell
+        # useradd refuses an existing group of that name, which could have any rights.
+        run("useradd", "--system", "--user-group", "--no-create-home", *options, "--", name)
+        return
+    if user.pw_uid == 0 or (user.pw_gecos != comment and name != NODE_USER):
+        raise Rejected(
+            f"The user {name!r} already exists for another purpose. Remove that user, or choose "
+            "another name."
+        )
+
+
+def unreachable_part(path: Path) -> Path | None:
+    """Return the first part of a path that a user without groups cannot use, or None.
+
+    Such a user must be able to enter each directory, also on the way to the target of a symlink,
+    and to read the last part. A missing part is unreachable. Access control lists are ignored.
+    """
+    here, parts, links = Path("/"), list(path.absolute().parts), 0
+    while parts:
+        step = Path(os.path.normpath(here / parts.pop(0)))  # ``here`` contains no symlink.
+        try:
+            mode = step.lstat().st_mode
+        except OSError:
+            return step
+        if stat.S_ISLNK(mode):
+            if (links := links + 1) > _LINKS_MAX:
+                return step
+            parts[:0] = step.readlink().parts
+        elif stat.S_ISDIR(mode) and not mode & stat.S_IXOTH:
+            return step
+        else:
+            here = step
+    return None if here.stat().st_mode & stat.S_IROTH else here
+
+
+def journal_lines(unit: str, count: int) -> list[str]:
+    """Return the last lines that the processes of a unit's latest invocation have logged."""
+    run("journalctl", "--sync", check=False)
+    query = "journalctl", "--quiet", "--no-pager", "--all", "--output=cat"
+    invocation = run("systemctl", "show", "-P", "InvocationID", "--", unit, check=False).stdout
+    if not invocation.strip():  # systemd forgets the id of a unit that it has unloaded.
+        latest = "--lines=1", "--output-fields=INVOCATION_ID", "_PID=1"
+        full_name = unit if unit.endswith(".service") else f"{unit}.service"
+        invocation = run(*query, *latest, f"UNIT={full_name}", check=False).stdout
+    match = f"_SYSTEMD_INVOCATION_ID={invocation.strip()}"
+    return run(*query, f"--lines={count}", match, check=False).stdout.splitlines()
