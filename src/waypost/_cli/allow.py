@@ -142,6 +142,12 @@ class _Delivery(msgspec.Struct, frozen=True):
 @click.argument("name")
 @grant_options
 @click.option(
+    "--deploy",
+    multiple=True,
+    metavar="IDENTITY",
+    help="Allow obtaining tokens of this program's identity, for a machine without a node.",
+)
+@click.option(
     "--no-register",
     is_flag=True,
     help="Do not allow registering the service NAME, as for a job or a gateway.",
@@ -175,6 +181,7 @@ class _Delivery(msgspec.Struct, frozen=True):
 def allow(
     name: str,
     grants: Grants,
+    deploy: tuple[str, ...],
     no_register: bool,
     viewer: bool,
     admin: bool,
@@ -208,7 +215,8 @@ def allow(
     validate_identity_name(name)
     if expires is not None and not round(expires * 1000):
         raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
-    grants = _combined(grants, Grants(admin=admin, viewer=viewer))
+    _refuse_lists("deploy", deploy)
+    grants = _combined(grants, Grants(admin=admin, viewer=viewer, deploy=deploy))
     if add:
         if grants == Grants():
             raise click.UsageError("--add needs a permission. Pass one, such as --calls SERVICE.")
@@ -266,6 +274,9 @@ def rotate(
 
     If the identity has a lifetime from 'waypost allow --expires', the new token gets that lifetime
     from now on.
+
+    The tokens that machines hold for their programs end only with '--old 0s'. That also ends the
+    tokens that NAME has obtained with its grant --deploy.
     """
     token = _token_from(token_file)
     request = AccessRequest(
@@ -295,7 +306,8 @@ def _token_from(file: Path | None) -> str:
 
 def _combined(grants: Grants, more: Grants) -> Grants:
     """Return the permissions of both arguments, in the namespace of the first."""
-    patterns = {field: getattr(grants, field) + getattr(more, field) for field in _GRANT_OPTIONS}
+    fields = (*_GRANT_OPTIONS, "deploy")
+    patterns = {field: getattr(grants, field) + getattr(more, field) for field in fields}
     return msgspec.structs.replace(
         grants, admin=grants.admin or more.admin, viewer=grants.viewer or more.viewer, **patterns
     )
@@ -451,4 +463,5 @@ def _print_state(state: AccessState) -> None:
 
 def _row(view: IdentityView) -> list[str]:
     ends = "expired" if view.is_expired else output.expiry_text(view.ends_in_ms)
-    return [view.name, grants_text(view.grants), str(view.tokens), ends, str(view.instances)]
+    tokens = f"{view.tokens} (held by {' '.join(view.holders)})" if view.holders else view.tokens
+    return [view.name, grants_text(view.grants), str(tokens), ends, str(view.instances)]

@@ -40,6 +40,7 @@ async def whoami(registry: "waypost.Registry") -> int:
         "identity": found and found.identity,
         "login": "operator" if found and found.identity == OPERATOR else _login_of(server),
         "trust_rule": found and rule_name_of(found.identity),
+        "holder": (found and found.holder) or None,
         "mode": found and found.mode,
         "grants": found and msgspec.structs.asdict(found.grants),
         "expires_in_ms": (found and found.token_left_ms) or None,
@@ -74,6 +75,8 @@ def _rows(facts: dict[str, Any], found: Whoami | None) -> list[tuple[str, str]]:
     rows = [("identity", "unknown" if found is None else found.identity or "anonymous")]
     rows.append(("login", logins[facts["login"]]))
     if found is not None:
+        if found.holder:
+            rows.append(("token holder", found.holder))
         permissions = grants_text(msgspec.structs.replace(found.grants, namespace=""))
         if found.mode == "open" or not found.identity:
             permissions = f"not checked, because the authentication mode is {found.mode}"

@@ -8,11 +8,14 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
+import msgspec
+
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import unreachable
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.identities import Whoami
 from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest, decode_protection
 from waypost._protocol.native import admin_wire, wire
 from waypost._protocol.native.configuration import (
@@ -59,6 +62,12 @@ async def request_protection(server: str, request: ProtectionRequest) -> Protect
     """Read or change whether a service enforces mutual TLS."""
     see = f"waypost mtls {request.service}"
     return decode_protection(await _request(server, wire.PROTECTION, request, see=see))
+
+
+async def read_whoami(server: str) -> Whoami:
+    """Return the identity and the grants of a connection string."""
+    body = await _request(server, wire.INSPECT, wire.Inspect("whoami"), see="waypost whoami")
+    return msgspec.json.decode(wire.decode_bytes(body), type=Whoami)
 
 
 async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:

@@ -45,7 +45,7 @@ ready: --version --instance --timeout
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 ui: --port
-allow: --calls --no-register --add --anyway --namespace
+allow: --deploy --calls --no-register --add --anyway --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
     --expires --replace --token-file --output --token-only
 rotate: --anyway --old --token-file --output --token-only

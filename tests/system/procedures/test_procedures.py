@@ -38,6 +38,7 @@ ELSEWHERE = {
     "Roll back": "tests/system/processes/test_upgrade.py",
     "Run under systemd": "tests/system/procedures/installation.py",
     "Schedule backups": "tests/system/procedures/installation.py",
+    "Let a machine deploy programs": "tests/unit/security/test_machine_tokens.py",
     "Let a service call another one": "tests/system/docs/test_tutorial.py",
     "Scrape your services": "tests/system/docs/test_tutorial.py",
     "Watch workers and jobs": "tests/system/scenarios/test_programs.py",

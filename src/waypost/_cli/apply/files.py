@@ -202,6 +202,8 @@ def _add_identity(entries: dict[EntryKey, Written], program: FileProgram, namesp
             raise Invalid(f"{place} has another namespace than its program. Use the same one.")
         if written.admin:
             raise Invalid(f"The program would share the admin identity in {place}. Rename one.")
+        if written.deploy:
+            raise Invalid(f"The program would share a machine's identity in {place}. Rename one.")
         both = {key: getattr(written, key) + getattr(grants, key) for key in ("register", "calls")}
         grants = validate_grants(msgspec.structs.replace(written, **both))
     except Invalid as error:

@@ -399,6 +399,10 @@ class IdentityTable(_GrantsTable, frozen=True, kw_only=True):
     """An identity, which has exactly the listed grants. Its tokens come from 'waypost rotate'."""
 
     admin: Annotated[bool, _about("Whether it has all permissions.")] = False
+    deploy: Annotated[
+        _Names,
+        _about("The exact identities whose tokens it may obtain, for 'waypost deploy'."),
+    ] = ()
 
 
 class TrustTable(_GrantsTable, frozen=True, kw_only=True):

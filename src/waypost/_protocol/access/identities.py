@@ -42,10 +42,12 @@ Changing one identity requires a scan of all identities, so the limit keeps such
 One trust rule can have 7,500, which is enough for the agents of 5,000 machines and their turnover.
 """
 CREDENTIALS_MAX: Final = 4
-"""The maximum number of tokens per identity.
+"""The maximum number of tokens per identity, apart from those that have a holder.
 
 An identity needs several tokens during a rotation, because the old tokens stay valid for a while.
 """
+HOLDERS_MAX: Final = 100
+"""The maximum number of holders per identity, which exceeds the machines that one deploy visits."""
 OPERATOR: Final = "operator"
 """The identity of clients that have the cluster secret or connect through a node's Unix socket."""
 ANY_NAMESPACE: Final = "*/"
@@ -80,6 +82,8 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The default namespace, which also applies to the services and keys in these grants."""
     calls: tuple[str, ...] = ()
     """The services that the identity may call, and therefore also look up."""
+    deploy: tuple[str, ...] = ()
+    """The exact names of the identities whose tokens the identity may obtain, as their holder."""
 
     @property
     def lookups(self) -> tuple[str, ...]:
@@ -107,12 +111,16 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     until_ms: int = 0
     """The cluster time at which the token expires, or 0 if it never expires."""
     is_logged_out: bool = False
-    """Whether the holder has ended the token, which then does not count as expired."""
+    """Whether the client has ended the token, which then does not count as expired."""
     downtime: Downtime | None = None
     claims: Claims = {}
     """The claims that a trust rule has accepted. They are checked again if the rule changes."""
     is_shared: bool = False
     """Whether several logins may have received the token, so that a logout must not end it."""
+    holder: str = ""
+    """The machine for which the token was obtained, or "" for any other token."""
+    is_delegated: bool = False
+    """Whether ``holder`` is an identity that has obtained the token with its grant ``deploy``."""
 
     @property
     def latest_ms(self) -> int:
@@ -147,6 +155,8 @@ class Whoami(msgspec.Struct, frozen=True, gc=False):
     mode: AuthMode
     token_left_ms: int = 0
     """The time until the token expires, or 0 if it never expires."""
+    holder: str = ""
+    """The machine for which the token was obtained, or ""."""
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -232,6 +242,7 @@ def grants_text(grants: Grants) -> str:
         "read the keys": grants.keys_read,
         "run the agent of": grants.agent,
         "remove Nomad's services on": grants.nomad,
+        "obtain the tokens of": grants.deploy,
     }
     phrases = ["do everything"] if grants.admin else []
     phrases += ["view everything except keys and backups"] if grants.viewer else []
@@ -258,11 +269,26 @@ def validate_identity_name(name: str) -> None:
         )
 
 
+def validate_holder(name: str) -> None:
+    """Raise ``Invalid`` unless the text can name the holder of a token."""
+    if not _NAME.fullmatch(name):
+        raise Invalid(
+            f"{shortened(name, 80)!r} is not a valid name for a machine. Use a host name of 1 to "
+            "64 letters, digits, '.', '_' or '-'.",
+            field="holder",
+        )
+
+
 def validate_identity(name: str, grants: Grants) -> Grants:
     """Validate an identity that an admin defines, and return its canonical grants."""
     validate_identity_name(name)
     if name in WITHOUT_TOKEN and grants.admin:
         raise Invalid("An identity without a token cannot be an admin.", field="admin")
+    if name in WITHOUT_TOKEN and grants.deploy:
+        raise Invalid(
+            "An identity without a token cannot obtain tokens. Give each machine its own identity.",
+            field="deploy",
+        )
     return validate_grants(grants)
 
 
@@ -273,7 +299,7 @@ def validate_grants(grants: Grants) -> Grants:
         Invalid: There are too many patterns, or a pattern is malformed.
     """
     names = (grants.register, grants.lookups, grants.operate, grants.keys, grants.keys_read)
-    if sum(map(len, (*names, grants.agent, grants.nomad))) > PATTERNS_MAX:
+    if sum(map(len, (*names, grants.agent, grants.nomad, grants.deploy))) > PATTERNS_MAX:
         raise Invalid(
             f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
             "prefix, and grant that prefix followed by '*'.",
@@ -297,7 +323,18 @@ def validate_grants(grants: Grants) -> Grants:
         keys_read=_canonical(grants.keys_read, _of_key),
         agent=_canonical(grants.agent, str),
         nomad=_canonical(grants.nomad, str),
+        deploy=_canonical(grants.deploy, _of_identity),
     )
+
+
+def _of_identity(name: str) -> str:
+    if not _NAME.fullmatch(name) or name in (OPERATOR, *WITHOUT_TOKEN):
+        raise Invalid(
+            f"The tokens of {shortened(name, 80)!r} cannot be granted. Use the exact name of a "
+            "program's identity, without '*'.",
+            field="deploy",
+        )
+    return name
 
 
 def _of_service(namespace: str, pattern: str) -> str:

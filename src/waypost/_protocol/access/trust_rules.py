@@ -257,6 +257,8 @@ def validate_trust_rule(rule: TrustRule) -> None:
     _validate_claims(rule)
     if rule.grants.admin:
         raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
+    if rule.grants.deploy:
+        raise Invalid("A trust rule cannot grant deploy. Use 'waypost allow'.", field="deploy")
     if rule.lifetime_ms not in _LIFETIMES_MS:
         raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
     if rule.leeway_ms not in _LEEWAYS_MS:

@@ -99,10 +99,14 @@ AccessOperation = Literal[
     "finish-rotation",
     "trust",
     "distrust",
+    "obtain",
+    "check-token",
 ]
 """The access control operations.
 
 ``open`` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
+``obtain`` stores a holder's token, and ``check-token`` tests a token. The grant ``deploy`` allows
+only these two.
 """
 
 
@@ -146,6 +150,8 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The rule that the ``trust`` operation adds."""
     previous: Grants | None = None
     """The grants that the identity must still have for ``allow`` to change it, or None."""
+    holder: str = ""
+    """The holder for an admin's ``obtain``. Any other identity is its own holder."""
 
     __repr__ = repr_without("secret")
 
@@ -162,6 +168,8 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of instances that the identity owns."""
     is_expired: bool = False
     """Whether the identity lacks a token because its last one has recently expired."""
+    holders: tuple[str, ...] = ()
+    """The machines that hold one of the tokens."""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -182,7 +190,8 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of the operation.
 
     The ``allow`` operation returns 1 if the identity was created or changed. The ``revoke``
-    operation returns the number of removed instances.
+    operation returns the number of removed instances. The ``check-token`` operation returns 1 if
+    the token belongs to the identity and has no deadline.
     """
     fingerprint: str = ""
     """The registry fingerprint for connection strings, or "" if the cluster has no secret."""

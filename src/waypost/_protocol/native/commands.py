@@ -487,12 +487,24 @@ class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=Fal
     """Add a token to an identity. The command returns 0.
 
     The token gets the identity's lifetime. The older tokens expire after ``others_live_ms``
-    milliseconds.
+    milliseconds. The tokens that have a holder are unaffected, unless that value is 0. Then they
+    end too, and so do the tokens that the identity has obtained with its grant ``deploy``.
     """
 
     name: str
     sha256: bytes
     others_live_ms: int
+
+
+class ObtainToken(msgspec.Struct, frozen=True, array_like=True, tag=73, gc=False):
+    """Replace the token that one holder has of an identity. The command returns 0.
+
+    The token gets the identity's lifetime. Only an admin may name another holder than itself.
+    """
+
+    name: str
+    sha256: bytes
+    holder: str
 
 
 class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
@@ -698,6 +710,7 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
 IdentityCommand = (
     PutIdentity
     | AddCredential
+    | ObtainToken
     | RevokeIdentity
     | ExpireCredentials
     | SetAccess

@@ -171,6 +171,7 @@ _HANDLERS: Final[tuple[_Handler, ...]] = (
     identity_table.act_for,
     identity_table.put_identity,
     identity_table.add_credential,
+    identity_table.obtain_token,
     identity_table.revoke_identity,
     identity_table.expire_credentials,
     trust_rules.put_trust_rule,

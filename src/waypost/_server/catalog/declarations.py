@@ -35,6 +35,7 @@ from waypost._protocol.native.declarations import (
     key_text,
 )
 from waypost._server.catalog import enforcement, identities, trust_rules
+from waypost._server.catalog.holders import review_holders
 from waypost._server.catalog.permissions import may_declare
 from waypost._server.catalog.routing import announce, note_declared, recording_call_settings
 from waypost._server.catalog.state import Catalog
@@ -316,6 +317,7 @@ def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
         name, grants, 0, stamp=catalog.stamp()
     )
     catalog.identities.put(replace(before, grants=grants, generation=generation))
+    review_holders(catalog, before)
 
 
 def _remove(catalog: Catalog, key: EntryKey) -> None:

@@ -24,7 +24,9 @@ from msgspec.structs import replace
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import (
     CREDENTIALS_MAX,
+    HOLDERS_MAX,
     IDENTITIES_MAX,
+    OPERATOR,
     Credential,
     Identity,
 )
@@ -38,6 +40,7 @@ from waypost._protocol.native.commands import (
     ExpireCredentials,
     LogIn,
     LogOut,
+    ObtainToken,
     Outcome,
     PutIdentity,
     Refused,
@@ -45,15 +48,16 @@ from waypost._protocol.native.commands import (
     SetAccess,
 )
 from waypost._server.catalog import overrides
+from waypost._server.catalog.holders import may_have_holders, review_holders, without_tokens
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
-from waypost._server.catalog.permissions import session_of
+from waypost._server.catalog.permissions import may, session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin, retained_ms
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION, Resource
 from waypost._server.tenants import fair_room
-from waypost.errors import Invalid, Rejected, Unavailable
+from waypost.errors import Denied, Invalid, Rejected, Unavailable
 
 _RESERVED_IDENTITIES: Final = 1_000
 """The number of identities that logins leave free, so that admins can still create some."""
@@ -131,7 +135,9 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
             )
         meant = command.sha256 or credentials[-1].sha256
         credentials = tuple(
-            Credential(meant, until_ms) if each.sha256 == meant else ending_by(each, until_ms)
+            Credential(meant, until_ms, holder=each.holder, is_delegated=each.is_delegated)
+            if each.sha256 == meant
+            else ending_by(each, until_ms)
             for each in credentials
         )
         expired = tuple(ending_by(each, until_ms) for each in expired)
@@ -143,6 +149,8 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     if last_admin(table, {name}, [identity]):
         return only_admin(name)
     table.put(identity)
+    if before is not None:
+        review_holders(catalog, before, has_leaked=not is_known)
     access_changed(catalog)
     return 1
 
@@ -152,21 +160,23 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     before = table.by_name.get(command.name)
     if before is None or command.name in WITHOUT_TOKEN:
         return _unknown(command.name)
-    if before.credentials and before.credentials[-1].sha256 == command.sha256:
+    if any(each.sha256 == command.sha256 and not each.holder for each in before.credentials[-1:]):
         return 0
     if refused := _duplicate_token(catalog, command.sha256, expired_of=command.name):
         return refused
     end_ms = catalog.now_ms + command.others_live_ms
     older, expired = (
         tuple(
-            ending_by(each, end_ms)
+            each if each.holder else ending_by(each, end_ms)
             for each in tokens
             if command.others_live_ms and each.sha256 != command.sha256
         )
         for tokens in (before.credentials, before.expired)
     )
     until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
-    credentials = (*older[-(CREDENTIALS_MAX - 1) :], Credential(command.sha256, until_ms))
+    held = [each for each in older if each.holder]
+    ordinary = [each for each in older if not each.holder][-(CREDENTIALS_MAX - 1) :]
+    credentials = (*held, *ordinary, Credential(command.sha256, until_ms))
     generation = catalog.next_serial()
     stamp = before.stamp if older else catalog.stamp()  # The certificates end with all old tokens.
     table.put(
@@ -174,6 +184,51 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
             before, generation=generation, credentials=credentials, expired=expired, stamp=stamp
         )
     )
+    review_holders(catalog, before, has_leaked=not command.others_live_ms)
+    access_changed(catalog)
+    return 0
+
+
+def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
+    table, name, author = catalog.identities, command.name, catalog.services.author.name
+    writer = table.by_name.get(author)
+    is_admin = author == OPERATOR or (writer is not None and writer.grants.admin)
+    is_delegated = not is_admin and writer is not None and may(writer, command)
+    if not (is_admin or is_delegated or (catalog.mode == "open" and not table.has_admin)):
+        return Refused(
+            Denied.code,
+            f"Obtaining a token of {name!r} needs a grant. Ask an admin for '--deploy {name}'.",
+        )
+    before = table.by_name.get(name)
+    if before is None or name in WITHOUT_TOKEN or rule_name_of(name):
+        return _unknown(name)
+    if not may_have_holders(before.grants):
+        return Refused(
+            Rejected.code,
+            f"The identity {name!r} is an admin or has the grant 'deploy', so no machine may "
+            "obtain its tokens. Give the program its own identity.",
+        )
+
+    def is_replaced(token: Credential) -> bool:
+        return (token.holder, token.is_delegated) == (command.holder, is_delegated)
+
+    if any(is_replaced(each) and each.sha256 == command.sha256 for each in before.credentials):
+        return 0
+    if refused := _duplicate_token(catalog, command.sha256):
+        return refused
+    others = without_tokens(before, is_replaced)
+    if sum(bool(each.holder) for each in others.credentials) >= HOLDERS_MAX:
+        return Refused(
+            Rejected.code,
+            f"{HOLDERS_MAX} machines already hold a token of {name!r}. Revoke unused machines, or "
+            f"end all tokens with 'waypost rotate {name} --old 0s' and deploy again.",
+        )
+    until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
+    token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
+    # The last place belongs to the latest ordinary token. The stamp stays, because a holder must
+    # not be able to end the certificates of the others.
+    credentials = (token, *others.credentials)
+    table.put(replace(others, generation=catalog.next_serial(), credentials=credentials))
     access_changed(catalog)
     return 0
 
@@ -203,7 +258,10 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
 def remove_identity(catalog: Catalog, name: str) -> int:
     """Delete an identity with its resources, and return the number of removed instances."""
     table = catalog.identities
+    identity = table.by_name.get(name)
     table.drop(name)
+    if identity is not None:
+        review_holders(catalog, identity)
     if (rule := table.rules.get(rule_name_of(name))) is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
     catalog.origins.drop_outcomes({name})

@@ -46,6 +46,7 @@ from waypost._protocol.native.commands import (
     InternalCommand,
     KeyOperation,
     LogOut,
+    ObtainToken,
     OnCheck,
     OnNode,
     OnService,
@@ -461,6 +462,10 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
     ),
     EndLogin: Rule("end this login", lambda who, command: who.name == command.name),
     LogOut: Rule("end this login", lambda who, command: who.name == command.name),
+    ObtainToken: Rule(
+        "obtain this token",
+        lambda who, command: command.name in who.grants.deploy and command.holder == who.name,
+    ),
     PutKey: Rule("write {}", _may_put_key),
     DropKey: Rule("delete {}", lambda who, command: _covers_key(who, who.grants.keys, command)),
     OpenLockSession: Rule(
@@ -542,7 +547,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.ACCESS_LOG: _is_viewer,
     # The operations of these requests that change something also check for an admin.
     wire.CLUSTER: _is_viewer,
-    wire.ACCESS: _is_viewer,
+    wire.ACCESS: lambda grants, _: grants.viewer or bool(grants.deploy),
 }
 """The authorization rule for each kind of request.
 

@@ -48,6 +48,7 @@ from waypost._protocol.native.commands import (
     LogIn,
     LogOut,
     MarkRestored,
+    ObtainToken,
     OnCheck,
     OnNode,
     OnService,
@@ -137,6 +138,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     # Only admins manage access.
     PutIdentity: (PutIdentity("me", Grants(admin=True), b""), set()),
     AddCredential: (AddCredential("ann", b"", 0), set()),
+    ObtainToken: (ObtainToken("api", b"", "m1"), set()),  # See test_holders.py for the grant.
     RevokeIdentity: (RevokeIdentity("ann"), set()),
     PutTrustRule: (PutTrustRule(RULE), set()),
     DropTrustRule: (DropTrustRule("prod"), set()),

@@ -67,7 +67,8 @@ def _whoami(node: Node) -> Whoami:
     if (principal := PRINCIPAL.get()) is None:
         return Whoami("", Grants(), node.catalog.mode)
     identity, mode = principal.identity, node.catalog.mode
-    return Whoami(identity.name, identity.grants, mode, left_ms(node, principal.until_ms))
+    holder = next((p.holder for p in identity.credentials if p.sha256 == principal.sha256), "")
+    return Whoami(identity.name, identity.grants, mode, left_ms(node, principal.until_ms), holder)
 
 
 async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict[str, str]:

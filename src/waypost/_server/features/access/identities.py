@@ -12,6 +12,7 @@ from waypost._protocol.access.identities import (
     IMPLIED,
     Grants,
     Identity,
+    validate_holder,
     validate_identity,
     validate_identity_name,
 )
@@ -28,6 +29,7 @@ from waypost._protocol.native.commands import (
     Command,
     DropTrustRule,
     FinishRotation,
+    ObtainToken,
     PurgeRevoked,
     PutIdentity,
     PutInvite,
@@ -38,8 +40,9 @@ from waypost._protocol.native.commands import (
     Secure,
     SetAccess,
 )
+from waypost._server.catalog.permissions import denied
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
-from waypost._server.features.access.in_use import InUseCheck
+from waypost._server.features.access.in_use import InUseCheck, Loss
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, identity_grants
@@ -70,6 +73,8 @@ class IdentityOperations:
 
     async def handle(self, request: AccessRequest) -> AccessState:
         """Run an identity or security operation, and return the resulting ``AccessState``."""
+        if request.operation in ("obtain", "check-token"):
+            return await self._handle_for_holder(request)
         is_read = request.operation == "list"
         self._require_admin(or_viewer=is_read)
         node, principal = self._node, PRINCIPAL.get()
@@ -113,12 +118,46 @@ class IdentityOperations:
             node.fingerprint,
             node.catalog.mode,
             sent_to,
-            node.native_addresses or tuple(filter(None, [node.settings.address])),
+            self._addresses(),
             [rule.as_added for rule in oldest_first(table.rules.values())],
             keys_failure,
             ended,
             warning,
         )
+
+    async def _handle_for_holder(self, request: AccessRequest) -> AccessState:
+        """Store or check a holder's token. The result has only what a connection string needs."""
+        node, principal, name = self._node, PRINCIPAL.get(), request.name
+        validate_identity_name(name)
+        if len(request.sha256) != 32:
+            raise Invalid("The request needs the SHA-256 hash of a token.", field="sha256")
+        await node.barrier()
+        if principal is not None:
+            principal.refresh()
+        holder, grants = request.holder, identity_grants(principal)
+        if principal is None or grants.admin or not grants.deploy:
+            self._require_admin(or_viewer=False)
+        elif name in grants.deploy:
+            holder = principal.identity.name
+        else:
+            raise denied(principal.identity, f"obtain a token of {name!r}", f"--deploy {name}")
+        if request.operation == "obtain":
+            validate_holder(holder)
+            await self._commit(ObtainToken(name, request.sha256, holder))
+        table = node.catalog.identities
+        identity = table.by_name.get(name) or Identity(name, Grants(), 0)
+        is_valid = any(p.sha256 == request.sha256 and not p.until_ms for p in identity.credentials)
+        return AccessState(
+            table.is_enforced,
+            [IdentityView(name, Grants(namespace=identity.grants.namespace), 0, 0, 0)],
+            int(is_valid),
+            node.fingerprint,
+            node.catalog.mode,
+            addresses=self._addresses(),
+        )
+
+    def _addresses(self) -> tuple[str, ...]:
+        return self._node.native_addresses or tuple(filter(None, [self._node.settings.address]))
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
         """Return the audit log lines of the last ``ago_ms`` milliseconds.
@@ -158,13 +197,7 @@ class IdentityOperations:
         if request.operation != "revoke":
             await self._check(request, command)
         if request.operation == "rotate" and request.ms:
-            after_overlap = AddCredential(request.name, request.sha256, 0)
-            if lines := await self.in_use.cut_off_by(after_overlap, may_wait=False):
-                overlap = format_time_left(max(request.ms, 60_000))
-                warning = (
-                    f"The previous tokens end within {overlap}. Give the new one to these "
-                    f"clients: {'; '.join(lines)}."
-                )
+            warning = await self._rotation_warning(request)
         outcome = await self._commit(command)
         source = self._node.catalog.declarations.sources.get(("identities", request.name))
         if request.operation == "allow" and outcome and source is not None:
@@ -173,6 +206,32 @@ class IdentityOperations:
                 "restores its grants. Make the same change there."
             )
         return outcome, warning
+
+    async def _rotation_warning(self, request: AccessRequest) -> str:
+        """Name the clients whose tokens a rotation ends later, and the holders that it spares."""
+        identity = self._node.catalog.identities.by_name.get(request.name)
+        if identity is None:
+            return ""
+        older = [p.sha256 for p in identity.credentials if not p.holder]
+        loss = Loss(tokens={each: request.name for each in older if each != request.sha256})
+        sentences = list[str]()
+        if lines := await self.in_use.affected_by(loss, may_wait=False):
+            overlap = format_time_left(max(request.ms, 60_000))
+            sentences.append(
+                f"The previous tokens end within {overlap}. Give the new one to these "
+                f"clients: {'; '.join(lines)}."
+            )
+        if holders := _holders_of(identity):
+            sentences.append(
+                f"The tokens held by {shortened(', '.join(holders), 200)} stay valid. To end them "
+                "too, rotate with --old 0s."
+            )
+        if identity.grants.deploy:
+            sentences.append(
+                f"The tokens that {request.name} has obtained stay valid. To end them too, rotate "
+                "with --old 0s."
+            )
+        return " ".join(sentences)
 
     async def _change_rule(self, rule: str, command: Command) -> tuple[int, Ended]:
         """Commit a command, and remove the resources of the identities that it revokes."""
@@ -279,7 +338,14 @@ class IdentityOperations:
         left_ms = ends_in_ms(self._node, identity)
         instances = self._node.catalog.owners.total_of(identity.name).instances
         tokens, is_expired = len(identity.credentials), not left_ms and bool(identity.expired)
-        return IdentityView(identity.name, identity.grants, tokens, left_ms, instances, is_expired)
+        holders = _holders_of(identity)
+        return IdentityView(
+            identity.name, identity.grants, tokens, left_ms, instances, is_expired, holders
+        )
+
+
+def _holders_of(identity: Identity) -> tuple[str, ...]:
+    return tuple(sorted(each.holder for each in identity.credentials if each.holder))
 
 
 def _require_operator(what: str) -> None:

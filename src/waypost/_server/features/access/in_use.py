@@ -103,9 +103,13 @@ class InUseCheck:
             return _refusal(await self.cut_off_by(command))
         return ""
 
-    async def cut_off_by(self, command: Command, *, may_wait: bool = True) -> list[str]:
+    async def cut_off_by(self, command: Command) -> list[str]:
         """Describe the clients that a command would cut off, other than the current one."""
-        if (loss := loss_of(self._node.catalog, command)) == Loss():
+        return await self.affected_by(loss_of(self._node.catalog, command))
+
+    async def affected_by(self, loss: Loss, *, may_wait: bool = True) -> list[str]:
+        """Describe the clients that a loss would cut off, other than the current one."""
+        if loss == Loss():
             return []
         findings = await self._on_all_nodes(loss)
         if may_wait and (wait_s := max(each.wait_s for each in findings)):

@@ -34,6 +34,7 @@ from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.native.commands import (
     Apply,
     Command,
+    ObtainToken,
     Operation,
     Outcome,
     Override,
@@ -371,6 +372,8 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
         fields |= _rule_fields(command.rule)
     elif isinstance(command, Apply):
         fields["source"] = command.source
+    elif isinstance(command, ObtainToken):
+        fields["holder"] = command.holder
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)

@@ -102,7 +102,8 @@ class SeenClients:
             for older in () if principal is None else principal.identity.credentials:
                 if older.sha256 == token_hash:
                     break
-                self._drop((*key[:-1], older.sha256))
+                if not older.holder:
+                    self._drop((*key[:-1], older.sha256))
             if not self._shares.take(name):
                 return
         last = known[0] if known else LastRequest()

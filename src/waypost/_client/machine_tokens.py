@@ -1,0 +1,76 @@
+"""Obtain and check the tokens that a machine holds for its programs.
+
+``server`` is always a connection string. On a node's machine, that is the operator's connection
+string from the node's Unix socket, which the option ``--server`` of the commands provides.
+"""
+
+import secrets
+
+from waypost._client.admin import read_whoami, request_access
+from waypost._protocol.access.connection_string import connection_text, parse_connection_string
+from waypost._protocol.access.credentials import SECRET_BYTES
+from waypost._protocol.access.identities import sha256_of, token_of
+from waypost._protocol.native.admin_wire import AccessRequest, AccessState
+from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
+
+
+async def obtain_token(server: str, identity: str, machine: str) -> str:
+    """Create a token of an identity, which ends this holder's earlier one at once.
+
+    Args:
+        server: The connection string of an admin, or of an identity with the grant ``deploy``.
+        identity: The name of the program's identity.
+        machine: The holder if ``server`` belongs to an admin. Any other caller is its own holder.
+
+    Returns:
+        The connection string for the program.
+
+    Raises:
+        Denied: The caller may not obtain tokens of the identity.
+        Rejected: The identity does not exist, cannot have holders, or has too many.
+        Unavailable: The registry is unreachable, or has no quorum.
+    """
+    token = token_of(secrets.token_bytes(SECRET_BYTES))
+    request = AccessRequest("obtain", identity, sha256=sha256_of(token), holder=machine)
+    return _connection_string(token, server, await request_access(server, request))
+
+
+async def renewed(server: str, identity: str, stored: str) -> str:
+    """Return a stored connection string with the current addresses and fingerprint.
+
+    The result is "" if its token is malformed, has ended, has a deadline or belongs to another
+    identity.
+
+    Raises:
+        Denied: The caller may not obtain tokens of the identity.
+        Unavailable: The registry is unreachable, or has no quorum.
+    """
+    try:
+        token = parse_connection_string(stored).token
+    except (Invalid, Unauthenticated):
+        return ""
+    request = AccessRequest("check-token", identity, sha256=sha256_of(token))
+    try:
+        state = await request_access(server, request)
+    except TimedOut:
+        raise Unavailable(
+            f"The registry did not confirm the token of {identity!r} in time. Check 'waypost "
+            "cluster status', and try again."
+        ) from None
+    return _connection_string(token, server, state) if state.outcome else ""
+
+
+async def may_deploy(server: str) -> tuple[str, tuple[str, ...] | None]:
+    """Return the caller's identity, and the names in its grant ``deploy`` or None for an admin.
+
+    A client without a token counts as an admin of an open registry.
+    """
+    caller = await read_whoami(server)
+    is_admin = caller.grants.admin or (caller.mode == "open" and not caller.identity)
+    return caller.identity, None if is_admin else caller.grants.deploy
+
+
+def _connection_string(token: str, server: str, state: AccessState) -> str:
+    addresses = state.addresses or parse_connection_string(server).addresses
+    namespace = state.identities[0].grants.namespace
+    return connection_text(token, addresses, state.fingerprint, namespace)

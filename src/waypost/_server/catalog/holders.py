@@ -1,0 +1,62 @@
+"""The rules for tokens that have a holder, which is a machine that runs a program.
+
+A holder has at most one token of each identity, and a new one replaces only that token. An admin
+names any holder. An identity with the grant ``deploy`` is its own holder, and its tokens are
+*delegated*. A delegated token and an admin's token never replace each other, even under one name.
+
+Invariants, which also cover the expired tokens, because a clock correction can restore those:
+
+- The holder of a delegated token exists, and its grant ``deploy`` names the token's identity.
+- An admin, and an identity with the grant ``deploy``, has no token with a holder.
+"""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from waypost._protocol.access.identities import Credential, Grants, Identity
+from waypost._server.catalog.state import Catalog
+
+
+def may_have_holders(grants: Grants) -> bool:
+    """Return False if a token with these grants could be used to obtain further tokens."""
+    return not (grants.admin or grants.deploy)
+
+
+def without_tokens(identity: Identity, is_ended: Callable[[Credential], bool]) -> Identity:
+    """Return an identity without the selected valid and expired tokens."""
+    return replace(
+        identity,
+        credentials=tuple(each for each in identity.credentials if not is_ended(each)),
+        expired=tuple(each for each in identity.expired if not is_ended(each)),
+    )
+
+
+def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = False) -> None:
+    """End the holders' tokens that the change or removal of an identity has invalidated.
+
+    Args:
+        catalog: The catalog after the change.
+        before: The identity before the change.
+        has_leaked: Whether the change has ended all earlier tokens of the identity at once.
+    """
+    table = catalog.identities
+    after = table.by_name.get(before.name)
+    still_granted = () if after is None or has_leaked else after.grants.deploy
+    for name in before.grants.deploy:
+        # Renew the stamp even if no token is left, because a certificate can outlive its token.
+        if name not in still_granted and name in table.by_name:
+            _end(catalog, name, lambda each: each.is_delegated and each.holder == before.name)
+    if (
+        after is not None
+        and not may_have_holders(after.grants)
+        and any(each.holder for each in after.credentials + after.expired)
+    ):
+        _end(catalog, after.name, lambda each: bool(each.holder))
+
+
+def _end(catalog: Catalog, name: str, is_ended: Callable[[Credential], bool]) -> None:
+    """End some tokens and all certificates of an identity. Its other clients renew theirs."""
+    identity = without_tokens(catalog.identities.by_name[name], is_ended)
+    generation = catalog.next_serial()
+    catalog.identities.put(replace(identity, generation=generation, stamp=catalog.stamp()))
