@@ -154,7 +154,7 @@ def invite(name: str, file: Path | None, server: str) -> int | None:
         connection_string = connection_string_for(invite, server, state)
         if file is None and output.is_for_people():
             echo(
-                f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost/data "
+                f"waypost serve --install {name and f'--name {name} '}"
                 f"--host NODE_ADDRESS --join '{connection_string}'"
             )
         else:

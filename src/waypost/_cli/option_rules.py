@@ -82,6 +82,8 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--cluster --join --learner", "--data-dir"),
         Excludes("--cluster", "--join"),
         Needs("--backup-dir --secret-file --accept-data-loss", "--data-dir --etcd"),
+        Needs("--secured", "--data-dir --secret-file"),
+        Excludes("--insecure", "--secured"),
         Needs("--backup-every", "--backup-dir"),
         Needs("--tls-cert", "--tls-key"),
         Needs("--tls-key", "--tls-cert"),

@@ -15,6 +15,7 @@ from tests.support.network_guard.plugin import guard_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
 from waypost._cli.serve.command import default_advertised_host, serve
+from waypost._cli.serve.install import unit_text
 
 PROGRAMS = Path(sys.executable).parent
 DEPLOY = ROOT / "deploy"
@@ -24,6 +25,7 @@ def test_units_are_valid_and_files_name_real_options(tmp_path: Path) -> None:
     for unit in DEPLOY.glob("*.service"):
         text = unit.read_text().replace("/opt/waypost/bin", str(PROGRAMS))
         (tmp_path / unit.name).write_text(text)
+    (tmp_path / "waypost.service").write_text(unit_text("digest"))
     files = filter(Path.is_file, DEPLOY.rglob("*"))
     named = re.findall(r"WAYPOST_SERVE_\w+", "".join(map(Path.read_text, files)))
 
@@ -55,7 +57,7 @@ def test_options_override_environment_overrides_file(
         'insecure = false\nlearner = true\nverbose = true\nwithout = ["dns"]\n'
         'limit = {watches = 7}\nsecret-file = "secret"\n[cluster]\nb = "10.0.0.2:8300"\n'
     )
-    (file := tmp_path / "waypost.toml").write_text((DEPLOY / "waypost.toml").read_text() + more)
+    (file := tmp_path / "waypost.toml").write_text('name = "a"\ndata-dir = "data"\n' + more)
     monkeypatch.chdir(tmp_path)
     for name, value in {
         "SERVE_NAME": "b",

@@ -64,6 +64,8 @@ class GuideMachines(Machines):
     def arguments(self, machine: str, command: str, *more: str) -> list[str]:
         """Adapt a documented command to these machines. Options in ``more`` take precedence."""
         assert command in self._text, f"The documentation no longer contains {command!r}."
+        # These machines have no systemd, so a node runs in the foreground.
+        command = command.replace("--install", f"--data-dir {DATA_DIR} --secured")
         words = shlex.split(command.replace("10.0.0.", "10.77.0.").replace(DATA_DIR, machine))[1:]
         return [word for word in words if word != "NAME"] + list(more)
 

@@ -102,7 +102,7 @@ def recover(m: GuideMachines, survivor: str) -> None:
 @procedure("interactive", "Start a cluster")
 def start_interactively(m: GuideMachines) -> None:
     first, other, *_ = commands("Start a cluster")
-    m.started_with["a"] = m.arguments("a", first)
+    m.started_with["a"] = m.arguments("a", first, "--name", "a")
     terminal = m.terminal("a", *m.started_with["a"])
     terminal.wait_for_stdout("Press Ctrl-C to stop.")
     printed = re.findall(r"waypost serve .*", terminal.out)
@@ -196,7 +196,7 @@ def back_up_and_restore(m: GuideMachines) -> None:
     shutil.copy("a/keys/cluster-secret", "waypost.secret")
 
     m.lose("a", "b")  # Node c stays up, and must not disturb the restored registry.
-    m.started_with["a"] = m.arguments("a", first, "--host", m.hosts["a"])
+    m.started_with["a"] = m.arguments("a", first, "--name", "a", "--host", m.hosts["a"])
     restore_first_node(m)
     join(m, "b")
     m.wait_for_health("ab")
@@ -461,7 +461,7 @@ def secure_open_cluster(m: GuideMachines) -> None:
     for name in "abc":
         arguments = m.arguments(name, serve, "--name", name, "--insecure")
         m.started_with[name] = [
-            w for w in arguments if w not in ("--secret-file", "waypost.secret")
+            w for w in arguments if w not in ("--secured", "--secret-file", "waypost.secret")
         ]
         m.start(name)
     m.wait_for_health()

@@ -36,8 +36,7 @@ ELSEWHERE = {
     "Loggers": "tests/unit/test_loggers.py",
     "Read the health signals": "tests/system/operations/test_alerts.py",
     "Roll back": "tests/system/processes/test_upgrade.py",
-    "Run under systemd": "tests/system/procedures/installation.py",
-    "Schedule backups": "tests/system/procedures/installation.py",
+    "Schedule backups": "tests/system/operations/test_deploy_files.py",
     "Let a machine deploy programs": "tests/unit/security/test_machine_tokens.py",
     "Let a service call another one": "tests/system/docs/test_tutorial.py",
     "Scrape your services": "tests/system/docs/test_tutorial.py",
@@ -79,10 +78,6 @@ def test_guide_works_on_one_machine(tmp_path: Path) -> None:
     assert result.code == 0
     *_, resolved = (line for line in result.out.splitlines() if '"instances":[' in line)
     assert {each["id"] for each in json.loads(resolved)["instances"]} == {"first", "second"}
-
-
-def test_cluster_of_the_readme_keeps_its_data_under_the_unit(tmp_path: Path) -> None:
-    assert run_in_namespace("tests.system.procedures.installation", tmp_path).code == 0
 
 
 def test_every_section_of_the_guides_has_a_test() -> None:

@@ -1,8 +1,9 @@
 """Security requirements and startup hints for a node that other machines can reach.
 
 Such a node requires authentication from peers and clients, unless it is started with
-``--insecure``. So does a new node on loopback that is given a cluster secret. The startup hints
-contain invites, which are secret, so they are printed only to a terminal and never to a log.
+``--insecure``. So does a new node on loopback that is given a cluster secret, and any node with
+``--secured``. The startup hints contain invites, which are secret, so they are printed only to a
+terminal and never to a log.
 """
 
 import shlex
@@ -51,15 +52,20 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     Raise ``click.UsageError`` if authentication is required but cannot be enabled with the given
     options.
     """
-    data_dir = options["data_dir"]
-    if options["insecure"] or (is_loopback(host) and not (data_dir and options["secret_file"])):
+    data_dir, is_private = options["data_dir"], is_loopback(host) and not options["secured"]
+    if options["insecure"] or (is_private and not (data_dir and options["secret_file"])):
         return False
     identity = member_identity(data_dir)
-    if is_loopback(host):
+    if is_private:
         # An existing registry keeps its mode, because its clients may not have tokens yet.
         return identity is None
     if (data_dir and secret_path(data_dir).exists()) or (identity and identity.fingerprint):
         return True
+    if identity is not None and options["secured"]:
+        raise click.UsageError(
+            f"The registry in {data_dir} does not require authentication. Start the node with its "
+            "previous options and run 'waypost secure' first."
+        )
     if identity is not None:
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication, but {host} is reachable "

@@ -27,10 +27,10 @@ import click
 from waypost import _extensions
 from waypost._cli import exits
 from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
-from waypost._cli.options import PORT, GroupedCommand, Word, duration, is_given, with_options
+from waypost._cli.options import PORT, Word, duration, is_given, with_options
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
-from waypost._cli.serve.config import configurable
+from waypost._cli.serve.config import InstallableCommand, configurable
 from waypost._cli.serve.log import log_to_stderr, write_now
 from waypost._cli.serve.options import (
     API_OPTIONS,
@@ -82,7 +82,13 @@ def _address_text(text: str) -> str:
 
 @configurable
 @with_extensions
-@click.command(cls=GroupedCommand)
+@click.command(cls=InstallableCommand)
+@click.option(
+    "--install",
+    is_flag=True,
+    help="Run the node as a secured systemd service, and return when it is ready. The other "
+    "options are added to /etc/waypost/waypost.toml. Needs root, and is safe to repeat.",
+)
 @click.option(
     "--name",
     default="local",
@@ -122,6 +128,11 @@ def _address_text(text: str) -> str:
     is_flag=True,
     help="Let any client read and change everything, without authentication. Has no effect on "
     "a registry that is already secured.",
+)
+@click.option(
+    "--secured",
+    is_flag=True,
+    help="Require tokens even if the node listens only on loopback.",
 )
 @click.option(
     "--cluster",
@@ -224,6 +235,9 @@ def serve(
     Exit codes: 0 stopped, 64 usage error, 65 corrupt data,
     70 disk failure or internal error, 71 cannot listen on the address.
     """
+    if others.pop("install"):
+        raise click.UsageError("--install works only on the command line. Pass it there.")
+    del others["secured"]  # must_be_secured() reads it from the context.
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
     backup_dir, backup_every_s = others.pop("backup_dir"), others.pop("backup_every")
     silent_hold_ms = round(others.pop("silent_hold") * 1000)

@@ -12,12 +12,45 @@ from typing import Any, Final
 
 import click
 
+from waypost._cli.options import GroupedCommand
 from waypost._cli.unknown_variables import warn_of_unknown_variables
 from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_SERVE_"
 FILE: Final = Path("waypost.toml")
 _DECLARATIONS: Final = ("services", "workers", "jobs", "identities", "trust")
+_GIVEN: Final = "waypost.install"
+
+
+class InstallableCommand(GroupedCommand):
+    """A command that, with ``--install``, saves its options instead of using them.
+
+    The options are then left unparsed, because they are valid only together with the saved ones.
+    """
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if ctx.resilient_parsing or "--install" not in args:
+            return super().parse_args(ctx, args)
+        values, rest, order = self.make_parser(ctx).parse_args(list(args))
+        given = {_name(option): _saved(option, values[str(option.name)]) for option in order}
+        if rest or "help" in given or not given.pop("install", False):
+            return super().parse_args(ctx, args)
+        ctx.meta[_GIVEN] = given
+        return []
+
+    def invoke(self, ctx: click.Context) -> Any:
+        if ctx.params:
+            return super().invoke(ctx)
+        from waypost._cli.serve.install import install
+
+        return ctx.invoke(install, self, ctx.meta[_GIVEN])
+
+
+def _saved(option: click.Parameter, value: Any) -> Any:
+    """Convert a value from the command line to its form in the file."""
+    if isinstance(option.type, click.Path) and value:
+        return str(Path(value).absolute())
+    return int(value) if isinstance(option.type, click.IntRange) and value.isdecimal() else value
 
 
 def configurable(command: click.Command) -> click.Command:

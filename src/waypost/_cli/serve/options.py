@@ -302,7 +302,7 @@ _HELP_GROUPS: Final = {
     "Addresses": "--host --port --http-port --advertise --public-name --proxy-from",
     "Data": "--data-dir --backup-dir --backup-every --accept-data-loss --shut-out",
     "Cluster": "--name --cluster --join --learner --engine",
-    "Security": "--secret-file --insecure --https-port --tls-cert --tls-key",
+    "Security": "--secret-file --secured --insecure --https-port --tls-cert --tls-key",
     "Health and limits": "--silent-hold --check-allow --check-scripts --limit --keys-max",
     "DNS": "--dns-port --dns-ttl --dns-forward --domain",
     "Other sites": "--datacenter --site",

@@ -26,8 +26,8 @@ HAS_OPERATOR_SOCKET: Final = hasattr(socket, "AF_UNIX") and hasattr(os, "geteuid
 SOCKET_FILE: Final = "waypost.sock"
 CONNECTION_STRING_REQUEST: Final = b"LINE\n"
 """The start of a request for a connection string. The name of a symlink may follow."""
-_USUAL_DATA_DIR: Final = Path("/var/lib/waypost/data")
-"""Where root finds the node of another user. The guides and the files in deploy/ use it."""
+USUAL_DATA_DIR: Final = Path("/var/lib/waypost/data")
+"""Where root finds the node of another user. ``serve --install`` and the image use it."""
 _UNMAPPED_UID: Final = 65_534
 """The uid that the kernel reports for any user from another user namespace."""
 _TIMEOUT_S: Final = 3.0
@@ -101,7 +101,7 @@ def find_operator_connection_string() -> str:
     if not HAS_OPERATOR_SOCKET:
         return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
-    for data_dir in (*links, _USUAL_DATA_DIR):
+    for data_dir in (*links, USUAL_DATA_DIR):
         with contextlib.suppress(OSError):
             return operator_connection_string(data_dir)
     return ""

@@ -1,0 +1,364 @@
+"""``waypost serve --install``, which runs a node as a systemd service.
+
+Invariants, which make it safe to interrupt or repeat the command:
+
+- The command never deletes data.
+- The unit is enabled only after the node has its cluster, or with ``--cluster``. A reboot therefore
+  cannot turn a failed join into a second registry.
+- ``--join`` is never stored on disk. It reaches the node through a file in memory.
+- The unit passes a digest of the build and the configuration to the node. The running process thus
+  shows whether it needs a restart, whatever an interrupted command has written.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import os
+import socket
+import sys
+import tempfile
+import time
+import tomllib
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+import waypost
+from waypost._cli import exits
+from waypost._cli import systemd_host as host
+from waypost._cli.serve.access import must_be_secured, read_join
+from waypost._cli.terminal import echo
+from waypost._client.admin import request_access, request_cluster
+from waypost._net.host_port import split_host_port
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.connection_string import connection_text
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.member_names import is_member_name
+from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest, ClusterState
+from waypost._server.cluster.directory_identity import member_identity
+from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
+from waypost._server.transport.operator_socket import USUAL_DATA_DIR, operator_connection_string
+from waypost.errors import Rejected, WaypostError
+
+UNIT: Final = "waypost.service"
+UNIT_FILE: Final = Path("/etc/systemd/system") / UNIT
+CONFIG_FILE: Final = Path("/etc/waypost/waypost.toml")
+SECRET_FILE: Final = CONFIG_FILE.with_name("cluster-secret")
+JOIN_FILE: Final = Path("/run/waypost-join")
+READY_S: Final = 60.0
+"""How long a node may take to start and join. It covers three attempts to redeem an invite."""
+_FORMING_S: Final = 10.0
+"""How long to wait for a node of a new ``--cluster``, whose other members may start much later."""
+_POLL_S: Final = 0.2
+"""The time between two looks at a starting node. It is well below the unit's ``RestartSec``."""
+_REFUSED: Final = {
+    "config": "reads only /etc/waypost/waypost.toml. Edit that file, or pass the options.",
+    "insecure": "always requires tokens. Remove --insecure.",
+    "etcd": "needs a data directory. Install it without --etcd, and run 'waypost cluster switch'.",
+    "accept-data-loss": "must not discard data at every start. Stop it, and run 'sudo -u waypost "
+    "waypost serve --config /etc/waypost/waypost.toml --accept-data-loss' once.",
+}
+"""The options that cannot be installed, each with the rest of its error message."""
+_UNIT_TEXT: Final = """\
+# 'waypost serve --install' replaces this file. Make changes with 'systemctl edit waypost'.
+[Unit]
+Description=Waypost service registry
+Wants=network-online.target
+After=network-online.target
+
+[Service]
+Type=notify
+User={user}
+ExecStart="{python}" -I -m waypost serve --config {config}
+Environment=INSTALLED_DIGEST={digest}
+# This file exists only while the node joins a cluster.
+EnvironmentFile=-{join}
+# A new cluster is not ready until all members have started. Later starts need no quorum.
+TimeoutStartSec=infinity
+Restart=on-failure
+RestartSec=2
+# Restarting cannot fix an invalid configuration (64) or corrupt data (65).
+RestartPreventExitStatus=64 65
+StateDirectory=waypost
+StateDirectoryMode=0700
+LimitNOFILE=65536
+NoNewPrivileges=yes
+ProtectSystem=full
+ProtectHome=yes
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def install(command: click.Command, given: dict[str, Any]) -> int:
+    """Install or update the node of this machine, and wait until it is ready.
+
+    Args:
+        command: The command ``serve``, which validates the configuration.
+        given: The unparsed values on the command line, by their keys in the configuration file.
+    """
+    join = given.pop("join", "")
+    host.require_systemd()
+    require_usable_python()
+    earlier = {
+        file: file.read_text("utf-8-sig") for file in (CONFIG_FILE, SECRET_FILE) if file.exists()
+    }
+    before = earlier.get(CONFIG_FILE, "")
+    settings = merged_settings(before, given)
+    options = _validated(command, settings, join)
+    state, is_running = _cluster_state(), _property("MainPID") != "0"
+    if state is not None and not is_running:
+        raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
+    if read_join(join)[1] and state and _has_joined(state, is_learner=options["learner"]):
+        join = ""  # The command is being repeated, so its invite is no longer needed.
+
+    host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
+    digest = _write_config(before, settings)
+    is_started = bool(join) or not _runs_with(digest)
+    try:
+        if is_started:
+            _restart(join)
+        is_forming = bool(options["members"]) and member_identity(str(USUAL_DATA_DIR)) is None
+        state = _wait(must_vote=bool(join) and not options["learner"], is_forming=is_forming)
+    except Rejected as error:
+        raise Rejected(f"{error.message} {_undo(earlier, was_running=is_running)}") from None
+    finally:
+        JOIN_FILE.unlink(missing_ok=True)
+    host.run("systemctl", "enable", UNIT)
+    os.sync()  # systemctl does not sync the link that starts the unit at boot.
+    _report(options["name"], state, is_started=is_started)
+    return exits.OK
+
+
+# Checks
+
+
+def require_usable_python() -> None:
+    """Raise ``Rejected`` unless the node's user can run this Python and import Waypost."""
+    for path in map(Path, (sys.executable, os.__file__, click.__file__, waypost.__file__)):
+        homes = Path("/home"), Path("/root"), Path("/run/user")  # The unit has ProtectHome.
+        hidden = [each for each in homes if each in (*path.parents, *path.resolve().parents)]
+        if part := next(iter(hidden), None) or host.unreachable_part(path):
+            raise Rejected(
+                f"The user {host.NODE_USER!r} cannot use {path}, because {part} is closed to it. "
+                "Install Waypost with the system's Python in /opt/waypost, after 'umask 022'."
+            )
+
+
+def merged_settings(before: str, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings of an earlier configuration file, updated with the given options."""
+    settings = _parsed(before) | given
+    for key, problem in _REFUSED.items():
+        if settings.get(key):
+            raise click.UsageError(f"An installed node {problem}")
+    if Path(settings.setdefault("data-dir", str(USUAL_DATA_DIR))) != USUAL_DATA_DIR:
+        raise click.UsageError(
+            f"An installed node stores its data in {USUAL_DATA_DIR}. Remove --data-dir. To use "
+            f"another disk, mount it at {USUAL_DATA_DIR.parent}."
+        )
+    if "name" not in settings:
+        identity = member_identity(str(USUAL_DATA_DIR))
+        name = identity.node if identity else socket.gethostname().partition(".")[0].lower()
+        if not is_member_name(name):
+            raise click.UsageError(f"The host name {name!r} cannot name a node. Pass --name.")
+        settings["name"] = name
+    settings.setdefault("backup-dir", str(USUAL_DATA_DIR.with_name("backups")))
+    return settings | {"secured": True}
+
+
+def _parsed(text: str) -> dict[str, Any]:
+    try:
+        return {key.replace("_", "-"): value for key, value in tomllib.loads(text).items()}
+    except ValueError as error:
+        raise Rejected(f"{CONFIG_FILE} is not valid ({error}). Correct the file.") from None
+
+
+def _validated(command: click.Command, settings: dict[str, Any], join: str) -> dict[str, Any]:
+    """Parse the settings as the node will, and return its options."""
+    if variables := sorted(name for name in os.environ if name.startswith("WAYPOST_SERVE_")):
+        raise click.UsageError(f"--install does not save ${variables[0]}. Pass it as an option.")
+    with tempfile.TemporaryDirectory() as folder:
+        (file := Path(folder, CONFIG_FILE.name)).write_text(config_text(settings), "utf-8")
+        arguments = ["--config", str(file), *([f"--join={join}"] if join else [])]
+        options = command.make_context("waypost serve", arguments).params
+    invite = read_join(join)[1]
+    must_be_secured(options, options["host"], is_invited=invite is not None)
+    if options["secret_file"]:
+        read_cluster_secret(options["secret_file"])
+    identity = member_identity(str(USUAL_DATA_DIR))
+    if invite and identity and identity.fingerprint not in ("", invite.fingerprint):
+        raise Rejected(
+            f"The registry in {USUAL_DATA_DIR} has another secret than the invite. To keep it, "
+            "remove --join. To discard it, run 'systemctl stop waypost' and move that directory."
+        )
+    return options
+
+
+# Files
+
+
+def config_text(settings: dict[str, Any]) -> str:
+    """Format settings as a configuration file."""
+    lines = (f"{key} = {_toml(value)}\n" for key, value in settings.items())
+    header = "# The options of 'waypost serve'. After a change, run 'waypost serve --install'.\n"
+    return header + "".join(lines)
+
+
+def _toml(value: Any) -> str:
+    if hasattr(value, "items"):
+        return "{" + ", ".join(f"{_toml(k)} = {_toml(each)}" for k, each in value.items()) + "}"
+    return json.dumps(value, ensure_ascii=False)
+
+
+def unit_text(digest: str) -> str:
+    """Return the unit that runs a node with this Python."""
+    python = sys.executable.replace("%", "%%")
+    return _UNIT_TEXT.format(
+        user=host.NODE_USER, python=python, config=CONFIG_FILE, digest=digest, join=JOIN_FILE
+    )
+
+
+def _write_config(before: str, settings: dict[str, Any]) -> str:
+    """Write the configuration and the unit, and return their digest."""
+    if not CONFIG_FILE.parent.exists():
+        CONFIG_FILE.parent.mkdir()
+        CONFIG_FILE.parent.chmod(0o755)
+    # The node's user cannot read root's file, which may also be a temporary one.
+    if settings.get("secret-file"):
+        secret = Path(settings["secret-file"]).read_text()
+        host.write_file(SECRET_FILE, secret, 0o640, host.NODE_USER)
+        settings = settings | {"secret-file": str(SECRET_FILE)}
+    text = before if settings == _parsed(before) else config_text(settings)  # Keep the comments.
+    host.write_file(CONFIG_FILE, text, 0o640, host.NODE_USER)
+    return _write_unit(settings)
+
+
+def _write_unit(settings: dict[str, Any]) -> str:
+    digest = hashlib.sha256(f"{unit_text('')}{sorted(settings.items())}".encode())
+    # The version number is not enough, because builds between releases share it.
+    for file in sorted(Path(waypost.__file__).parent.rglob("*")):
+        if file.is_file() and file.parent.name != "__pycache__":
+            digest.update(file.read_bytes())
+    host.write_file(UNIT_FILE, unit_text(digest.hexdigest()))
+    return digest.hexdigest()
+
+
+# The service
+
+
+def _property(name: str) -> str:
+    return host.run("systemctl", "show", "-P", name, UNIT).stdout.strip()
+
+
+def _runs_with(digest: str) -> bool:
+    with contextlib.suppress(OSError):
+        environment = Path(f"/proc/{_property('MainPID')}/environ").read_bytes()
+        return f"INSTALLED_DIGEST={digest}".encode() in environment.split(b"\0")
+    return False
+
+
+def _restart(join: str) -> None:
+    host.run("systemctl", "stop", UNIT, check=False)
+    JOIN_FILE.unlink(missing_ok=True)
+    if join:
+        seeds, invite = read_join(join)
+        token, fingerprint = (invite.token, invite.fingerprint) if invite else ("", "")
+        value = connection_text(token, seeds, fingerprint)
+        host.write_file(JOIN_FILE, f'WAYPOST_SERVE_JOIN="{value}"\n', 0o600)
+        if member_identity(str(USUAL_DATA_DIR)) is None:  # This may replace an erased node.
+            host.run("systemctl", "disable", UNIT)
+    # Root may have restored a backup. systemd safely gives the whole state directory to the node's
+    # user, but only if the directory itself has another owner.
+    if USUAL_DATA_DIR.exists() and USUAL_DATA_DIR.stat().st_uid == 0:
+        os.chown(USUAL_DATA_DIR.parent, 0, 0)
+    host.run("systemctl", "daemon-reload")
+    host.run("systemctl", "reset-failed", UNIT, check=False)
+    host.run("systemctl", "start", "--no-block", UNIT)
+
+
+def _wait(*, must_vote: bool, is_forming: bool) -> ClusterState | None:
+    """Return the state of the ready node, or None if it waits for the rest of a new cluster.
+
+    Raises:
+        Rejected: The node has exited, or is not ready in time.
+    """
+    deadline = time.monotonic() + (_FORMING_S if is_forming else READY_S)
+    while (step := _property("SubState")) not in ("failed", "auto-restart"):
+        state = _cluster_state() if step == "running" else None
+        if state is not None and _has_joined(state, is_learner=not must_vote):
+            return state
+        if time.monotonic() > deadline:
+            if is_forming and step == "start":
+                return None
+            problem = f"The node was not ready within {READY_S:g} s."
+            break
+        time.sleep(_POLL_S)
+    else:
+        problem = "The node has failed to start."
+    log = " ".join(line.removeprefix("waypost: ") for line in host.journal_lines(UNIT, 3))
+    raise Rejected(f"{problem} Its log ends with: {log or 'nothing.'}")
+
+
+def _undo(earlier: dict[Path, str], *, was_running: bool) -> str:
+    """Return to the earlier configuration after a failed start, and describe the result."""
+    # Without its data, the node would return as a new registry.
+    must_return = was_running and member_identity(str(USUAL_DATA_DIR)) is not None
+    if must_return and _property("SubState") == "start":
+        return "It is still starting, so watch 'journalctl -fu waypost'."
+    host.run("systemctl", "stop", UNIT)
+    for file in CONFIG_FILE, SECRET_FILE:
+        if file in earlier:
+            host.write_file(file, earlier[file], 0o640, host.NODE_USER)
+        else:
+            file.unlink(missing_ok=True)
+    _write_unit(_parsed(earlier.get(CONFIG_FILE, "")))
+    if not must_return:
+        return "The node is stopped, and the options were not saved."
+    _restart("")
+    return "The node is restarting with its earlier options. Check 'waypost status'."
+
+
+def _cluster_state() -> ClusterState | None:
+    """Return the members as the leader or else this node sees them, or None without a node."""
+    with contextlib.suppress(OSError, WaypostError):
+        server = operator_connection_string(USUAL_DATA_DIR)
+        return asyncio.run(request_cluster(server, ClusterRequest("status")))
+    return None
+
+
+def _has_joined(state: ClusterState, *, is_learner: bool) -> bool:
+    # Compare the ids, because a replacement has the name of a lost member.
+    identity = member_identity(str(USUAL_DATA_DIR))
+    voters = [each.nid for each in state.members if each.votes]
+    return is_learner or (identity is not None and identity.nid in voters)
+
+
+def _report(name: str, state: ClusterState | None, *, is_started: bool) -> None:
+    if state is None:
+        echo("The node is installed, and waits for the other members. Install them too.")
+        return
+    echo(f"Node {name} is {'ready' if is_started else 'unchanged'}, and starts at boot.")
+    echo(f"Its options are in {CONFIG_FILE}, and 'journalctl -u waypost' shows its log.")
+    if state.unready_reason and len(state.members) > 1 and not state.leader:
+        echo(state.unready_reason)
+    # Invites are secret, so a script that repeats the command must not fill its log with them.
+    if len(state.members) == 1 and (is_started or sys.stdout.isatty()):
+        with contextlib.suppress(OSError, WaypostError):
+            if invites := asyncio.run(_invites()):
+                echo("", "To tolerate a failure, run these on two other machines within an hour:")
+                for invite in invites:
+                    echo(f"  waypost serve --install --host NODE_ADDRESS --join '{invite}'")
+
+
+async def _invites() -> list[str]:
+    """Create two invites, or none if other machines cannot reach the node."""
+    server, invites = operator_connection_string(USUAL_DATA_DIR), [generate_invite() for _ in "bc"]
+    state = await request_access(server, AccessRequest("list"))
+    if all(is_loopback(split_host_port(each)[0]) for each in state.addresses):
+        return []
+    for invite in invites:
+        await request_access(server, AccessRequest("invite", sha256=sha256_of(invite)))
+    return [connection_text(each, state.addresses, state.fingerprint) for each in invites]
