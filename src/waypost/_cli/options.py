@@ -178,7 +178,7 @@ def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
         server: str, data_dir: Path | None, secret_file: str | None, **others: Any
     ) -> Any:
         if data_dir is not None or not is_given("server"):
-            server = _by_socket(data_dir) or server
+            server = node_connection_string(data_dir) or server
         if secret_file is not None:
             server = with_secret(server, secret_file)
         click.get_current_context().params["server"] = server
@@ -193,7 +193,8 @@ def is_given(option: str) -> bool:
     return source is not click.core.ParameterSource.DEFAULT
 
 
-def _by_socket(data_dir: Path | None) -> str:
+def node_connection_string(data_dir: Path | None) -> str:
+    """Return an admin's connection string from a local node's socket, or "" if none is found."""
     from waypost._server.transport.operator_socket import (
         HAS_OPERATOR_SOCKET,
         find_operator_connection_string,

@@ -101,6 +101,21 @@ def write_file(path: Path, text: str, mode: int = 0o644, group: str | None = Non
     return True
 
 
+def comment_of(name: str) -> str | None:
+    """Return the comment of a user, "" if only a group has the name, or else None."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import grp
+    import pwd
+
+    with contextlib.suppress(KeyError):
+        return pwd.getpwnam(name).pw_gecos
+    with contextlib.suppress(KeyError):
+        grp.getgrnam(name)
+        return ""
+    return None
+
+
 def ensure_user(name: str, comment: str, home: str | Path) -> None:
     """Create a system user with its own group and no login, unless it exists.
 

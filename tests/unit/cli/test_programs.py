@@ -8,7 +8,7 @@ import pytest
 from waypost._cli.apply.files import read_configuration, read_program
 from waypost._cli.apply.local_programs import LocalProgram, on_this_machine
 from waypost._cli.up.foreground import Foreground
-from waypost._cli.up.order import Selection, select
+from waypost._cli.up.selection import Selection, select
 from waypost.errors import Invalid
 
 DATABASE = 'upstreams.DB = "${URL:-postgresql://app:$PASSWORD@db.waypost/shop}"'

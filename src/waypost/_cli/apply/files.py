@@ -43,6 +43,7 @@ from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
 
+DEFAULT_FILE: Final = "services.toml"
 _TYPES: Final = {
     "int": "an integer",
     "float": "a number",
@@ -131,17 +132,19 @@ def _add_once(found: dict[_K, _V], key: _K, value: _V) -> None:
 
 
 def _programs_of(file: Path, document: dict[str, Any]) -> Iterator[FileProgram]:
-    def program(key: tuple[str, ...], table: RunTable, mtls: str = "") -> FileProgram:
+    def program(
+        key: tuple[str, ...], table: RunTable, service: ServiceTable | None = None
+    ) -> FileProgram:
         try:
             place, kind = f"{file}: {key_text(key)}", cast("ProgramKind", key[0].removesuffix("s"))
-            return program_of(file, key[1], place, table, kind, mtls)
+            return program_of(file, key[1], place, table, kind, service)
         except Invalid as error:
             raise _invalid(file, (*key, *error.field.split(".", 1)), error.message) from None
 
     for name, values in _tables_in(file, "services", document.get("services", {})).items():
         service = _convert(file, ("services", name), values, ServiceTable)
         if service.run is not msgspec.UNSET:
-            yield program(("services", name, "run"), service.run, service.mtls or "")
+            yield program(("services", name, "run"), service.run, service)
     for section, table in CALLER_TABLES.items():
         for name, values in _tables_in(file, section, document.get(section, {})).items():
             if values != _declaration_in(cast("EntryKind", section), values):
@@ -184,6 +187,8 @@ def _check_order(programs: Collection[FileProgram]) -> None:
             if (kind := by_name[name].kind) != "job":
                 fix = "Name it in upstreams or calls" if kind == "service" else "Remove it"
                 raise program.invalid("after", f"{name} is a {kind}, which never ends. {fix}.")
+            if by_name[name].schedule:
+                raise program.invalid("after", f"{name} has a schedule. Remove one of the keys.")
     try:
         TopologicalSorter({name: by_name[name].table.after for name in jobs}).prepare()
     except CycleError as error:
@@ -283,6 +288,8 @@ def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[_T]) -
         raise _invalid(file, (*key, *inner, unknown[1]), f"The key is unknown.{hint}")
     if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
         raise _invalid(file, (*key, *inner, missing[1]), "The key is missing. Add it.")
+    if inner[-1:] == ("machines",):
+        raise _invalid(file, (*key, *inner), 'The value is invalid. Write ["HOST"] or "all".')
     if inner[-1:] == ("only",):
         fix = 'The value is invalid. Write "up" or "production".'
         raise _invalid(file, (*key, *inner), NO_VARIABLES if "$" in problem else fix)

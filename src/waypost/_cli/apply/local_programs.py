@@ -11,6 +11,8 @@ import msgspec
 from waypost._cli.apply import variables
 from waypost._cli.apply.programs import FileProgram, options_in, services_of_upstreams
 from waypost._cli.apply.tables import OPTIONS, REPLICAS_MAX
+from waypost._cli.options import duration
+from waypost._lifecycle.settings import DRAIN_S, LINGER_S
 from waypost.errors import Invalid
 
 _HOST: Final = re.compile(
@@ -19,6 +21,13 @@ _HOST: Final = re.compile(
     re.IGNORECASE,
 )
 """Matches the host in a URL, in HOST:PORT or in libpq's format, but no part of a password."""
+_SHUTDOWN_S: Final = 5.0
+"""The time for a service's own shutdown after a drain that has taken all of its time.
+
+With the default drain, the sum is about the 30 s that Kubernetes allows.
+"""
+_EXIT_S: Final = 1.0
+"""How long ``waypost run`` may take to send its last reports after a worker or a job has ended."""
 
 
 class OutsideAddress(NamedTuple):
@@ -46,6 +55,25 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
     """The value of each variable under ``upstreams``."""
     outside: dict[str, OutsideAddress]
     """The upstreams that bypass the proxy, by key."""
+    times: str
+    """The value of ``schedule``, or ""."""
+
+    @property
+    def drain_s(self) -> float:
+        return duration(self.options.get("drain", DRAIN_S))
+
+    @property
+    def stop_s(self) -> float:
+        """How long ``waypost run`` may take to stop, after which it is killed."""
+        if self.kind != "service":
+            return self.drain_s + _EXIT_S
+        return self.drain_s + duration(self.options.get("linger", LINGER_S)) + _SHUTDOWN_S
+
+    @property
+    def data_folder(self) -> Path:
+        """The folder for ``data = true``, which is beside the file unless systemd provides one."""
+        beside = self.file.absolute().with_name(".waypost") / self.name.replace("/", ".")
+        return Path(os.environ.get("STATE_DIRECTORY") or beside)
 
     def expanded_env(self, known: Mapping[str, str]) -> dict[str, str]:
         """Return the table's variables, each of which can use those before it."""
@@ -93,6 +121,7 @@ def on_this_machine(
         options=options,
         upstreams={key: value for key, value in values.items() if not key.isdecimal()},
         outside=outside,
+        times=_expanded(program, "schedule", program.schedule, known),
     )
 
 

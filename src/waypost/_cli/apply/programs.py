@@ -14,7 +14,7 @@ import msgspec
 from msgspec import UNSET
 
 from waypost._cli.apply import variables
-from waypost._cli.apply.tables import NO_VARIABLES, OPTIONS, TYPED_KEYS, RunTable
+from waypost._cli.apply.tables import NO_VARIABLES, OPTIONS, TYPED_KEYS, RunTable, ServiceTable
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import Grants, validate_identity
 from waypost._protocol.calls.destinations import full_host_of
@@ -46,6 +46,8 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     table: RunTable
     mtls: str
     """The value of ``mtls`` in the service's table, or ""."""
+    is_canary: bool
+    """Whether ``waypost deploy`` starts a new version as a canary."""
     command: tuple[str, ...]
     """The words of the command, with their variables."""
     upstream_services: dict[str, list[str]]
@@ -57,6 +59,11 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         named = self.upstream_services.items()
         found = {each: f"upstreams.{key}" for key, services in named for each in services}
         return found | {validate_service(each): "calls" for each in self.table.calls}
+
+    @property
+    def schedule(self) -> str:
+        """The times at which a job runs, with their variables, or ""."""
+        return getattr(self.table, "schedule", "")
 
     @property
     def uses_port(self) -> bool:
@@ -86,10 +93,15 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def program_of(
-    file: Path, name: str, place: str, table: RunTable, kind: ProgramKind, mtls: str = ""
+    file: Path,
+    name: str,
+    place: str,
+    table: RunTable,
+    kind: ProgramKind,
+    service: ServiceTable | None,
 ) -> FileProgram:
     """Convert a table. The ``field`` of an ``Invalid`` error is the key inside the table."""
-    for key in "calls", "after":
+    for key in "calls", "after", "machines":
         if _names_in(getattr(table, key)):
             raise Invalid(NO_VARIABLES, field=key)
     for key, wanted in TYPED_KEYS.items():
@@ -121,7 +133,9 @@ def program_of(
         file=file,
         place=place,
         table=table,
-        mtls=mtls,
+        mtls=(service.mtls or "") if service else "",
+        is_canary=service is not None
+        and (service.rollout is UNSET or service.rollout.automatic is not False),
         command=_words_of(table.command),
         upstream_services=services,
     )

@@ -58,8 +58,8 @@ _CALLER_OPTIONS: Final = (
     "drain",
 )
 _CALLER_DRAIN: Final = (
-    "How long the program may take to stop, after which 'waypost up' kills it. The default is "
-    f"{DRAIN_S:g}s. In production, your platform sets that limit."
+    "How long the program may take to stop, after which 'waypost up' or 'waypost deploy' kills "
+    f"it. The default is {DRAIN_S:g}s."
 )
 """The description of ``drain`` for a worker or a job, whose work Waypost cannot see."""
 _RUN_DURATIONS: Final = [key for key, option in OPTIONS.items() if option.type.name == "duration"]
@@ -126,8 +126,12 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
     """The plan for the rollouts of a service. A rollout that has started keeps its plan."""
 
     automatic: Annotated[
-        bool, _about("Whether a new version that starts beside another one is a canary.")
-    ] = False
+        bool | UnsetType,
+        _about(
+            "Whether a new version that starts beside another one is a canary. The default is "
+            "true under 'waypost deploy', and otherwise false."
+        ),
+    ] = UNSET
     steps: Annotated[
         tuple[Annotated[float, _about("A percentage.", minimum=0.01, maximum=100)], ...],
         _about("The increasing limits for the canary's share of the calls, in percent."),
@@ -257,7 +261,7 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
     ] = {}
     replicas: Annotated[
         Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | str,
-        _about("The number of copies that 'waypost up' starts.", pattern=_HAS_VARIABLE),
+        _about("The number of copies on each machine.", pattern=_HAS_VARIABLE),
     ] = 1
     upstreams: Annotated[
         dict[str, str | int],
@@ -270,6 +274,17 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
         _Names, _about("The further services that the program may call, by name from Python.")
     ] = ()
     after: Annotated[_Names, _about("The jobs that must succeed before the program starts.")] = ()
+    machines: Annotated[
+        Literal["all"] | Annotated[_Names, Meta(min_length=1)] | UnsetType,
+        _about("The host names of the machines on which 'waypost deploy' runs the program."),
+    ] = UNSET
+    data: Annotated[
+        bool,
+        _about(
+            "Whether the program gets a folder in $STATE_DIRECTORY that is never deleted. Two "
+            "versions then never run together."
+        ),
+    ] = False
     only: Annotated[
         Stage | UnsetType,
         _about(
@@ -296,10 +311,20 @@ class DeclaredJobTable(_Table, frozen=True, kw_only=True):
     """A job without its program, as an export has it."""
 
 
+class _ScheduleTable(_Table, frozen=True, kw_only=True):
+    schedule: Annotated[
+        str,
+        _about(
+            'The times at which the job runs in production, such as "03:00" or "Mon *:00", in the '
+            "syntax of systemd's OnCalendar. Without it, a deploy runs the job once."
+        ),
+    ] = ""
+
+
 def _with_options(
-    name: str, doc: str, keys: Iterable[str], declared: type[_Table] = _Table
+    name: str, doc: str, keys: Iterable[str], extra: type[_Table] = _Table
 ) -> type[_ProgramTable]:
-    """Return a table that also has some options of ``waypost run``, and a declaration's keys."""
+    """Return a table that also has some options of ``waypost run``, and the keys of ``extra``."""
 
     def type_of(option: click.Option) -> Any:
         if typed := _TYPED_OPTIONS.get(option.type.name.split()[0]):
@@ -320,7 +345,7 @@ def _with_options(
     fields = [
         (key, Annotated[type_of(OPTIONS[key]) | UnsetType, about(key)], UNSET) for key in keys
     ]
-    fields += [(each.name, each.type, each.default) for each in msgspec.structs.fields(declared)]
+    fields += [(each.name, each.type, each.default) for each in msgspec.structs.fields(extra)]
     table = msgspec.defstruct(
         name, fields, bases=(_ProgramTable,), namespace={"__doc__": doc}, frozen=True, kw_only=True
     )
@@ -342,7 +367,10 @@ else:
         DeclaredWorkerTable,
     )
     JobTable = _with_options(
-        "JobTable", "A program that runs to its end, such as a migration.", _CALLER_OPTIONS
+        "JobTable",
+        "A program that runs to its end, such as a migration.",
+        _CALLER_OPTIONS,
+        _ScheduleTable,
     )
 
 
@@ -508,7 +536,7 @@ def _service_of(table: ServiceTable) -> DeclaredService:
                 raise Invalid(f"The table also has {field}_env. Remove one of them.", field=field)
             variables[field], plan[field] = variable, os.environ.get(variable, "").strip()
     return replace(
-        service, rollout=RolloutPlan(**plan), automatic=rollout.automatic, variables=variables
+        service, rollout=RolloutPlan(**plan), automatic=bool(rollout.automatic), variables=variables
     )
 
 
@@ -573,7 +601,7 @@ def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:
     values = asdict(service.rollout)
     values |= {key: _time_text(values.pop(f"{key}_ms")) for key in _PLAN_DURATIONS}
     values |= {f"{field}_env": variable for field, variable in service.variables.items()}
-    return RolloutTable(automatic=service.automatic, **values)
+    return RolloutTable(automatic=service.automatic or UNSET, **values)
 
 
 def values_of(table: msgspec.Struct) -> dict[str, Any]:

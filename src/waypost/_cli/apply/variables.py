@@ -64,10 +64,16 @@ def with_defaults(text: str, placeholder: str) -> str:
     return REFERENCE.sub(value_of, text)
 
 
-def read_env_file(file: Path, names: Iterable[str]) -> dict[str, str]:
-    """Return the file's values for those names that the environment lacks, or raise ``Invalid``."""
-    missing = set(names).difference(os.environ)
-    if not missing or not file.exists() or file.is_dir():  # A virtual environment has the name too.
+def read_env_file(file: Path, names: Iterable[str] | None = None) -> dict[str, str]:
+    """Return the file's values for some names that the environment lacks, or else all values.
+
+    Raises:
+        Invalid: The file cannot be read.
+    """
+    missing = None if names is None else set(names).difference(os.environ)
+    if (
+        missing == set() or not file.exists() or file.is_dir()
+    ):  # A virtual environment has the name too.
         return {}
     require_dotenv(file)
     from dotenv.main import DotEnv
@@ -89,4 +95,11 @@ def read_env_file(file: Path, names: Iterable[str]) -> dict[str, str]:
             )
     # Unlike dotenv_values(), this lets the environment win inside the values too.
     values = DotEnv(None, io.StringIO(text), override=False).dict()
-    return {name: value for name in missing if (value := values.get(name)) is not None}
+    wanted = values if missing is None else missing
+    return {name: value for name in wanted if (value := values.get(name)) is not None}
+
+
+def env_file_text(values: Mapping[str, str]) -> str:
+    """Return the contents of a ``.env`` file from which ``read_env_file`` reads the same values."""
+    escaped = {name: re.sub(r"[\\']", r"\\\g<0>", value) for name, value in values.items()}
+    return "".join(f"{name}='{value}'\n" for name, value in escaped.items())

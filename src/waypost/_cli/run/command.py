@@ -250,6 +250,9 @@ def _variables_of(program: "LocalProgram", options: dict[str, Any]) -> dict[str,
         if program.uses_port and port.isdecimal():
             options["port"] = int(port)
             click.get_current_context().set_parameter_source("port", ParameterSource.DEFAULT_MAP)
+    if program.table.data:
+        env["STATE_DIRECTORY"] = str(folder := program.data_folder)
+        folder.mkdir(0o700, parents=True, exist_ok=True)
     for key, address in program.outside.items():
         with suppress(OSError):
             click.echo(f"{key} leads to {address.host}, outside Waypost.", err=True)

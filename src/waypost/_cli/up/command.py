@@ -17,14 +17,16 @@ from typing import Final
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.apply.files import read_configuration
+from waypost._cli.apply.checks import is_in_use
+from waypost._cli.apply.files import DEFAULT_FILE, read_configuration
 from waypost._cli.options import json_option
 from waypost._cli.terminal import echo, visible, warn
 from waypost._cli.ui import PageServer, RegistryHttp
-from waypost._cli.up import order, plan
+from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
 from waypost._cli.up.registry import DEVELOPER, LocalRegistry
 from waypost._cli.up.replicas import Replica, say
+from waypost._cli.up.selection import Selection, select
 from waypost._cli.up.workspace import Workspace
 from waypost._client.settings import variables
 from waypost._net.free_ports import free_ports
@@ -35,7 +37,6 @@ from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
 
-DEFAULT_FILE: Final = "services.toml"
 FAILED: Final = 1
 _BUSY_POLL_S, _IDLE_POLL_S = 0.02, 0.2
 """How often to look at the replicas while they start or stop, and in between."""
@@ -48,6 +49,7 @@ _IGNORED_VARIABLES: Final = (
     "WAYPOST",
     "WAYPOST_SERVICE",
     "NOTIFY_SOCKET",
+    "STATE_DIRECTORY",
     variables.HOST_VARIABLE,
     variables.NAMESPACE_VARIABLE,
     variables.READY_PORT_VARIABLE,
@@ -111,7 +113,7 @@ def up(
     for name in _IGNORED_VARIABLES:
         os.environ.pop(name, None)
     configuration = read_configuration(file, "", "up")
-    selection = order.select(file, configuration, names, without)
+    selection = select(file, configuration, names, without)
     programs = plan.check(configuration, selection, allows_outside=allow_outside)
     foreground = Foreground(command, programs.values()) if command else None
     with Workspace() as workspace:
@@ -133,7 +135,7 @@ class _Application:
     def __init__(
         self,
         file: Path,
-        selection: order.Selection,
+        selection: Selection,
         replicas: list[Replica],
         workspace: Workspace,
         registry: LocalRegistry,
@@ -247,7 +249,7 @@ class _Application:
         if not has_mutual_tls(instance):
             return "" if instance.port == NO_PORT else join_host_port(instance.host, instance.port)
         port = self._port_of(replica)
-        return f"127.0.0.1:{port}" if plan.is_in_use(port) else ""
+        return f"127.0.0.1:{port}" if is_in_use(port) else ""
 
     def _serve(self) -> int:
         """Print the addresses, and return the exit code once the application is to stop."""
@@ -327,7 +329,7 @@ class _Application:
                 elif len(self._signals) > signals_before:
                     each.kill()
                 elif each.is_overdue:
-                    problem = f"it has not stopped within its drain of {each.drain_s:g}s"
+                    problem = f"it has not stopped within its drain of {each.program.drain_s:g}s"
                     fix = "Raise drain in its table, or set the stop_signal that it obeys."
                     say(self._prefix, f"Killing {each.name}, because {problem}. {fix}")
                     each.kill()

@@ -15,24 +15,15 @@ from typing import Final
 import click
 
 from waypost._cli.apply.local_programs import LocalProgram
-from waypost._cli.options import duration
 from waypost._cli.up.program_output import ProgramOutput
 from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
-from waypost._lifecycle.settings import DRAIN_S, LINGER_S
 from waypost._os import signals
 
 _LAST_LINES: Final = 15
 """The number of lines that are repeated after a failure, which fits the end of a traceback."""
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
 """On a terminal, a program such as git would start a pager, which waits for a key forever."""
-_SHUTDOWN_S: Final = 5.0
-"""The time for a service's own shutdown after a drain that has taken all of its time.
-
-With the default drain, the sum is about the 30 s that Kubernetes allows.
-"""
-_EXIT_S: Final = 1.0
-"""How long ``waypost run`` may take to send its last reports after a worker or a job has ended."""
 
 
 def say(prefix: str, text: str) -> None:
@@ -88,16 +79,9 @@ class Replica:
         return bool(self.status) and not signals.is_ended_by(self.status or 0, requests)
 
     @property
-    def drain_s(self) -> float:
-        return duration(self.program.options.get("drain", DRAIN_S))
-
-    @property
     def is_overdue(self) -> bool:
         """Whether ``stop`` was called longer ago than the program's table allows."""
-        extra_s = _EXIT_S
-        if self.program.kind == "service":
-            extra_s = duration(self.program.options.get("linger", LINGER_S)) + _SHUTDOWN_S
-        return self.is_stopping and monotonic() > self._stopped_s + self.drain_s + extra_s
+        return self.is_stopping and monotonic() > self._stopped_s + self.program.stop_s
 
     @property
     def ending(self) -> str:

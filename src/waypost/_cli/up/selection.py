@@ -1,0 +1,51 @@
+"""Chooses the programs that ``waypost up`` starts."""
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+from waypost._cli.apply import order
+from waypost._cli.apply.files import Configuration
+from waypost._cli.apply.programs import FileProgram
+from waypost.errors import Invalid, did_you_mean
+from waypost.model import qualified
+
+
+class Selection(NamedTuple):
+    """A part of an application. All names are full names."""
+
+    started: dict[str, FileProgram]
+    left_out: dict[str, FileProgram]
+    """The programs that the user starts in a second terminal."""
+    prerequisites: dict[str, set[str]]
+    """The programs that must be ready, or have succeeded, before each program starts."""
+
+
+def select(
+    file: Path, configuration: Configuration, names: Collection[str], without: Collection[str]
+) -> Selection:
+    """Return the named programs with their dependencies, or else all without a schedule."""
+    programs = configuration.programs
+    if not programs:
+        raise Invalid(f"{file} has no program. Add a table [services.NAME.run] with a command.")
+    left_out = {_full_name(file, configuration, each) for each in without}
+    chosen = {_full_name(file, configuration, each) for each in names}
+    chosen = chosen or {name for name, each in programs.items() if not each.schedule}
+    chosen = order.with_dependencies(programs, chosen | left_out) - left_out
+    return Selection(
+        {name: each for name, each in programs.items() if name in chosen},
+        {name: each for name, each in programs.items() if name in left_out},
+        order.prerequisites(programs),
+    )
+
+
+def _full_name(file: Path, configuration: Configuration, name: str) -> str:
+    full = qualified(name, "").lower()
+    if program := configuration.excluded.get(full):
+        raise program.invalid(
+            "only", f"'waypost up' never starts {name}. Remove the name or the key."
+        )
+    if full not in (known := configuration.programs):
+        fix = did_you_mean(name, known) or f" Choose from {', '.join(known)}."
+        raise Invalid(f"{file} has no program {name!r}.{fix}")
+    return full
