@@ -31,6 +31,9 @@ GROUPS: Final = {
         "up": Command(
             "up.command:up", "Start a whole application from one file.", needs_server=True
         ),
+        "deploy": Command(
+            "deploy.command:deploy", "Release that application on machines with systemd."
+        ),
         "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
         "run": Command("run.command:run", "Run a program that serves or calls services."),
         "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),

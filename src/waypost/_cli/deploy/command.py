@@ -1,0 +1,108 @@
+"""The ``waypost deploy`` command. It prints text even in a pipe, because pipelines log it."""
+
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+import click
+
+from waypost._cli import exits, output
+from waypost._cli.deploy import connection
+from waypost._cli.deploy.release import Deploy
+from waypost._cli.options import duration, is_json_chosen, json_option
+from waypost._cli.terminal import visible, warn
+
+_COLORS: Final = {"accepted": "green", "done": "green", "failed": "red", "rejected": "red"}
+
+
+class _Printer:
+    """A ``Reporter`` for the terminal. A closed pipe must not interrupt a deploy."""
+
+    def result(self, program: str, version: str, result: str, why: str = "") -> None:
+        with suppress(OSError):
+            if is_json_chosen():
+                output.print_json(
+                    {"program": program, "version": version, "result": result, "why": why}
+                )
+                return
+            subject, styled = (
+                visible(f"{program} {version}".strip()),
+                click.style(result, _COLORS.get(result)),
+            )
+            click.echo(f"{subject}: {styled}{why and '. '}{visible(why)}")
+
+    def progress(self, text: str) -> None:
+        with suppress(OSError):
+            click.secho(f"  {visible(text)}", dim=True, err=True)
+
+    def note(self, text: str) -> None:
+        with suppress(OSError):
+            for line in text.splitlines():
+                click.echo(visible(line), err=is_json_chosen())
+
+    def warning(self, text: str) -> None:
+        warn(text)
+
+
+@click.command()
+@click.argument("folder", default=".")
+@click.option(
+    "--ssh",
+    "targets",
+    default="",
+    metavar="MACHINE[,MACHINE]",
+    help="Deploy on these machines, which ssh reaches as root or as a user with sudo. "
+    "[default: only this machine]",
+)
+@click.option("--dry-run", is_flag=True, help="Make all checks, and show what would change.")
+@click.option(
+    "--leave-data",
+    multiple=True,
+    metavar="NAME",
+    help="Let a program with data = true move to other machines, or end. Its data is neither "
+    "copied nor deleted. Can be repeated.",
+)
+@click.option(
+    "--timeout",
+    type=duration,
+    default="2m",
+    show_default=True,
+    metavar="DURATION",
+    help="How long a new replica of a service may be unhealthy.",
+)
+@click.option(connection.SERVE_OPTION, "is_machine", is_flag=True, hidden=True)
+@json_option
+def deploy(
+    folder: str,
+    targets: str,
+    dry_run: bool,
+    leave_data: tuple[str, ...],
+    timeout: float,
+    is_machine: bool,
+) -> int:
+    """Run the programs of FOLDER/services.toml under systemd, in place of the earlier release.
+
+    FOLDER must already be on every machine. Each program's old version runs until the new one is
+    accepted, and a faulty one is removed. To roll back, deploy the earlier folder. After an
+    interruption, run the command again. See docs/how-to/deploy.md.
+
+    \b
+    Exit codes: 0 deployed, 5 rejected, failed, interrupted or not enforced.
+    Before any change: 3 a machine is unreachable, 4 refused, 64 invalid file.
+    """
+    if is_machine:
+        connection.serve_standard_streams()
+        return exits.OK
+    names = [each.strip() for each in targets.split(",") if each.strip()]
+    if targets and not folder.startswith("/"):
+        raise click.UsageError("With --ssh, FOLDER is on the machines. Give its absolute path.")
+    with ExitStack() as stack:
+        machines = [stack.enter_context(connection.connect(each)) for each in names or [""]]
+        path = folder if names else str(Path(folder).absolute())
+        run = Deploy(
+            machines, path, _Printer(), is_dry=dry_run, leaves_data=leave_data, timeout_s=timeout
+        )
+        if dry_run:
+            run.describe()
+            return exits.OK
+        return exits.OK if run.run() else exits.NOT_AS_WANTED

@@ -1,0 +1,159 @@
+"""Calls the methods of a ``Machine`` in another process, on this machine or through ``ssh``.
+
+The command writes one line of JSON for each request to that process's input, and reads one line
+for its response. When the input ends, or stays silent because the network is cut, the process
+withdraws its trials. Even a killed command therefore leaves only accepted versions running.
+"""
+
+import os
+import queue
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import IO, Any, Final, cast, get_type_hints
+
+import msgspec
+
+import waypost
+from waypost._cli.deploy.machine import Machine
+from waypost.errors import Invalid, Rejected, Unavailable, WaypostError
+
+SERVE_OPTION: Final = "--as-machine"
+_HEARTBEAT_S: Final = 5.0
+_SILENCE_S: Final = 60.0
+"""How long a machine waits for a heartbeat. A laptop that changes its network needs less."""
+_GREETING: Final = f"waypost deploy {waypost.__version__}\n".encode()
+"""The first line of a machine. A shell's startup file may print other lines before it."""
+_REMOTE_COMMAND: Final = (
+    f'if [ "$(id -u)" = 0 ]; then exec waypost deploy {SERVE_OPTION}; '
+    f"else exec sudo -n waypost deploy {SERVE_OPTION}; fi"
+)
+_SSH: Final = "ssh", "-T", "-o", "ServerAliveInterval=10", "--"
+"""With the default of three missed replies, ssh notices a lost machine after 30 s."""
+
+
+class _Response(msgspec.Struct, frozen=True):
+    result: Any = None
+    error: str = ""
+    is_invalid: bool = False
+
+
+class Lost(Unavailable):
+    """The process on a machine has ended, or the connection to it has."""
+
+
+@contextmanager
+def connect(target: str) -> Generator[Machine]:
+    """Yield the machine behind a target of ``ssh``, or this machine for an empty target."""
+    command = [sys.executable, "-P", "-m", "waypost", "deploy", SERVE_OPTION]
+    if target:
+        command = [*_SSH, target, shlex.join(("sh", "-c", _REMOTE_COMMAND))]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        remote = _Remote(target, process.stdin, process.stdout)
+        try:
+            remote.greet()
+            yield cast("Machine", remote)
+        finally:
+            remote.close()
+
+
+class _Remote:
+    def __init__(self, target: str, requests: IO[bytes], responses: IO[bytes]) -> None:
+        self._prefix = f"{target}: " if target else ""
+        self._requests, self._responses = requests, responses
+        self._lock, self._is_closed = threading.Lock(), threading.Event()
+
+    def greet(self) -> None:
+        line = next((each for each in self._responses if each.startswith(b"waypost deploy ")), None)
+        if line is None:
+            raise Lost(
+                f"{self._prefix}Cannot run 'waypost' as root. Check that ssh reaches the machine "
+                "as root or as a user with sudo, and that /usr/local/bin/waypost exists there."
+            )
+        if line != _GREETING:
+            raise Rejected(
+                f"{self._prefix}It has another version of Waypost. Install {waypost.__version__}."
+            )
+        threading.Thread(target=self._keep_alive, daemon=True).start()
+
+    def close(self) -> None:
+        self._is_closed.set()
+        with self._lock, suppress(OSError):
+            self._requests.close()
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        return partial(self._call, method)
+
+    def _call(self, method: str, *arguments: object) -> Any:
+        self._write(msgspec.json.encode((method, arguments)))
+        try:
+            response = msgspec.json.decode(self._responses.readline(), type=_Response)
+        except msgspec.DecodeError:
+            raise Lost(f"{self._prefix}The connection has ended. Run the command again.") from None
+        if response.error:
+            raise (Invalid if response.is_invalid else Rejected)(self._prefix + response.error)
+        return msgspec.convert(response.result, get_type_hints(getattr(Machine, method))["return"])
+
+    def _write(self, line: bytes) -> None:
+        with self._lock, suppress(OSError, ValueError):  # The missing response reports the failure.
+            self._requests.write(line + b"\n")
+            self._requests.flush()
+
+    def _keep_alive(self) -> None:
+        while not self._is_closed.wait(_HEARTBEAT_S):
+            self._write(b"")
+
+
+def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
+    """Respond to the requests of one deploy, and then withdraw what it has not accepted."""
+    lines = queue.SimpleQueue[bytes | None]()
+
+    def read() -> None:
+        with suppress(OSError):
+            for line in requests:
+                lines.put(line.strip())
+        lines.put(None)
+
+    threading.Thread(target=read, daemon=True).start()
+    try:
+        with suppress(queue.Empty, BrokenPipeError):
+            _send(responses, _GREETING)
+            while (line := lines.get(timeout=_SILENCE_S)) is not None:
+                if line:
+                    _send(responses, msgspec.json.encode(_respond(machine, line)) + b"\n")
+    finally:
+        machine.withdraw()
+
+
+def serve_standard_streams() -> None:
+    with suppress(OSError):
+        os.setsid()  # Ctrl-C must not kill systemctl. It ends this process's input.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.umask(0o022)
+    # Unbuffered files have no lock that the reading thread could hold at the exit.
+    serve(Machine(), open(0, "rb", 0, closefd=False), open(1, "wb", 0, closefd=False))  # noqa: SIM115
+
+
+def _send(responses: IO[bytes], line: bytes) -> None:
+    responses.write(line)
+    responses.flush()
+
+
+def _respond(machine: Machine, line: bytes) -> _Response:
+    method, arguments = msgspec.json.decode(line, type=tuple[str, list[Any]])
+    function = getattr(machine, method)
+    types = [kind for name, kind in get_type_hints(function).items() if name != "return"]
+    try:
+        return _Response(function(*map(msgspec.convert, arguments, types)))
+    except WaypostError as error:
+        return _Response(error=error.message, is_invalid=isinstance(error, Invalid))
+    except OSError as error:
+        return _Response(error=f"{error}. Repair that, and run the command again.")

@@ -1,0 +1,242 @@
+"""Turns the surveys of the machines into the steps of a deploy. This module performs no I/O."""
+
+import hmac
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from waypost._cli.apply.programs import ProgramKind
+from waypost._cli.deploy.messages import Accepted, Local, Survey, Wanted
+from waypost.errors import Invalid, did_you_mean
+
+_HASH_DIGITS: Final = 6
+"""Enough to tell apart the few definitions that share a folder's name, and short enough to type."""
+
+
+class Step(NamedTuple):
+    """The change of one program on all machines."""
+
+    name: str
+    kind: ProgramKind
+    wanted: Wanted | None
+    """The program in the file, or None if it is to be removed."""
+    versions: dict[str, str]
+    """The version that each of its machines should have."""
+    batches: list[list[str]]
+    """The machines that change. Those of one batch start their replicas together."""
+    leaving: list[str]
+    """The machines from which the program is removed."""
+    old: dict[str, Accepted]
+    """The program as each machine has it now."""
+    is_canary: bool
+
+    @property
+    def changing(self) -> list[str]:
+        return [machine for batch in self.batches for machine in batch]
+
+    @property
+    def runs_once(self) -> bool:
+        """Whether the deploy itself runs the program to its end."""
+        return self.kind == "job" and self.wanted is not None and not self.wanted.is_scheduled
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether the program must leave one machine before it starts on another."""
+        return self.wanted is not None and _is_exclusive(self.wanted)
+
+
+class Plan(NamedTuple):
+    steps: list[Step]
+    is_rollback: bool
+    warnings: list[str]
+
+
+def label_of(version: str) -> str:
+    """Return a version without its hash."""
+    return version.rpartition("-")[0]
+
+
+def make_plan(surveys: Sequence[Survey], key: str, leaves_data: Collection[str]) -> Plan:
+    """Return the steps in their order, or raise ``Invalid``.
+
+    Args:
+        surveys: One survey of each machine.
+        key: The secret that keeps a reader of a version from testing guesses of its variables.
+        leaves_data: The programs with data that may move or end.
+    """
+    _check_machines(surveys)
+    wanted = surveys[0].wanted
+    names = dict.fromkeys((*wanted, *(name for each in surveys for name in each.accepted)))
+    is_rollback = _is_rollback(surveys)
+    steps = {name: _step_of(name, surveys, key, is_rollback=is_rollback) for name in names}
+    warnings = list[str]()
+    for name in dict.fromkeys((*names, *(name for each in surveys for name in each.placement))):
+        before = {machine for each in surveys for machine in each.placement.get(name, ())}
+        absent = before.difference(each.machine for each in surveys)
+        if name in steps and name not in leaves_data:
+            _refuse_moved_data(steps[name], absent)
+        if absent:
+            warnings.append(
+                f"{name} may still run on {_listed(absent)}, which this deploy does not include. "
+                "Stop it there."
+            )
+    order = _rollback_order(steps) if is_rollback else _release_order(steps)
+    return Plan([steps[name] for name in order], is_rollback, warnings)
+
+
+def _check_machines(surveys: Sequence[Survey]) -> None:
+    first, machines = surveys[0], [each.machine for each in surveys]
+    for each in surveys[1:]:
+        if machines.count(each.machine) > 1:
+            raise Invalid(
+                f"{each.machine}: Two machines have this host name. Name each machine once, and "
+                "give each its own host name."
+            )
+        if each.file_digest != first.file_digest:
+            raise Invalid(
+                f"{each.machine}: The file differs from that on {first.machine}. Copy the same "
+                "release to all machines."
+            )
+    for name, program in first.wanted.items():
+        if program.machines is None and len(machines) > 1:
+            raise Invalid(
+                f'{name} does not say where it runs. Add machines = ["{first.machine}"] or '
+                'machines = "all" to its table.'
+            )
+        for machine in program.machines if isinstance(program.machines, tuple) else ():
+            if machine not in machines:
+                raise Invalid(
+                    f"{name} is placed on {machine!r}, but the host names in this deploy are "
+                    f"{', '.join(machines)}.{did_you_mean(machine, machines)} Correct the name, or "
+                    "add the machine to --ssh."
+                )
+
+
+def _is_rollback(surveys: Sequence[Survey]) -> bool:
+    """Return True if a program returns to an earlier version, and none gets an unknown one."""
+    goes_back = False
+    for name, program in surveys[0].wanted.items():
+        records = [each.accepted[name] for each in surveys if name in each.accepted]
+        if not records or (program.kind == "job" and not program.is_scheduled):
+            continue
+        # A machine that was added later knows only the later versions.
+        labels = list(map(label_of, max((each.history for each in records), key=len)))
+        for label in {each.local[name].label for each in surveys if name in each.local}:
+            if label not in labels:
+                return False
+            later = set(labels).difference(labels[: labels.index(label) + 1])
+            goes_back |= any(label_of(each.version) in later for each in records)
+    return goes_back
+
+
+def _step_of(name: str, surveys: Sequence[Survey], key: str, *, is_rollback: bool) -> Step:
+    wanted = surveys[0].wanted.get(name)
+    old = {each.machine: each.accepted[name] for each in surveys if name in each.accepted}
+    local = {each.machine: each.local[name] for each in surveys if name in each.local}
+    versions = {machine: _version_of(each, key) for machine, each in local.items()}
+    leaving = [machine for machine in old if machine not in local]
+    if wanted is None:
+        return Step(name, old[leaving[0]].kind, None, {}, [], leaving, old, is_canary=False)
+    batches = dict[str, list[str]]()
+    for machine, program in local.items():
+        before, version = old.get(machine), versions[machine]
+        if before is not None and before.kind != wanted.kind:
+            raise Invalid(
+                f"{machine}: {name} is a {before.kind}, and cannot become a {wanted.kind}. Give "
+                "it another name."
+            )
+        if not _is_current(before, wanted, program, version, is_rollback=is_rollback):
+            # Two canaries at once would end each other's rollout.
+            is_alone = program.stops_first or wanted.kind == "job"
+            batches.setdefault(machine if is_alone else version, []).append(machine)
+    is_new = not {each.version for each in old.values()}.issuperset(versions.values())
+    is_canary = is_new and not is_rollback and any(each.is_canary for each in local.values())
+    return Step(name, wanted.kind, wanted, versions, [*batches.values()], leaving, old, is_canary)
+
+
+def _version_of(program: Local, key: str) -> str:
+    digest = hmac.digest(key.encode(), program.digest.encode(), "sha256")
+    return f"{program.label}-{digest.hex()[:_HASH_DIGITS]}"
+
+
+def _is_current(
+    before: Accepted | None, wanted: Wanted, program: Local, version: str, *, is_rollback: bool
+) -> bool:
+    if before is None:
+        return False
+    if wanted.kind == "job" and not wanted.is_scheduled and not before.is_scheduled:
+        # An old migration must not run against a newer database, even with a changed password.
+        has_run = is_rollback and program.label in map(label_of, before.history)
+        return has_run or version in before.history
+    return (before.version, before.replicas) == (version, program.replicas)
+
+
+def _is_exclusive(program: Wanted) -> bool:
+    return program.has_data or program.is_scheduled or program.kind == "worker"
+
+
+def _refuse_moved_data(step: Step, absent: set[str]) -> None:
+    has_data = step.wanted is not None and step.wanted.has_data
+    before = {machine for machine, each in step.old.items() if each.has_data}
+    before |= absent if has_data else set()
+    after = set(step.versions) if has_data else set[str]()
+    if before and before != after:
+        change = f"run on {_listed(after)}" if after else "no longer have it"
+        raise Invalid(
+            f"{step.name} has data on {_listed(before)}, and would {change}. Waypost neither "
+            "copies nor deletes data. If you have moved it or no longer need it, add "
+            f"--leave-data {step.name}."
+        )
+
+
+def _release_order(steps: Mapping[str, Step]) -> list[str]:
+    """Put callees before their callers, workers and timers after both, and removals last."""
+
+    def rank(name: str) -> int:
+        step = steps[name]
+        return 0 if step.runs_once else 1 if step.kind == "service" else 2
+
+    kept = {name: step.wanted.prerequisites for name, step in steps.items() if step.wanted}
+    removed = {name: _old_prerequisites(step) for name, step in steps.items() if not step.wanted}
+    return [
+        *_prerequisites_first(sorted(kept, key=rank), kept),
+        *reversed(_prerequisites_first(removed, removed)),
+    ]
+
+
+def _rollback_order(steps: Mapping[str, Step]) -> list[str]:
+    """Put callers first, also those that only the later release has."""
+    order = _release_order(steps)
+    graph = {
+        name: (*(step.wanted.prerequisites if step.wanted else ()), *_old_prerequisites(step))
+        for name, step in steps.items()
+    }
+    # The earlier callers need the services that the later release has removed.
+    first = [
+        name
+        for name in order
+        if steps[name].runs_once or (steps[name].kind == "service" and not steps[name].old)
+    ]
+    others = [name for name in reversed(_prerequisites_first(order, graph)) if name not in first]
+    return [*first, *sorted(others, key=lambda name: not steps[name].old)]
+
+
+def _old_prerequisites(step: Step) -> list[str]:
+    return [name for each in step.old.values() for name in each.prerequisites]
+
+
+def _prerequisites_first(names: Iterable[str], graph: Mapping[str, Iterable[str]]) -> list[str]:
+    """Sort topologically, and otherwise keep the order. Two releases together may have a cycle."""
+    seen = set[str]()
+
+    def visit(name: str) -> Iterator[str]:
+        if name in graph and name not in seen:
+            seen.add(name)
+            for each in graph[name]:
+                yield from visit(each)
+            yield name
+
+    return [each for name in names for each in visit(name)]
+
+
+def _listed(machines: Iterable[str]) -> str:
+    return ", ".join(sorted(machines))
