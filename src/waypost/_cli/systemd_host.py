@@ -1,6 +1,7 @@
 """The operations with which root installs users, files and units on a machine with systemd."""
 
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -9,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from waypost.errors import Rejected
 
@@ -18,6 +19,8 @@ SYSTEMD_MIN: Final = 247
 NODE_USER: Final = "waypost"
 _ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8"}
 """The whole environment of a command, so that the caller's variables cannot redirect root."""
+_NOTICES_MAX: Final = 20
+"""An upper bound for the messages that systemd logs about one invocation of a unit."""
 _LINKS_MAX: Final = 40
 """The number of symlinks after which Linux reports a loop."""
 
@@ -168,12 +171,27 @@ def unreachable_part(path: Path) -> Path | None:
 
 def journal_lines(unit: str, count: int) -> list[str]:
     """Return the last lines that the processes of a unit's latest invocation have logged."""
+    name = unit if unit.endswith(".service") else f"{unit}.service"
     run("journalctl", "--sync", check=False)
-    query = "journalctl", "--quiet", "--no-pager", "--all", "--output=cat"
-    invocation = run("systemctl", "show", "-P", "InvocationID", "--", unit, check=False).stdout
-    if not invocation.strip():  # systemd forgets the id of a unit that it has unloaded.
-        latest = "--lines=1", "--output-fields=INVOCATION_ID", "_PID=1"
-        full_name = unit if unit.endswith(".service") else f"{unit}.service"
-        invocation = run(*query, *latest, f"UNIT={full_name}", check=False).stdout
-    match = f"_SYSTEMD_INVOCATION_ID={invocation.strip()}"
-    return run(*query, f"--lines={count}", match, check=False).stdout.splitlines()
+    # The lines of a short-lived process have no invocation id, and systemd forgets the id of an
+    # unloaded unit. Its own messages about the unit therefore separate the invocations.
+    options = "--quiet", "--all", "--reverse", "--output=json", f"--lines={count + _NOTICES_MAX}"
+    matches = f"_SYSTEMD_UNIT={name}", "+", "_PID=1", f"UNIT={name}"
+    lines, invocations = list[str](), set[str]()
+    for text in run("journalctl", *options, *matches, check=False).stdout.split("\n")[:-1]:
+        entry = json.loads(text)
+        is_own = entry.get("_SYSTEMD_UNIT") == name
+        if invocation := entry.get("_SYSTEMD_INVOCATION_ID" if is_own else "INVOCATION_ID"):
+            invocations.add(invocation)
+        if len(invocations) > 1:
+            break
+        if is_own:
+            lines.append(_message_text(entry.get("MESSAGE")))
+    return lines[:count][::-1]
+
+
+def _message_text(message: Any) -> str:
+    """Decode a message, which the journal exports as numbers if it has control characters."""
+    with contextlib.suppress(TypeError):
+        return bytes(message).decode(errors="replace")
+    return str(message or "")
