@@ -496,7 +496,7 @@ class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=Fal
     others_live_ms: int
 
 
-class ObtainToken(msgspec.Struct, frozen=True, array_like=True, tag=73, gc=False):
+class ObtainToken(msgspec.Struct, frozen=True, array_like=True, tag=74, gc=False):
     """Replace the token that one holder has of an identity. The command returns 0.
 
     The token gets the identity's lifetime. Only an admin may name another holder than itself.
