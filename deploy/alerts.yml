@@ -89,7 +89,6 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "Consumers or providers report that the calls to {{ $labels.service }} fail.", runbook: "docs/how-to/runbook.md#waypostcallsfailing"}
-      # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostWorkerDown
         expr: max by (job, program) (waypost_program_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
         for: 1m
@@ -105,6 +104,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "The latest run of the job {{ $labels.program }} has failed.", runbook: "docs/how-to/runbook.md#waypostjobfailed"}
+      # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostRolloutRolledBack
         expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutRolledBack"} unless on (job, instance) waypost_hears_majority == 0)
         labels: {severity: warning}

@@ -27,6 +27,8 @@ def free_ports(count: int) -> list[int]:
     rng = Random()
     for _ in range(LAST - FIRST):
         port = rng.randrange(FIRST, LAST)
+        if len(found) == count:
+            break
         if port // 1000 % 2:
             # Use only ports 20000-20999, 22000-22999 and so on. A node may serve Nacos gRPC on
             # its HTTP port plus 1000, so the ranges in between must stay free.
@@ -37,8 +39,6 @@ def free_ports(count: int) -> list[int]:
         except OSError:
             continue
         found.add(port)
-        if len(found) == count:
-            break
     return sorted(found)
 
 

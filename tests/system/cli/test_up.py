@@ -286,6 +286,14 @@ def test_outside_address_needs_the_option(up: Up, cli: Cli) -> None:
     assert "URL leads to pg.invalid, outside Waypost." in allowed.err
 
 
+def test_neither_a_command_nor_a_second_terminal_gets_an_outside_address(up: Up, cli: Cli) -> None:
+    cli.env["URL"] = "postgresql://pg.invalid/a"
+    assert "leads to pg.invalid" in up(OUTSIDE, "db", "--", "true").wait().err
+
+    cli.env["URL"] = ""
+    up(OUTSIDE, "--without", "db", "--without", "show").wait_for_stderr("show.token URL= waypost")
+
+
 def test_options_take_variables_also_from_the_env_file(up: Up, cli: Cli) -> None:
     (cli.directory / ".env").write_text(f"SHA=abc\nCOLOR=secret\nWEB_PORT={(port := free_port())}")
 

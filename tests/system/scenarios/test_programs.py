@@ -94,6 +94,16 @@ async def test_lost_worker_and_job_are_problems_within_30_s(
     assert not problems(deployment)
 
 
+async def test_quick_retry_of_a_killed_job_ends_its_failure(deployment: Deployment) -> None:
+    await deployment.start_cluster()
+    await declare(deployment, minimum=0)
+
+    with deployment.killed(await started(deployment, "migrate", "m1")):
+        await (await started(deployment, "migrate", "m2")).end()
+
+        await stays(deployment, set(), 60)
+
+
 async def test_restarts_of_replicas_and_nodes_are_no_problem(deployment: Deployment) -> None:
     await deployment.start_cluster()
     replicas = [await started(deployment, "mail", f"m{n}") for n in range(3)]

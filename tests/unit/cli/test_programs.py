@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from waypost._cli.apply.files import read_configuration, read_program
-from waypost._cli.apply.local_programs import LocalProgram, on_this_machine
+from waypost._cli.apply.local_programs import LocalProgram, on_this_machine, outside_addresses
 from waypost._cli.up.foreground import Foreground
 from waypost._cli.up.order import Selection, select
 from waypost.errors import Invalid
@@ -130,6 +130,7 @@ def test_grants_follow_from_the_defaults(table: str, monkeypatch: pytest.MonkeyP
         ("postgresql://app:a@hunter2@[::1]/a", "[::1]"),
         ("postgresql://hunter2:12/34@pg.example.com/a", "an unknown host"),
         ("password=hunter2 host=pg.example.com", "pg.example.com"),
+        ("postgresql://pg.example.com/a?application_name=api.waypost", "pg.example.com"),
         ("pg.waypost.example.com:5432", "pg.waypost.example.com"),
     ],
 )
@@ -138,6 +139,30 @@ def test_outside_address_bypasses_the_proxy(url: str, host: str) -> None:
 
     assert (program.upstreams, program.options["upstream"]) == ({"DB": url}, [])
     assert program.outside["DB"].host == host
+
+
+@pytest.mark.parametrize(
+    ("url", "is_outside"),
+    [
+        ("postgresql://u:a,b,c@db.waypost:5432,db2.waypost/a?sslmode=disable", False),
+        ("postgresql://u@db.waypost:5432,pg.example.com:5432/a", True),
+        ("nats://u@db.waypost,nats://u@pg.example.com", True),
+        ("postgresql://db.waypost/a?host=pg.example.com", True),
+    ],
+)
+def test_one_outside_host_makes_an_outside_address(url: str, is_outside: bool) -> None:
+    hosts = [each.host for each in _local(DATABASE, URL=url).outside.values()]
+
+    assert hosts == ["pg.example.com"] * is_outside
+
+
+def test_outside_address_is_seen_through_env(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SERVER", "pg.example.com")
+
+    program = _local('env.A = "$SERVER"\nupstreams.DB = "pg://${A:-db.waypost}"')
+
+    assert program.upstreams == {"DB": "pg://pg.example.com"}
+    assert outside_addresses(program)["DB"].host == "pg.example.com"
 
 
 def test_port_follows_its_host_out_of_the_proxy() -> None:
@@ -157,9 +182,10 @@ def test_password_that_breaks_the_url_is_no_outside_address() -> None:
 
 
 def test_command_does_not_get_a_variable_with_two_values() -> None:
-    programs = [_local(PAIR), _local(PAIR, SERVER="cache.waypost"), _local(DATABASE, PASSWORD="a")]
+    tables = PAIR, PAIR.replace("db.", "cache."), *['upstreams.A = "http://a.waypost"'] * 2
+    programs = [*map(_local, tables), _local(DATABASE, PASSWORD="a")]
 
-    assert Foreground(["true"], [*programs, programs[2]]).ambiguous == ["DB_PORT", "HOST"]
+    assert Foreground(["true"], programs).ambiguous == ["DB", "DB_PORT", "HOST"]
 
 
 APPLICATION = """

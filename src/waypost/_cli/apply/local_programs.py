@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Container, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -11,14 +12,15 @@ import msgspec
 from waypost._cli.apply import variables
 from waypost._cli.apply.programs import FileProgram, options_in, services_of_upstreams
 from waypost._cli.apply.tables import OPTIONS, REPLICAS_MAX
+from waypost._proxy.outbound.upstreams import services_in
 from waypost.errors import Invalid
 
 _HOST: Final = re.compile(
-    r"^(?:[\w+.:-]+://(?:[^/?#]*@)?/?)?([\w.-]+|\[[\da-f:]+\])(?::\d+)?(?:[/?#,;]|$)(?!.*@)"
-    r"|\bhost=([\w./-]+)",
+    r"(?:^|,)(?:[\w+.:-]+://(?:[^/?#]*@)?/?)?([\w.-]+|\[[\da-f:]+\])(?::\d+)?(?=[/?#,;]|$)(?![^,?]*@)"
+    r"|\bhost(?:addr)?=([\w./-]+)",
     re.IGNORECASE,
 )
-"""Matches the host in a URL, in HOST:PORT or in libpq's format, but no part of a password."""
+"""Matches each host in a list of URLs or of HOST:PORT, or in libpq's format, but no password."""
 
 
 class OutsideAddress(NamedTuple):
@@ -49,7 +51,10 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
 
     def expanded_env(self, known: Mapping[str, str]) -> dict[str, str]:
         """Return the table's variables, each of which can use those before it."""
-        return _env_of(self, {**self.from_env_file, **known})
+        known, env = {**self.from_env_file, **known}, dict[str, str]()
+        for name, text in self.table.env.items():
+            env[name] = _expanded(self, f"env.{name}", str(text), known | env)
+        return env
 
     def expanded_command(self, known: Mapping[str, str]) -> tuple[str, ...]:
         known = {**self.from_env_file, **known}
@@ -82,8 +87,7 @@ def on_this_machine(
     if not (replicas.isdecimal() and 1 <= int(replicas) <= REPLICAS_MAX):
         raise program.invalid("replicas", f"The value is invalid. Use 1 to {REPLICAS_MAX}.")
     known["PWD"] = str(directory)
-    outside, values = _outside_addresses(program, known), _upstream_values(program, known)
-    options["upstream"] = _proxied(program, values, outside)
+    upstreams, options["upstream"] = _upstreams_of(program, known)
     return LocalProgram(
         **msgspec.structs.asdict(program),
         given=given,
@@ -91,8 +95,8 @@ def on_this_machine(
         directory=directory,
         replicas=int(replicas),
         options=options,
-        upstreams={key: value for key, value in values.items() if not key.isdecimal()},
-        outside=outside,
+        upstreams=upstreams,
+        outside=_outside_addresses(program, known),
     )
 
 
@@ -109,6 +113,18 @@ def outside_addresses(program: FileProgram) -> dict[str, OutsideAddress]:
     return _outside_addresses(program, {**_from_env_file(program, {}), **os.environ})
 
 
+def upstreams_of(program: FileProgram) -> tuple[dict[str, str], list[str]]:
+    """Return the upstreams' variables and the values of ``--upstream``, or raise ``Invalid``."""
+    return _upstreams_of(program, {**_from_env_file(program, {}), **os.environ})
+
+
+def replaceable_variables(program: FileProgram) -> list[str]:
+    """Return the variables that could replace an upstream's default with an outside address."""
+    texts = map(str, program.table.upstreams.values())
+    found = (each for text in texts for each in variables.references_in(text))
+    return sorted({name for name, default in found if _names_a_service(default)})
+
+
 def _from_env_file(program: FileProgram, given: Mapping[str, str]) -> dict[str, str]:
     names = program.variable_names.difference(given)
     return variables.read_env_file(program.file.with_name(variables.ENV_FILE), names)
@@ -119,13 +135,6 @@ def _expanded(program: FileProgram, key: str, text: str, known: Mapping[str, str
         return variables.expanded(text, known)
     except Invalid as error:
         raise program.invalid(key, error.message) from None
-
-
-def _env_of(program: FileProgram, known: Mapping[str, str]) -> dict[str, str]:
-    env = dict[str, str]()
-    for name, text in program.table.env.items():
-        env[name] = _expanded(program, f"env.{name}", str(text), {**known, **env})
-    return env
 
 
 def _option(program: FileProgram, key: str, written: Any, known: Mapping[str, str]) -> Any:
@@ -139,29 +148,47 @@ def _option(program: FileProgram, key: str, written: Any, known: Mapping[str, st
     return _expanded(program, key, written, known) if isinstance(written, str) else written
 
 
-def _upstream_values(program: FileProgram, known: Mapping[str, str]) -> dict[str, str]:
-    written = {key: str(text) for key, text in program.table.upstreams.items()}
-    used = {name for text in written.values() for name, _ in variables.references_in(text)}
-    if used & program.table.env.keys():  # Other entries of env may depend on the upstreams.
-        known = {**known, **_env_of(program, {**known, **written})}
-    return {
-        key: _expanded(program, f"upstreams.{key}", text, known) for key, text in written.items()
+def _with_env(program: FileProgram, known: Mapping[str, str]) -> dict[str, str]:
+    """Add the entries of ``env`` that depend neither on an upstream nor on an unset variable."""
+    known = dict(known)
+    for name, text in program.table.env.items():
+        with suppress(Invalid):
+            known[name] = variables.expanded(str(text), known)
+    return known
+
+
+def _upstreams_of(
+    program: FileProgram, known: Mapping[str, str]
+) -> tuple[dict[str, str], list[str]]:
+    outside, known = _outside_addresses(program, known), _with_env(program, known)
+    values = {
+        key: _expanded(program, f"upstreams.{key}", str(text), known)
+        for key, text in program.table.upstreams.items()
     }
+    named = {key: value for key, value in values.items() if not key.isdecimal()}
+    return named, _proxied(program, values, outside)
 
 
 def _outside_addresses(program: FileProgram, known: Mapping[str, str]) -> dict[str, OutsideAddress]:
-    found = dict[str, OutsideAddress]()
+    found, known = dict[str, OutsideAddress](), _with_env(program, known)
     for key, text in program.table.upstreams.items():
         for name, default in variables.references_in(str(text)):
             if not _names_a_service(default) or not (value := known.get(name, "").strip()):
                 continue
-            if _names_a_service(value):
-                break  # Variables inside the default are not used.
-            origin = "the environment" if name in os.environ else variables.ENV_FILE
-            match = _HOST.search(value)
-            host = (match[1] or match[2]) if match else "an unknown host"
-            found.setdefault(key, OutsideAddress(name, origin, host))
+            hosts = [first or second for first, second in _HOST.findall(value)]
+            if others := [each for each in hosts if not _names_a_service(each)]:
+                found.setdefault(key, OutsideAddress(name, _origin_of(name, program), others[0]))
+            elif not _names_a_service(value):
+                found.setdefault(
+                    key, OutsideAddress(name, _origin_of(name, program), "an unknown host")
+                )
     return found
+
+
+def _origin_of(name: str, program: FileProgram) -> str:
+    if name in os.environ:
+        return "the environment"
+    return "env" if name in program.table.env else variables.ENV_FILE
 
 
 def _names_a_service(text: str) -> bool:
@@ -176,7 +203,7 @@ def _proxied(program: FileProgram, values: Mapping[str, str], outside: Container
             message = "A fixed port leads only to a service. Pass the address in a variable."
             raise program.invalid(f"upstreams.{key}", message)
         if program.upstream_services[key]:  # A port follows the variable with its host.
-            is_proxied = key not in outside or _names_a_service(value)
+            is_proxied = key not in outside or bool(services_in(value))
         if is_proxied:
             proxied[key] = value
     try:

@@ -18,6 +18,7 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.apply.files import read_configuration
+from waypost._cli.apply.local_programs import outside_addresses, replaceable_variables
 from waypost._cli.options import json_option
 from waypost._cli.terminal import echo, visible, warn
 from waypost._cli.ui import PageServer, RegistryHttp
@@ -112,8 +113,12 @@ def up(
         os.environ.pop(name, None)
     configuration = read_configuration(file, "", "up")
     selection = order.select(file, configuration, names, without)
-    programs = plan.check(configuration, selection, allows_outside=allow_outside)
-    foreground = Foreground(command, programs.values()) if command else None
+    # A command gets the upstreams of all programs.
+    guarded = configuration.programs if command else selection.started | selection.left_out
+    for each in () if allow_outside else guarded.values():
+        plan.refuse_outside(each)
+    programs = plan.check(configuration, selection)
+    foreground = Foreground(command, configuration.programs.values()) if command else None
     with Workspace() as workspace:
         # A replica forks, so it must not inherit the registry's thread and keys, or the log format.
         replicas = [
@@ -221,11 +226,15 @@ class _Application:
 
     def _command_of(self, name: str) -> str:
         program = self._left_out[name]
-        login = self._registry.login_of(program.identity("")[0])
+        values = {"WAYPOST": self._registry.login_of(program.identity("")[0])}
+        if not outside_addresses(program):  # The other shell, or .env, might have one.
+            values |= dict.fromkeys(replaceable_variables(program), "")
         words = "waypost", "run", "--file", str(self._file), program.name
         if sys.platform == "win32":
-            return f"$env:WAYPOST = '{login}'; {subprocess.list2cmdline(words)}"
-        return f"WAYPOST={shlex.quote(login)} {shlex.join(words)}"
+            settings = (f"$env:{name} = '{value}';" for name, value in values.items())
+            return " ".join((*settings, subprocess.list2cmdline(words)))
+        settings = (f"{name}={value and shlex.quote(value)}" for name, value in values.items())
+        return " ".join((*settings, shlex.join(words)))
 
     def _report_end(self, replica: Replica) -> None:
         replica.wait_for_output(_IDLE_POLL_S)
@@ -264,7 +273,7 @@ class _Application:
 
     def _run_command(self, foreground: Foreground) -> int:
         if names := ", ".join(foreground.ambiguous):
-            say(self._prefix, f"The command does not get {names}, whose values differ by program.")
+            say(self._prefix, f"The command does not get {names}, for lack of a single value.")
         say(self._prefix, f"The application is ready. Running {shlex.join(foreground.command)}")
         foreground.start(self._registry.login_of(DEVELOPER), self._workspace)
         has_passed_on = False

@@ -7,31 +7,38 @@ import subprocess
 import sys
 from collections.abc import Iterable, Sequence
 
-from waypost._cli.apply.local_programs import LocalProgram
+from waypost._cli.apply.local_programs import upstreams_of
+from waypost._cli.apply.programs import FileProgram
 from waypost._cli.up.workspace import Workspace
 from waypost.errors import Invalid
+
+_Variables = tuple[tuple[str, str], ...]
 
 
 class Foreground:
     """A command that gets the programs' upstreams, so that a test finds the same database.
 
     Attributes:
-        ambiguous: The variables that it does not get, because the programs disagree about them.
+        ambiguous: The variables that it does not get, because they have no single value.
     """
 
-    def __init__(self, command: Sequence[str], programs: Iterable[LocalProgram]) -> None:
+    def __init__(self, command: Sequence[str], programs: Iterable[FileProgram]) -> None:
         """Raise ``Invalid`` if the command cannot be found."""
         if not shutil.which(command[0]):
             raise Invalid(f"Cannot find the command {command[0]!r}. Install it, or check $PATH.")
         self.command = command
-        self._upstreams = dict[tuple[tuple[str, str], ...], bool]()
+        self._upstreams = dict[_Variables, bool]()
+        unset = set[str]()
         for program in programs:
-            for variables in _upstreams_of(program):
-                is_proxied = next(iter(variables)) in program.options["upstream"]
-                self._upstreams[tuple(variables.items())] = is_proxied
+            try:
+                self._upstreams |= _upstreams_of(program)
+            except Invalid:  # The program does not start, so it may lack a variable.
+                unset.update(key for key in program.table.upstreams if not key.isdecimal())
         names = [name for each in self._upstreams for name, _ in each]
         unclear = [e for e in self._upstreams if any(names.count(name) > 1 for name, _ in e)]
-        self.ambiguous = sorted({name for each in unclear for name, _ in each})
+        self.ambiguous = sorted(
+            {name for each in unclear for name, _ in each} | unset.difference(names)
+        )
         for each in unclear:
             del self._upstreams[each]
 
@@ -65,14 +72,15 @@ class Foreground:
         self._process.kill()
 
 
-def _upstreams_of(program: LocalProgram) -> list[dict[str, str]]:
-    """Return the variables of each upstream, which are one, or a host and its port."""
-    found = list[dict[str, str]]()
-    for name, value in program.upstreams.items():
-        if program.upstream_services[name]:
-            found.append({})
-        found[-1][name] = value
-    return found
+def _upstreams_of(program: FileProgram) -> dict[_Variables, bool]:
+    """Return the variables of each upstream, and whether it leads to the proxy."""
+    values, proxied = upstreams_of(program)
+    found = list[_Variables]()
+    for name, value in values.items():
+        if program.upstream_services[name]:  # Otherwise, it is the port of the previous host.
+            found.append(())
+        found[-1] += ((name, value),)
+    return {each: each[0][0] in proxied for each in found}
 
 
 def _is_in_foreground() -> bool:

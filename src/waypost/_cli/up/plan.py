@@ -37,14 +37,10 @@ _SET_AT_START: Final = "PORT", "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARI
 """The variables that a program may get from Waypost, whose values are not known in advance."""
 
 
-def check(
-    configuration: Configuration, selection: Selection, *, allows_outside: bool
-) -> dict[str, LocalProgram]:
+def check(configuration: Configuration, selection: Selection) -> dict[str, LocalProgram]:
     """Return the programs to start, or raise ``Invalid`` unless they can run together here."""
     for written in (selection.started | selection.left_out).values():
         _check_dependencies(written, configuration)
-        if not allows_outside:
-            _refuse_outside(written)
     programs, owners = dict[str, LocalProgram](), dict[int, str]()
     for name, written in selection.started.items():
         port = {"PORT": fixed_port(written) or _ANY_PORT} if written.kind == "service" else {}
@@ -71,7 +67,8 @@ def _check_dependencies(program: FileProgram, configuration: Configuration) -> N
             raise program.invalid(key, problem + (did_you_mean(service, declared) or fix))
 
 
-def _refuse_outside(program: FileProgram) -> None:
+def refuse_outside(program: FileProgram) -> None:
+    """Raise ``Invalid`` if a variable gives the program an outside address."""
     for key, (variable, origin, host) in outside_addresses(program).items():
         raise program.invalid(
             f"upstreams.{key}",

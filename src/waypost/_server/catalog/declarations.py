@@ -49,7 +49,7 @@ _DECLARATION_BYTES: Final = 8 << 10
 Every node monitors a declared service and exports its metrics, which costs more than its row.
 """
 _RUNS_BYTES: Final = 64 << 10
-"""The further bytes that a worker or a job counts, which is about the limit of its runs."""
+"""The further bytes that a worker or a job counts, which covers all its runs in ASCII."""
 
 
 class Applicant(NamedTuple):

@@ -59,4 +59,5 @@ def split_runs(catalog: Catalog, name: ServiceName) -> tuple[list[Run], list[Run
     running, ended = list[Run](), list[Run]()
     for run in catalog.declarations.runs.get(name, ()):
         (running if run.session and catalog.sessions.find(run.session) else ended).append(run)
-    return running, ended
+    # A lost run counts from its start, so that it cannot hide the success of a quick retry.
+    return running, sorted(ended, key=lambda run: run.since_ms)
