@@ -15,14 +15,10 @@ from waypost.errors import did_you_mean
 from waypost.model import qualified
 
 
-def check(
-    configuration: Configuration, selection: Selection, *, allows_outside: bool
-) -> dict[str, LocalProgram]:
+def check(configuration: Configuration, selection: Selection) -> dict[str, LocalProgram]:
     """Return the programs to start, or raise ``Invalid`` unless they can run together here."""
     for written in (selection.started | selection.left_out).values():
         _check_dependencies(written, configuration)
-        if not allows_outside:
-            _refuse_outside(written)
     programs, owners = dict[str, LocalProgram](), dict[int, str]()
     for name, written in selection.started.items():
         programs[name] = program = checks.checked_program(written, owners)
@@ -44,7 +40,8 @@ def _check_dependencies(program: FileProgram, configuration: Configuration) -> N
             raise program.invalid(key, problem + (did_you_mean(service, declared) or fix))
 
 
-def _refuse_outside(program: FileProgram) -> None:
+def refuse_outside(program: FileProgram) -> None:
+    """Raise ``Invalid`` if a variable gives the program an outside address."""
     for key, (variable, origin, host) in outside_addresses(program).items():
         raise program.invalid(
             f"upstreams.{key}",
