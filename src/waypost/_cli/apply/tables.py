@@ -429,7 +429,7 @@ class IdentityTable(_GrantsTable, frozen=True, kw_only=True):
     admin: Annotated[bool, _about("Whether it has all permissions.")] = False
     deploy: Annotated[
         _Names,
-        _about("The exact identities whose tokens it may obtain, for 'waypost deploy'."),
+        _about("The exact identities whose tokens it may obtain, as their holder."),
     ] = ()
 
 
