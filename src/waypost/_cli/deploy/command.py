@@ -105,4 +105,10 @@ def deploy(
         if dry_run:
             run.describe()
             return exits.OK
-        return exits.OK if run.run() else exits.NOT_AS_WANTED
+        try:
+            return exits.OK if run.run() else exits.NOT_AS_WANTED
+        except KeyboardInterrupt:
+            warn(
+                "The machines remove the versions that are not accepted. Run the command again to finish."
+            )
+            raise

@@ -1,8 +1,7 @@
 """The units, users and files of one application on this machine.
 
-A new version is first a *trial*, which no target lists, so a boot does not start it. ``tidy``
-removes every unit that is neither accepted nor a trial of this process. An interrupted deploy
-therefore needs no other repair.
+A new version is first a *trial*, which no target lists, so a boot does not start it. Each deploy
+begins by removing the units that are not accepted, so an interrupted one needs no other repair.
 """
 
 import os
@@ -114,7 +113,9 @@ class Installation:
         for name in self._release.programs:
             account = self._account(name)
             host.ensure_user(account, self._comment(name), str(units.cache_folder(account)))
-        self.tidy()
+        # The team may have stopped a program that leaves this machine, to copy its data.
+        self._remove_leftovers(None)
+        self._start_accepted(self._release.programs)
 
     def store_token(self, name: str, connection_string: str, *, is_new: bool) -> None:
         host.write_file(self._private / f"{name}.token", f"WAYPOST={connection_string}\n", 0o600)
@@ -180,7 +181,8 @@ class Installation:
             host.run("sync", str(self._link_of(target.name).parent))
         host.write_file(target, units.target_text(self._source, name, record))
         del self._trials[name]
-        self.tidy([name])
+        self._remove_leftovers(name)
+        self._start_accepted([name])
 
     def suspend(self, name: str) -> None:
         """Stop a program until it is removed or ``withdraw`` starts it again."""
@@ -189,7 +191,8 @@ class Installation:
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions."""
         self._trials.clear()
-        self.tidy()
+        self._remove_leftovers(None)
+        self._start_accepted(self.accepted())
 
     def remove(self, name: str) -> None:
         """Remove a program, but neither its data nor the user that owns the data."""
@@ -197,35 +200,32 @@ class Installation:
         _systemctl("stop", [target])
         for each in self._units / target, self._link_of(target), self._private / f"{name}.token":
             each.unlink(missing_ok=True)
-        self.tidy([name])
+        self._remove_leftovers(name)
 
-    def tidy(self, names: Collection[str] | None = None) -> None:
-        """Remove the leftovers of some programs or of all, and start their accepted units."""
+    def _start_accepted(self, names: Collection[str]) -> None:
+        for name, accepted in self.accepted().items():
+            if name in names:
+                account = self._account(name)
+                _systemctl("start", [f"{account}.target", *units.booted_units(account, accepted)])
+
+    def _remove_leftovers(self, program: str | None) -> None:
+        """Remove the units of a program, or of all, that are neither accepted nor on trial."""
         host.run("systemctl", "daemon-reload")
-        marks = {k: v for k, v in self._marks().items() if names is None or v.program in names}
-        accepted = {mark.program: mark.accepted for mark in marks.values() if mark.accepted}
-        booted = [
-            unit
-            for name, each in accepted.items()
-            for unit in units.booted_units(self._account(name), each)
-        ]
-        kept = {Path(unit).stem for unit in booted}
-        kept |= {Path(unit).stem for each in self._trials.values() for unit in each.replicas}
-        others = [
-            unit
-            for unit, mark in marks.items()
-            if not mark.accepted and Path(unit).stem not in kept
-        ]
+        marks = {k: v for k, v in self._marks().items() if program in (None, v.program)}
+        accepted = self.accepted()
+        needed = [unit for each in self._trials.values() for unit in each.replicas]
+        for name, each in accepted.items():
+            needed += units.booted_units(self._account(name), each)
+        kept = {Path(unit).stem for unit in needed}  # A timer and its service share the stem.
+        others = [k for k, mark in marks.items() if not mark.accepted and Path(k).stem not in kept]
         _systemctl("stop", [unit for unit in others if unit.endswith(".timer")])
-        states = _states_of(unit for unit in others if marks[unit].runs_to_end)
-        for unit, state in states.items():
+        for unit, state in _states_of(unit for unit in others if marks[unit].runs_to_end).items():
             before = accepted.get(marks[unit].program)
             is_recorded = before is not None and marks[unit].version in before.history
-            is_unrecorded = state["ActiveState"] == "active" and not is_recorded and names is None
+            is_unrecorded = state["ActiveState"] == "active" and not (is_recorded or program)
             if state["ActiveState"] == "activating" or state.get("Job") or is_unrecorded:
                 others.remove(unit)
         self._delete(others)
-        _systemctl("start", [*(f"{self._account(name)}.target" for name in accepted), *booted])
         in_use = {f"{mark.program}@{mark.version}" for mark in self._marks().values()}
         for file in self._private.glob("*@*"):
             if file.stem not in in_use:

@@ -136,7 +136,13 @@ class Deploy:
             self._reporter.warning(error.message)
             self._withdraw(step, "")
             return False
-        return self._finish()
+        try:
+            return self._finish()
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The release runs, but its file is not applied. {error.message}"
+            )
+            return False
 
     def _perform(self, step: Step) -> None:
         if step.is_exclusive:
@@ -145,11 +151,13 @@ class Deploy:
         verdicts = list[Verdict]()
         for batch in step.batches:
             verdicts.append(self._try(step, batch))
-            if step.kind == "job":  # A run cannot be undone, so it counts at once.
+            if step.runs_once:  # A run cannot be undone, so it counts at once.
                 self._accept(step, batch)
-        if step.kind != "job":
-            self._accept(step, step.changing)
-        for name in step.leaving:
+        # An interruption between the two must not leave a database on both machines.
+        for name in step.leaving if step.is_exclusive else ():
+            self._machines[name].remove(step.name)
+        self._accept(step, [] if step.runs_once else step.changing)
+        for name in () if step.is_exclusive else step.leaving:
             self._machines[name].remove(step.name)
         placed = tuple(step.versions) if step.is_exclusive else ()
         for name, machine in self._machines.items():
