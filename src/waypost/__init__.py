@@ -19,6 +19,9 @@ for type checkers.
 
 Each module of ``waypost.integrations`` has a short name, such as ``waypost.httpx``. Type checkers
 understand the short name as an attribute, but need the full name in an ``import`` statement.
+
+``waypost run`` imports this package before pytest does, which would warn without the following
+word: PYTEST_DONT_REWRITE
 """
 
 import sys

@@ -239,18 +239,32 @@ def test_left_out_job_counts_once_it_has_succeeded(up: Up, cli: Cli) -> None:
 
 
 def test_command_gets_the_upstreams_and_its_code_is_returned(up: Up, cli: Cli) -> None:
-    cli.env["HOST"] = "production.invalid"
+    cli.env["HOST"] = cli.env["DSN"] = "production.invalid"
+    (cli.directory / ".env").write_text("KEY=secret")
     seed = "[jobs.seed]\ncommand = \"sh -c 'sleep 2; touch seeded'\""
+    seed += '\nupstreams = { HOST = "http://orders.waypost", ORDERS_PORT = 80 }'
+    seed += '\nenv = { DSN = "http://$HOST:$ORDERS_PORT", KEY = "$KEY" }'
     test = (
         f"import os, urllib.request; os.stat('{cli.directory}/seeded');"
-        "print(urllib.request.urlopen(os.path.expandvars('http://$HOST:$ORDERS_PORT')).read());"
+        "print(urllib.request.urlopen(os.path.expandvars('$DSN')).read(), os.environ['KEY']);"
         "exit(7)"
     )
 
     result = up(f"{WEB_AND_ORDERS}\n{seed}", "--", "python", "-c", test).wait()
 
-    assert re.fullmatch(r"b'\d+ 1 red'\n", result.out), result
+    assert re.fullmatch(r"b'\d+ 1 red' secret\n", result.out), result
     assert (result.code, result.err.lower().count("deregistered")) == (7, 3)
+
+
+def test_pytest_may_treat_warnings_as_errors(cli: Cli) -> None:
+    """pytest 9 warns about the package of a plugin that is imported before it starts."""
+    (cli.directory / "conftest.py").write_text(
+        "import pytest\npytest.register_assert_rewrite('waypost')"
+    )
+    (cli.directory / "test_a.py").write_text("def test_a(): pass")
+    script = f"import pytest, waypost; exit(pytest.main(['-Werror', '{cli.directory}']))"
+
+    assert cli.spawn("run", "--", sys.executable, "-c", script).code == 0
 
 
 def test_signal_reaches_the_command_before_the_programs_stop(up: Up) -> None:

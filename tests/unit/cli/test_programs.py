@@ -182,10 +182,15 @@ def test_password_that_breaks_the_url_is_no_outside_address() -> None:
 
 
 def test_command_does_not_get_a_variable_with_two_values() -> None:
-    tables = PAIR, PAIR.replace("db.", "cache."), *['upstreams.A = "http://a.waypost"'] * 2
+    tables = (
+        PAIR,
+        PAIR.replace("db.", "cache."),
+        *['upstreams.A = "http://a.waypost"'] * 2,
+        'env = { B = "$A", C = "$HOST" }',
+    )
     programs = [*map(_local, tables), _local(DATABASE, PASSWORD="a")]
 
-    assert Foreground(["true"], programs).ambiguous == ["DB", "DB_PORT", "HOST"]
+    assert Foreground(["true"], programs).withheld == ["C", "DB", "DB_PORT", "HOST"]
 
 
 APPLICATION = """

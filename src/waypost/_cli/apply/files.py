@@ -295,6 +295,10 @@ def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> 
     known = kind.__struct_fields__
     if unknown == "source":
         return " Move it above the first table."
+    if unknown == "depends_on":
+        return " Name services in upstreams or calls, and jobs in after."
+    if key[0] in CALLER_TABLES and unknown == "run":
+        return f" Move its keys to [{key_text(key)}]."
     if key[0] in CALLER_TABLES and unknown in OPTIONS:
         table = key_text(("services", key[1], "run"))
         return f" A {key[0].removesuffix('s')} serves nothing, so move the program to [{table}]."

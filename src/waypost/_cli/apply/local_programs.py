@@ -113,11 +113,6 @@ def outside_addresses(program: FileProgram) -> dict[str, OutsideAddress]:
     return _outside_addresses(program, {**_from_env_file(program, {}), **os.environ})
 
 
-def upstreams_of(program: FileProgram) -> tuple[dict[str, str], list[str]]:
-    """Return the upstreams' variables and the values of ``--upstream``, or raise ``Invalid``."""
-    return _upstreams_of(program, {**_from_env_file(program, {}), **os.environ})
-
-
 def replaceable_variables(program: FileProgram) -> list[str]:
     """Return the variables that could replace an upstream's default with an outside address."""
     texts = map(str, program.table.upstreams.values())

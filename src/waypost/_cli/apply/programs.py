@@ -70,7 +70,7 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
 
     def invalid(self, key: str, message: str) -> Invalid:
         """Return the error for a key of the table, or for the whole table if ``key`` is empty."""
-        return Invalid(f"{self.place}{key and '.'}{key}: {message}")
+        return Invalid(f"{self.place}{key and '.'}{key}: {message}", field=key)
 
     def identity(self, namespace: str) -> tuple[str, Grants]:
         """Return the name and the grants of the program's identity, or raise ``Invalid``."""

@@ -154,7 +154,8 @@ class ProgramServer(ObservedServer):
             return f"it has the ports {', '.join(map(str, ports))}. Choose one with --port."
         if addresses and addresses == before and await accepts(found := preferred(addresses)):
             return found
-        fix = "Unless it is still starting, pass --port. If it serves nothing, omit its name."
+        fix = "Unless it is still starting, pass --port. If it serves nothing, omit its name, or "
+        fix += "make it a worker in its file."
         return UNIX_ONLY if stated else f"{_NO_PORT} {fix}"
 
     async def _find_port(self, stated: Listening | None, port: int) -> Listening | str:

@@ -113,7 +113,7 @@ def up(
         os.environ.pop(name, None)
     configuration = read_configuration(file, "", "up")
     selection = order.select(file, configuration, names, without)
-    # A command gets the upstreams of all programs.
+    # A command gets the variables of all programs.
     guarded = configuration.programs if command else selection.started | selection.left_out
     for each in () if allow_outside else guarded.values():
         plan.refuse_outside(each)
@@ -130,7 +130,8 @@ def up(
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
         with LocalRegistry(workspace.folder) as registry:
             application = _Application(file.absolute(), selection, replicas, workspace, registry)
-            asyncio.run(registry.configure(configuration, selection.started | selection.left_out))
+            expected = [*selection.started, *selection.left_out, *([DEVELOPER] if command else [])]
+            asyncio.run(registry.configure(configuration, expected))
             return application.run(foreground)
 
 
@@ -272,7 +273,7 @@ class _Application:
         return FAILED if any(each.has_crashed for each in self._replicas) else exits.OK
 
     def _run_command(self, foreground: Foreground) -> int:
-        if names := ", ".join(foreground.ambiguous):
+        if names := ", ".join(foreground.withheld):
             say(self._prefix, f"The command does not get {names}, for lack of a single value.")
         say(self._prefix, f"The application is ready. Running {shlex.join(foreground.command)}")
         foreground.start(self._registry.login_of(DEVELOPER), self._workspace)

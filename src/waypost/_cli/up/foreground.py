@@ -1,56 +1,63 @@
-"""The command of ``waypost up -- CMD``, which keeps the terminal and the standard streams."""
+"""The command of ``waypost up -- CMD``, which keeps the terminal and the standard streams.
+
+It runs as a job whose table has the variables of all programs, so that a test finds the same
+database and the same secrets as the application.
+"""
 
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
 
-from waypost._cli.apply.local_programs import upstreams_of
-from waypost._cli.apply.programs import FileProgram
+import msgspec
+
+from waypost._cli.apply import variables
+from waypost._cli.apply.files import line_text
+from waypost._cli.apply.local_programs import on_this_machine
+from waypost._cli.apply.programs import FileProgram, program_of
+from waypost._cli.apply.tables import JobTable
+from waypost._cli.up.registry import DEVELOPER
 from waypost._cli.up.workspace import Workspace
 from waypost.errors import Invalid
 
-_Variables = tuple[tuple[str, str], ...]
+_Group = tuple[str, tuple[tuple[str, str], ...]]
+"""A key of a table, with one of its variables or with a host and its port."""
 
 
 class Foreground:
-    """A command that gets the programs' upstreams, so that a test finds the same database.
+    """A command that may not have started yet.
 
     Attributes:
-        ambiguous: The variables that it does not get, because they have no single value.
+        withheld: The programs' variables that it does not get, because they have no single value.
     """
 
-    def __init__(self, command: Sequence[str], programs: Iterable[FileProgram]) -> None:
+    def __init__(self, command: Sequence[str], programs: Collection[FileProgram]) -> None:
         """Raise ``Invalid`` if the command cannot be found."""
         if not shutil.which(command[0]):
             raise Invalid(f"Cannot find the command {command[0]!r}. Install it, or check $PATH.")
-        self.command = command
-        self._upstreams = dict[_Variables, bool]()
-        unset = set[str]()
-        for program in programs:
-            try:
-                self._upstreams |= _upstreams_of(program)
-            except Invalid:  # The program does not start, so it may lack a variable.
-                unset.update(key for key in program.table.upstreams if not key.isdecimal())
-        names = [name for each in self._upstreams for name, _ in each]
-        unclear = [e for e in self._upstreams if any(names.count(name) > 1 for name, _ in e)]
-        self.ambiguous = sorted(
-            {name for each in unclear for name, _ in each} | unset.difference(names)
-        )
-        for each in unclear:
-            del self._upstreams[each]
+        self.command, self._file = command, next(iter(programs)).file
+        groups = dict.fromkeys(each for program in programs for each in _groups_of(program))
+        counts = Counter(name for _, pairs in groups for name, _ in pairs)
+        self._groups = [each for each in groups if all(counts[name] == 1 for name, _ in each[1])]
+        while unusable := self._unusable_variable():
+            self._groups = [each for each in self._groups if unusable not in dict(each[1])]
+        self.withheld = sorted(counts.keys() - {name for _, e in self._groups for name, _ in e})
 
     def start(self, login: str, workspace: Workspace) -> None:
+        file = workspace.folder / "command.toml"
+        lines = (line_text(("jobs", DEVELOPER, key), value) for key, value in self._table().items())
+        file.write_text("\n".join(lines), "utf-8")
+        if (env_file := self._file.with_name(variables.ENV_FILE)).is_file():
+            shutil.copyfile(env_file, file.with_name(variables.ENV_FILE))
         # The shell's own value of such a variable might lead to production.
-        env = {name: value for name, value in os.environ.items() if name not in self.ambiguous}
-        options = list[str]()
-        for variables, is_proxied in self._upstreams.items():
-            env.update(variables)
-            options += (f"--upstream={name}" for name, _ in variables if is_proxied)
+        env = {name: value for name, value in os.environ.items() if name not in self.withheld}
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "waypost", "run", *options, "--", *self.command],
+            [sys.executable, "-P", "-m", "waypost", "run", "--file", str(file), DEVELOPER],
             env=env | {"WAYPOST": login},
         )
         self._workspace = workspace
@@ -71,16 +78,36 @@ class Foreground:
     def kill(self) -> None:
         self._process.kill()
 
+    def _table(self) -> dict[str, Any]:
+        table: dict[str, Any] = {
+            "command": [word.replace("$", "$$") for word in self.command],
+            "directory": str(Path.cwd()).replace("$", "$$"),
+        }
+        for key, pairs in self._groups:
+            table.setdefault(key, {}).update(pairs)
+        return table
 
-def _upstreams_of(program: FileProgram) -> dict[_Variables, bool]:
-    """Return the variables of each upstream, and whether it leads to the proxy."""
-    values, proxied = upstreams_of(program)
-    found = list[_Variables]()
-    for name, value in values.items():
-        if program.upstream_services[name]:  # Otherwise, it is the port of the previous host.
-            found.append(())
-        found[-1] += ((name, value),)
-    return {each: each[0][0] in proxied for each in found}
+    def _unusable_variable(self) -> str:
+        """Return a variable that needs an unset one, such as a program's ``$PORT``, or ""."""
+        table = msgspec.convert(self._table(), JobTable)
+        try:
+            job = on_this_machine(program_of(self._file, DEVELOPER, "CMD", table, "job"), {})
+            job.expanded_env({**os.environ, **job.upstreams})
+        except Invalid as error:
+            if not error.field.startswith(("env.", "upstreams.")):
+                raise
+            return error.field.partition(".")[2]
+        return ""
+
+
+def _groups_of(program: FileProgram) -> list[_Group]:
+    groups = list[_Group]()
+    for name, text in program.table.upstreams.items():
+        if not program.upstream_services[name]:  # It is the port of the previous host.
+            groups[-1] = "upstreams", (*groups[-1][1], (name, str(text)))
+        elif not name.isdecimal():
+            groups.append(("upstreams", ((name, str(text)),)))
+    return groups + [("env", ((name, str(text)),)) for name, text in program.table.env.items()]
 
 
 def _is_in_foreground() -> bool:

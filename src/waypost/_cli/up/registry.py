@@ -18,7 +18,7 @@ from waypost._protocol.access.identities import EVERYTHING, Grants, sha256_of, t
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService, DeclaredWorker
+from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -27,7 +27,7 @@ from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import Instance
 
 DEVELOPER: Final = "waypost-up"
-"""The identity for a second terminal. It may also call, so that it can run any program."""
+"""The identity for a second terminal, which may call everything, and the job of ``up -- CMD``."""
 _USABLE: Final = "passing", "warning"
 
 
@@ -63,9 +63,9 @@ class LocalRegistry:
             if is_absent and isinstance(entry, DeclaredService | DeclaredWorker):
                 entries[key] = replace(entry, min_instances=0)
         # With the file's source, the admin would be pruned by the user's own 'waypost apply'.
-        developer = Apply(
-            DEVELOPER, identities={DEVELOPER: Grants(admin=True, calls=(EVERYTHING,))}
-        )
+        grants = Grants(admin=True, calls=(EVERYTHING,))
+        jobs = {DEVELOPER: DeclaredJob()} if DEVELOPER in expected else {}
+        developer = Apply(DEVELOPER, identities={DEVELOPER: grants}, jobs=jobs)
         try:
             for each in developer, Apply(configuration.source).with_entries(entries):
                 await request_configuration(operator, ConfigurationRequest("apply", each))
