@@ -30,6 +30,7 @@ run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
     --stop-signal --check --check-interval --load-from --ready-port --no-patch
     --mtls --mtls-port --open --check-timeout --zone --upstream --allow-host --upstream-ca
     --access-log --file
+up: --without --allow-outside
 proxy: --access-log --host --name --allow-host --upstream-ca
 resolve: --one --health --tag --zone --meta --version
 list services: --site
