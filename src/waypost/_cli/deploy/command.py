@@ -108,7 +108,5 @@ def deploy(
         try:
             return exits.OK if run.run() else exits.NOT_AS_WANTED
         except KeyboardInterrupt:
-            warn(
-                "The machines remove the versions that are not accepted. Run the command again to finish."
-            )
+            warn("The machines remove the versions that are not accepted. Run the command again.")
             raise

@@ -5,10 +5,12 @@ for its response. When the input ends, or stays silent because the network is cu
 withdraws its trials. Even a killed command therefore leaves only accepted versions running.
 """
 
+import io
 import os
 import queue
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -139,7 +141,8 @@ def serve_standard_streams() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.umask(0o022)
     # Unbuffered files have no lock that the reading thread could hold at the exit.
-    serve(Machine(), open(0, "rb", 0, closefd=False), open(1, "wb", 0, closefd=False))  # noqa: SIM115
+    requests, responses = io.FileIO(0, "r", closefd=False), io.FileIO(1, "w", closefd=False)
+    serve(Machine(socket.gethostname()), requests, responses)
 
 
 def _send(responses: IO[bytes], line: bytes) -> None:

@@ -43,7 +43,7 @@ class _Candidate(NamedTuple):
 class Installation:
     """Changes the programs of a release on this machine, whose files are below ``root``."""
 
-    def __init__(self, release: Release, machine: str, root: Path = Path("/")) -> None:
+    def __init__(self, release: Release, machine: str, root: Path) -> None:
         self._release, self._machine, self._root = release, machine, root
         self._units, self._source = root / "etc/systemd/system", release.source
         self._private = root / _PRIVATE / release.source
@@ -150,7 +150,8 @@ class Installation:
         if not is_same:
             self._save_files(name, version)
         running = units.booted_units(account, before) if before else []
-        rivals = running if local_of(self._release, name).stops_first and not is_same else []
+        stops_first = local_of(self._release, name).stops_first or (before and before.has_data)
+        rivals = running if stops_first and not is_same else []
         self._trials[name] = candidate = _Candidate(record, {})
         for number, unit in enumerate(units.replica_names(account, version, record.replicas), 1):
             if unit not in running:

@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import socket
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -32,8 +31,8 @@ class Machine:
     _installation: Installation
     _registry: DeployRegistry
 
-    def __init__(self) -> None:
-        self._name, self._server = short_name(socket.gethostname()), ""
+    def __init__(self, host_name: str, root: Path = Path("/")) -> None:
+        self._name, self._root, self._server = short_name(host_name), root, ""
         self._has_begun = False
         self._lock: IO[bytes] | None = None
 
@@ -43,7 +42,7 @@ class Machine:
         if not is_dry:
             self._take_lock()
         self._release = release = read_release(folder, self._name)
-        self._installation = installation = Installation(release, self._name)
+        self._installation = installation = Installation(release, self._name, self._root)
         installation.check()
         is_admin = self._check_access()
         self._registry = DeployRegistry(self._server, release)
