@@ -25,6 +25,11 @@ def enabled_apis() -> tuple[str, ...]:
     return tuple(filter(None, os.environ.get(_VARIABLE, "").split(",")))
 
 
+def removed_extensions() -> set[str]:
+    """Return the extensions whose folders have been deleted from this checkout."""
+    return _ACROSS - extensions().keys()
+
+
 def marks_for(request: str) -> list[pytest.MarkDecorator]:
     """Return the marks of a case that requests a path, as in "/v1/kv/a" or "PUT /v1/kv/a"."""
     name = _BY_SEGMENT.get(request.split("/")[1])
@@ -36,7 +41,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    return (collection_path == _COMPAT / "across" and not extensions().keys() >= _ACROSS) or None
+    return True if collection_path == _COMPAT / "across" and removed_extensions() else None
 
 
 @pytest.hookimpl(tryfirst=True)  # The fixtures start the nodes.

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.extensions import removed_extensions
 from waypost._server.registry.auth.limits import Limits
 
 pytestmark = pytest.mark.slow
@@ -25,6 +26,12 @@ def stated_limits() -> list[tuple[str, float]]:
     return limits
 
 
+def is_removed(constant: str) -> bool:
+    """Return whether a constant belongs to an extension whose folder has been deleted."""
+    match = re.match(r"waypost\._compat\.(\w+)", constant)
+    return match is not None and match[1] in removed_extensions()
+
+
 def value_of(constant: str) -> object:
     owner, _, name = constant.rpartition(".")
     if owner.endswith(".Limits"):
@@ -34,7 +41,7 @@ def value_of(constant: str) -> object:
 
 
 def test_stated_defaults_equal_the_constants() -> None:
-    stated = stated_limits()
+    stated = [(constant, value) for constant, value in stated_limits() if not is_removed(constant)]
 
     assert stated
     assert [(constant, value_of(constant)) for constant, _ in stated] == stated
