@@ -4,11 +4,9 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import Any
-from unittest.mock import Mock
+from typing import Any, NoReturn
 
 from tests.support.native_peer import Peer
-from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import build_features
@@ -20,6 +18,7 @@ from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.dialer import Dialer
+from waypost.errors import Unavailable
 from waypost.model import Record
 
 CLUSTER = "0123456789abcdef"
@@ -83,6 +82,16 @@ class GatedEngine:
         await self._engine.stop()
 
 
+class NoAgentApis:
+    """The ``AgentApis`` of a node that serves only the native protocol."""
+
+    def accept_tunnel(self, api: str, agent: object, is_tls: bool) -> NoReturn:
+        raise Unavailable(f"The {api} API is disabled.")
+
+    async def answer_dns(self, request: object, sender: str, scope: object) -> NoReturn:
+        raise Unavailable("DNS is disabled.")
+
+
 class NativeHarness:
     """A node, its native listener, and the test clients that are connected to it."""
 
@@ -98,7 +107,7 @@ class NativeHarness:
         self.node.ticker.stop()  # Timers fire only during ``advance``.
         self.features = build_features(NodeRegistry(self.node), Dialer(), None)
         self.node.sessions.test_port = None  # A real connection would race with the fake clock.
-        self.server = NativeServer(self.node, self.features, Mock(AgentApis), "127.0.0.1", 0)
+        self.server = NativeServer(self.node, self.features, NoAgentApis(), "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
         self.fatal_errors: list[dict[str, Any]] = []

@@ -8,13 +8,12 @@ from unittest.mock import Mock
 import pytest
 import uvloop
 
-from tests.support.native_harness import NativeHarness, native_harness
+from tests.support.native_harness import NativeHarness, NoAgentApis, native_harness
 from tests.support.waiting import wait_until
 from tests.unit.server.api.native.large_instances import fill
 from tests.unit.server.runtime.work import most_per_iteration, work
 from waypost._protocol.native import wire
 from waypost._server.api.native import server
-from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
@@ -30,7 +29,7 @@ from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE
 
 
 async def test_port_zero_binds_a_free_port(native: NativeHarness) -> None:
-    another = NativeServer(native.node, native.features, Mock(AgentApis), "127.0.0.1", 0)
+    another = NativeServer(native.node, native.features, NoAgentApis(), "127.0.0.1", 0)
 
     host, port = await another.start()
 
@@ -40,7 +39,7 @@ async def test_port_zero_binds_a_free_port(native: NativeHarness) -> None:
 
 
 async def test_port_in_use_raises(native: NativeHarness) -> None:
-    another = NativeServer(native.node, native.features, Mock(AgentApis), *native.address)
+    another = NativeServer(native.node, native.features, NoAgentApis(), *native.address)
 
     with pytest.raises(OSError, match="ddress already in use"):
         await another.start()
