@@ -332,6 +332,7 @@ class Consumer(Program):
     def __init__(self, name: str, machine: str, services: Sequence[str]) -> None:
         super().__init__(name, machine)
         self.services, self.calls_per_s = services, 1.0
+        self.methods: Sequence[str] = ("GET", "POST")
         self.is_idle = False
         self.calls: list[Call] = []
         # With its own generator, a consumer makes the same calls after a change to the package.
@@ -344,7 +345,7 @@ class Consumer(Program):
                 await self._call(client, service, "GET")
             self._has_started = True
             while not stop.is_set():
-                service, method = rng.choice(self.services), rng.choice(("GET", "POST"))
+                service, method = rng.choice(self.services), rng.choice(self.methods)
                 if not self.is_idle:
                     calls.create_task(self._call(client, service, method))
                 await asyncio.sleep(rng.expovariate(self.calls_per_s * len(self.services)))

@@ -35,15 +35,19 @@ async def test_failures_that_the_control_shares_are_accepted(deployment: Deploym
     assert any(call.error for call in deployment.of(PythonConsumer)[0].calls)
 
 
-async def test_timeout_at_a_frozen_provider_is_accepted(deployment: Deployment) -> None:
+@pytest.mark.parametrize("method", ["GET", "POST"])
+async def test_timeout_at_a_frozen_provider_is_accepted(
+    deployment: Deployment, method: str
+) -> None:
     frozen, _ = await deployment.scale("orders", 2)
     (consumer,) = deployment.of(PythonConsumer)
-    consumer.calls_per_s = 20
+    # The balancer sends only a few calls to a frozen provider, so a mix may lack one method.
+    consumer.calls_per_s, consumer.methods = 20, (method,)
     await advance(5)
     with deployment.paused(frozen):
         await advance(10)
 
-    assert any(call.method == "GET" and "ReadTimeout" in call.error for call in consumer.calls)
+    assert any(call.method == method and "ReadTimeout" in call.error for call in consumer.calls)
     assert await broken_rules(deployment) == set()
 
 
