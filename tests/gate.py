@@ -51,6 +51,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_every_program_has_the_same_lifecycle",
         "test_frozen_program_falls_silent[uvicorn]",
     ),
+    "interop/deploy/test_provider_reports.py": ("test_server_reports_every_outcome[uwsgi]",),
     "interop/libraries/test_clients_under_run.py": (),
     "system/integrations/test_call_settings.py": (),
     "system/integrations/test_scenarios.py": ("test_all_adapters_follow_the_rule",),
