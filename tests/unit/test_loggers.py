@@ -32,6 +32,7 @@ LOGGERS = {
     "_server/cluster/site_link.py": "waypost.cluster.sites",
     "_server/cluster/": "waypost.cluster",
     "_server/transport/peers.py": "waypost.cluster",
+    "_server/features/agents/machines.py": "waypost.health_checks",
     "_server/features/checks/": "waypost.health_checks",
     "_server/registry/audit/trail.py": "waypost.audit",
     "_compat/sync/": "waypost.sync",

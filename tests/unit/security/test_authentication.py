@@ -23,12 +23,18 @@ from waypost._protocol.access.certificates import generate_key, signing_request
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native import wire
 from waypost._server.pki.operator_token import operator_token
+from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 from waypost._server.transport.operator_socket import SOCKET_FILE
 from waypost.errors import Invalid, Rejected
 
 pytestmark = pytest.mark.slow
 
 SERVICES = "/api/v1/services/orders"
+
+
+async def register_orders(server: LocalServer) -> None:
+    with using_principal(OperatorPrincipal(server.node.writes)):
+        await server.register("orders", "1", host="127.0.0.1")
 
 
 async def put_key(server: LocalServer, key: str, status: int = 200, **options: Any) -> None:
@@ -42,6 +48,7 @@ async def audit_log(server: LocalServer, kind: int = wire.AUDIT) -> list[dict[st
 
 
 async def test_request_through_a_local_proxy_is_not_local(server: LocalServer) -> None:
+    await register_orders(server)
     await server.request(SERVICES, 401)
     await administer(server, "allow", "local", Grants(resolve=("*",)))
 
@@ -88,6 +95,7 @@ async def test_script_check_is_accepted_only_on_the_unix_socket(server: LocalSer
 
 
 async def test_operator_token_needs_the_cluster_secret(server: LocalServer) -> None:
+    await register_orders(server)
     real = operator_token(server.node.operator_keys[0], 1_000)
 
     await server.request(SERVICES, headers=bearer(real))

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import httpx2
 import pytest
@@ -128,15 +129,16 @@ async def test_retried_write_is_authorized_like_its_first_attempt(
 @pytest.mark.parametrize("restores", [True, False])
 async def test_role_ends_with_the_nomad_grant(client: Client, restores: bool) -> None:
     await client.register("web")
-    node, features = client.node.node, client.node.features
+    node = client.node.node
     (record,) = (node.catalog.service("web") or {}).values()
     own = principal_of(node, client.tokens["nomad"])
     assert own is not None
     view = client.node.registry.view(own)
+    call = Mock(Call, registry=client.node.registry, state=mounted_api(client.node, "v1").state)
     with (
         using_principal(own),
         (
-            restoring(features, "m1", record.instance)
+            restoring(call, "m1", record.instance)
             if restores
             else cleaning_up(view.catalog, "m1", record)
         ),

@@ -96,7 +96,8 @@ async def test_silent_client_turns_suspect_and_loses_its_watches(nacos: NacosHar
 
 async def test_api_is_off_unless_it_is_requested(tmp_path: Path):
     http, https = free_ports(2)
-    async with running_server(secured_config(tmp_path), http_port=http, https_port=https) as server:
+    config = secured_config(tmp_path)
+    async with running_server(config, apis=(), http_port=http, https_port=https) as server:
         assert server.addresses.keys() == {"native", "http", "https"}
         for port in (http, https):
             with pytest.raises(ConnectionRefusedError):
@@ -104,14 +105,14 @@ async def test_api_is_off_unless_it_is_requested(tmp_path: Path):
 
 
 async def test_disabled_api_names_its_option():
-    async with running_server() as server:
-        assert "--nacos" in (await server.request("/nacos/v1/cs/configs?dataId=a", 501)).text
+    async with running_server(apis=()) as server:
+        assert "--with nacos" in (await server.request("/nacos/v1/cs/configs?dataId=a", 501)).text
 
 
 async def test_disabled_api_names_its_option_to_a_client_without_a_token(tmp_path: Path):
-    async with running_server(secured_config(tmp_path)) as server:
+    async with running_server(secured_config(tmp_path), apis=()) as server:
         await server.request("/api/v1/services", 401)
-        assert "--nacos" in (await server.request("/nacos/v1/auth/login", 501)).text
+        assert "--with nacos" in (await server.request("/nacos/v1/auth/login", 501)).text
 
 
 async def test_port_zero_holds_the_grpc_port_during_startup(monkeypatch: pytest.MonkeyPatch):

@@ -79,6 +79,7 @@ async def test_every_node_reports_crashes_and_watches_even_after_a_restart(tmp_p
         await wait_until(lambda: list(problems(cluster.up["c"])) == ["crashed"])
 
 
+@pytest.mark.needs("consul")
 async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() -> None:
     async with running_server(dns_port=0) as server:
         dns = DnsClient(server)
@@ -87,7 +88,7 @@ async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() 
             await asyncio.sleep(2 * missing.WANTED_S)
             await dns.query("example.com.service.consul")
             await dns.query("db.service.consul")
-            await server.request("/api/v1/services/cache")
+            await server.request("/v1/health/service/cache")
 
         await wait_until(lambda: "of db," in problems(server).get("called", ""))
         assert await states(server) == {"cache": "down", "db": "down"}
