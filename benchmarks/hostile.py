@@ -1,7 +1,7 @@
 """Measure the longest event loop iteration that each hostile request causes, in CPU time.
 
-The requests are those of ``tests/system/security/test_hostile_tenant.py``. That test counts steps,
-so it cannot detect a request that keeps a parser or a regular expression busy.
+The requests are those of ``tests/compat/across/system/test_hostile_tenant.py``. That test counts
+steps, so it cannot detect a request that keeps a parser or a regular expression busy.
 """
 
 import asyncio
@@ -10,8 +10,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.compat.across.system.test_hostile_tenant import new_entrance, run_attacks
 from tests.support.steps import StallMeter
-from tests.system.security.test_hostile_tenant import new_entrance, run_attacks
 from tests.system.security.two_tenants import SUBJECTS
 from waypost._net.event_loop import new_event_loop
 

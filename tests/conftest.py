@@ -31,7 +31,7 @@ ON_SERVER_LOOP = (
     "system/etcd",
     "system/features",
     "system/processes/test_fanout.py",
-    "system/security/test_hostile_tenant.py",
+    "compat/across/system/test_hostile_tenant.py",
     "unit/security",
     "unit/server/api",
     "unit/server/features/checks",

@@ -5,6 +5,7 @@ import re
 import click
 import pytest
 
+from tests.support.extensions import removed_extensions
 from tests.support.paths import ROOT
 from waypost._cli.main import commands
 from waypost._server.api.rest.routes import OPERATIONS
@@ -21,6 +22,8 @@ def mentioned(pattern: re.Pattern[str]) -> set[str]:
 
 @pytest.mark.parametrize("words", sorted(mentioned(COMMAND)))
 def test_command_in_a_message_exists(words: str) -> None:
+    if (name := words.split(maxsplit=1)[0]) in removed_extensions():
+        pytest.skip(f"_compat/ lacks {name}")
     command: click.Command = commands
     for word in words.split():
         if word == "--":

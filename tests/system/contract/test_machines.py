@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.agent.running import running
 from tests.system.contract.clusters import Cluster
 from waypost._protocol.health_checks import ALIVE
 from waypost._protocol.native.commands import ReportCheck
@@ -15,6 +14,8 @@ pytestmark = pytest.mark.needs("agent")
 async def test_machine_has_one_copy_of_its_services(
     cluster: Cluster, service: str, tmp_path: Path
 ) -> None:
+    from tests.compat.agent.running import running  # The folder may have been deleted.
+
     first, last = cluster.up[cluster.names[0]], cluster.up[cluster.names[-1]]
     for server in first, last:
         if not server.http_address:

@@ -159,11 +159,11 @@ def test_quoted_secret_is_removed(secret: str, capsys: pytest.CaptureFixture[str
     [
         "allow a --token-file",
         "rotate a --token-file",
-        "agent --default-token-file",
+        pytest.param("agent --default-token-file", marks=pytest.mark.needs("agent")),
         "status --secret-file",
         "serve --secret-file",
         "serve --etcd-password-file",
-        "sync --from-token-file",
+        pytest.param("sync --from-token-file", marks=pytest.mark.needs("sync")),
     ],
 )
 def test_secret_in_place_of_its_file_is_not_printed(

@@ -20,6 +20,8 @@ import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 from msgspec.structs import replace
 
+from tests.compat.across.system import hostile_requests as hostile
+from tests.compat.across.system.hostile_requests import CHECK, ID, NODE
 from tests.compat.agent.running import running
 from tests.support.dns_client import DnsClient
 from tests.support.frame_kinds import REQUEST_KINDS
@@ -29,8 +31,6 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
 from tests.support.steps import STALL_STEPS_MAX, StallMeter, count_steps
 from tests.support.waiting import TIMEOUT_S
-from tests.system.security import hostile_requests as hostile
-from tests.system.security.hostile_requests import CHECK, ID, NODE
 from tests.system.security.two_tenants import (
     AUDIENCE,
     ISSUER,
