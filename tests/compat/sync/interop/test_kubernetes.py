@@ -117,6 +117,7 @@ def test_copy_keeps_its_named_ports(cluster: Kubernetes, tmp_path: Path) -> None
         assert run_sync(node, cluster, "diff").returncode == 0
 
 
+@pytest.mark.needs("consul")
 def test_namespaces_keep_their_services_apart(cluster: Kubernetes, tmp_path: Path) -> None:
     ports = {"blue": 81, "green": 82}
     with Waypost(tmp_path / "node") as node, ExitStack() as syncs:

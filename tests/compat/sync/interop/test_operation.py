@@ -223,6 +223,7 @@ def test_unseen_original_is_not_overwritten_or_removed(kind: str, tmp_path: Path
             assert old.resolve("orders") == [82]
 
 
+@pytest.mark.needs("consul")
 def test_diff_reports_a_missing_dubbo_mapping(tmp_path: Path) -> None:
     def publish(interface: str) -> None:
         new.request("PUT", f"/v1/kv/nacos/public/mapping/{interface}", content="other,Shop")
