@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from waypost._cli.options import with_options
-from waypost._cli.serve.options import API_OPTIONS, api_arguments
+from waypost._cli.serve.options import _EXTENSION_OPTIONS, API_OPTIONS, api_arguments
 
 
 def parsed_options(*arguments: str) -> dict[str, Any]:
@@ -19,6 +19,8 @@ def parsed_options(*arguments: str) -> dict[str, Any]:
         received.update(api_arguments(**options))
         return 0
 
+    for options in _EXTENSION_OPTIONS.values():
+        command.params += options
     CliRunner().invoke(command, arguments, catch_exceptions=False, standalone_mode=False)
     return received
 

@@ -74,7 +74,7 @@ def http_operations(server: LocalServer) -> Iterator[str]:
     dispatcher = server.listener(HttpListener).server.dispatcher
     for mount, api in (
         ("", dispatcher._main),
-        *((e, dispatcher.mounted(e)) for e in dispatcher._mounted),
+        *dispatcher.mounted.items(),
     ):
         for path, routes in api.router.resources.items():
             for method, route in routes.methods.items():

@@ -24,7 +24,7 @@ def test_missing_dependency_error_names_the_packages(missing: str) -> None:
 
     assert done.returncode == 4
     assert f"The xDS API requires {missing}" in done.stderr
-    assert "is not installed. Run 'pip install grpcio protobuf'" in done.stderr
+    assert "is not installed. Run pip install './waypost[xds]'" in done.stderr
 
 
 def test_port_in_use_error_names_the_option() -> None:
