@@ -104,6 +104,7 @@ def test_restarts_stay_within_consuls_connection_limit(
                 assert "unavailable" not in sync.whole_log()
 
 
+@pytest.mark.needs("consul")
 def test_sync_uses_the_credentials_and_grants_of_each_backend(tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_text(output_of(*WAYPOST, "cluster", "secret"))
     secret.chmod(0o600)
