@@ -104,6 +104,7 @@ def test_restarts_stay_within_consuls_connection_limit(
                 assert "unavailable" not in sync.whole_log()
 
 
+@pytest.mark.needs("consul")
 def test_sync_uses_the_credentials_and_grants_of_each_backend(tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_text(output_of(*WAYPOST, "cluster", "secret"))
     secret.chmod(0o600)
@@ -223,6 +224,7 @@ def test_unseen_original_is_not_overwritten_or_removed(kind: str, tmp_path: Path
             assert old.resolve("orders") == [82]
 
 
+@pytest.mark.needs("consul")
 def test_diff_reports_a_missing_dubbo_mapping(tmp_path: Path) -> None:
     def publish(interface: str) -> None:
         new.request("PUT", f"/v1/kv/nacos/public/mapping/{interface}", content="other,Shop")
