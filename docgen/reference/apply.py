@@ -42,7 +42,8 @@ def page() -> Iterator[str]:
         "[source](../how-to/gitops.md#name-the-source) of all files that are applied together."
     )
     yield (
-        "Every value of a program, except `calls`, `after`, `only`, `machines` and `data`, may be a string with "
+        "Every value of a program, except `calls`, `after`, `only`, `machines` and `data`, may "
+        "be a string with "
         '[variables](../how-to/up.md#use-variables), such as `replicas = "${COUNT:-2}"`.'
     )
     yield (

@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._cli import program_checks
 from waypost._cli import systemd_host as host
-from waypost._cli.apply import checks, variables
+from waypost._cli.apply import variables
 from waypost._cli.apply.files import DEFAULT_FILE
 from waypost._cli.deploy import units
 from waypost._cli.deploy.messages import Accepted, Trial
@@ -73,9 +74,9 @@ class Installation:
             if not is_ours and (taken := next(self._foreign_uses(account), "")):
                 message = f"{taken} has another purpose. Rename the program or the source."
                 raise program.invalid("", message)
-            for key, port in checks.fixed_ports(program):
+            for key, port in program_checks.fixed_ports(program):
                 if port not in own_ports:
-                    checks.require_free(program, key, port)
+                    program_checks.require_free(program, key, port)
             if schedule := program.times:
                 is_plain = re.fullmatch(r"[\w *:,./~+-]+", schedule, re.ASCII)
                 command = "systemd-analyze", "calendar", "--", schedule
@@ -254,7 +255,7 @@ class Installation:
         program, folder = self._release.programs[name], Path(record.folder)
         options = ["--file", str(folder / DEFAULT_FILE), "--version", record.version]
         values = variables_of(folder, self._source, name, program)
-        ports = [port for _, port in checks.fixed_ports(program)]
+        ports = [port for _, port in program_checks.fixed_ports(program)]
         if program.kind == "service":
             # Callers cannot learn another port while the registry is down, so the unit fixes it.
             ports.append(int(program.options.get("port") or self._free_port(ports)))
@@ -294,7 +295,7 @@ class Installation:
     def _free_port(self, taken: Collection[int]) -> int:
         used = {port for _, mark in self._all_marks() for port in mark.ports}.union(taken)
         for port in _PORTS:
-            if port not in used and not checks.is_in_use(port):
+            if port not in used and not program_checks.is_in_use(port):
                 return port
         raise Rejected(f"The ports {_PORTS[0]} to {_PORTS[-1]} are all in use. Stop some programs.")
 

@@ -119,7 +119,8 @@ def _is_rollback(surveys: Sequence[Survey]) -> bool:
         if not records or (program.kind == "job" and not program.is_scheduled):
             continue
         # A machine that was added later knows only the later versions.
-        labels = list(map(label_of, max((each.history for each in records), key=len)))
+        oldest = max(records, key=lambda each: len(each.history))
+        labels = [label_of(each) for each in oldest.history]
         for label in {each.local[name].label for each in surveys if name in each.local}:
             if label not in labels:
                 return False

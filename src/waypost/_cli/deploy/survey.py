@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._cli import systemd_host
-from waypost._cli.apply import checks, order, variables
+from waypost._cli import program_checks, systemd_host
+from waypost._cli.apply import order, variables
 from waypost._cli.apply.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._cli.apply.local_programs import LocalProgram
 from waypost._cli.apply.programs import FileProgram
@@ -131,7 +131,7 @@ def local_of(release: Release, name: str) -> Local:
         label=re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_LABEL_CHARS_MAX],
         digest=hashlib.sha256(msgspec.json.encode(definition)).hexdigest(),
         replicas=program.replicas,
-        stops_first=program.table.data or any(checks.fixed_ports(program)),
+        stops_first=program.table.data or any(program_checks.fixed_ports(program)),
         is_canary=program.kind == "service" and program.is_canary and not program.table.data,
         has_mtls=bool(program.options.get("mtls")),
         has_host="host" in program.options,
@@ -205,9 +205,11 @@ def _checked(
                 f'The address leads to {service}, which has only = "up". Let a variable in '
                 f"{variables.ENV_FILE} replace it with the address for production.",
             )
-    program = checks.checked_program(written, ports)
+    program = program_checks.checked_program(written, ports)
     _require_readable(program.directory)
-    if (executable := checks.executable_of(program)) and (found := shutil.which(executable)):
+    if (executable := program_checks.executable_of(program)) and (
+        found := shutil.which(executable)
+    ):
         _require_readable(Path(found))
     return program
 

@@ -17,10 +17,10 @@ from typing import Final
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.apply.checks import is_in_use
 from waypost._cli.apply.files import DEFAULT_FILE, read_configuration
 from waypost._cli.apply.local_programs import outside_addresses, replaceable_variables
 from waypost._cli.options import json_option
+from waypost._cli.program_checks import is_in_use
 from waypost._cli.terminal import echo, visible, warn
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up import plan

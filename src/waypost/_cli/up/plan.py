@@ -1,6 +1,6 @@
 """Finds the mistakes in an application's file before anything starts."""
 
-from waypost._cli.apply import checks
+from waypost._cli import program_checks
 from waypost._cli.apply.files import Configuration
 from waypost._cli.apply.local_programs import (
     LocalProgram,
@@ -21,9 +21,9 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
         _check_dependencies(written, configuration)
     programs, owners = dict[str, LocalProgram](), dict[int, str]()
     for name, written in selection.started.items():
-        programs[name] = program = checks.checked_program(written, owners)
-        for key, port in checks.fixed_ports(program, is_local=True):
-            checks.require_free(program, key, port)
+        programs[name] = program = program_checks.checked_program(written, owners)
+        for key, port in program_checks.fixed_ports(program, is_local=True):
+            program_checks.require_free(program, key, port)
     return programs
 
 
