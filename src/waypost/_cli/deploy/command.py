@@ -1,5 +1,6 @@
 """The ``waypost deploy`` command. It prints text even in a pipe, because pipelines log it."""
 
+import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -94,6 +95,8 @@ def deploy(
         connection.serve_standard_streams()
         return exits.OK
     names = [each.strip() for each in targets.split(",") if each.strip()]
+    if not names and sys.platform != "linux":
+        raise click.UsageError("The programs run on Linux. Name such machines with --ssh.")
     if targets and not folder.startswith("/"):
         raise click.UsageError("With --ssh, FOLDER is on the machines. Give its absolute path.")
     with ExitStack() as stack:

@@ -135,6 +135,8 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
 
 
 def serve_standard_streams() -> None:
+    """Be the process of this machine."""
+    assert sys.platform != "win32"
     with suppress(OSError):
         os.setsid()  # Ctrl-C must not kill systemctl. It ends this process's input.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)

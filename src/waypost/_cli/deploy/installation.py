@@ -358,6 +358,7 @@ def _states_of(names: Iterable[str]) -> dict[str, dict[str, str]]:
 
 
 def _ending_of(state: dict[str, str]) -> str:
+    assert sys.platform != "win32"
     if state["Result"] == "oom-kill":
         return "ran out of memory"
     if state["ExecMainCode"] == str(os.CLD_EXITED):

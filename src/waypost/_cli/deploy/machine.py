@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -122,6 +123,7 @@ class Machine:
         return asyncio.run(self._registry.finish(versions))
 
     def _take_lock(self) -> None:
+        assert sys.platform != "win32"
         import fcntl
 
         _LOCK_FILE.touch(0o600)  # A user who could open the file could also lock it.
