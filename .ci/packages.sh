@@ -11,6 +11,9 @@ gate_packages=(
   make=make
   node=nodejs            # a program that is not Python
   prometheus=prometheus  # discovery and alerts
+  /usr/sbin/sshd=openssh-server # the machines of 'waypost deploy', like the next two
+  ssh=openssh-client
+  systemd-analyze=systemd
 )
 
 full_packages=(
@@ -29,7 +32,6 @@ full_packages=(
   ps=procps                  # lists a server's workers
   /usr/bin/pg_ctlcluster=postgresql # the database guide
   redis-server=redis-server  # Celery's broker
-  systemd-analyze=systemd    # the unit and the scripts of the deploy guides
   tcpdump=tcpdump            # shows that calls are encrypted
   jq=jq                      # the script for Nomad in docs/how-to/deploy-versions.md
   vde_plug=vdeplug           # delayed links between sites

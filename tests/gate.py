@@ -34,6 +34,9 @@ _SERVERS: Final = (
     "Flask-reload", "Django-reload", "waitress", "daphne",
 )  # fmt: skip
 
+_REAL_DEPLOY: Final = "system/deployment/systemd/test_two_machines.py"
+"""The only file that the gate may skip, because many containers have no writable cgroup2."""
+
 TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The tutorial
     "system/docs/test_tutorial.py": (
@@ -67,6 +70,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_failed_start_shows_the_output_and_stops_the_others",
         "test_nothing_survives_a_killed_command",
     ),
+    # A deploy with systemd and ssh
+    _REAL_DEPLOY: (),
     # The local proxy
     "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call",),
     "system/cli/test_failing_calls.py": (),
@@ -186,6 +191,7 @@ def _entries_of(tests: dict[str, tuple[str, ...]]) -> set[tuple[str, str]]:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
     report = yield
     is_promise = item.get_closest_marker("quick") and _name_of(item.path) in QUICK_TESTS
-    if report.skipped and (is_promise or item.config.option.check_gate):
+    is_checked = item.config.option.check_gate and _name_of(item.path) != _REAL_DEPLOY
+    if report.skipped and (is_promise or is_checked):
         report.outcome, report.longrepr = "failed", f"The gate must run this: {report.longrepr}"
     return report

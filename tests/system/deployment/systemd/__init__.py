@@ -1,0 +1,1 @@
+"""Installs and deploys on machines with a real systemd."""
