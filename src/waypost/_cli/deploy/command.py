@@ -52,7 +52,8 @@ class _Printer:
     "targets",
     default="",
     metavar="MACHINE[,MACHINE]",
-    help="Deploy on these machines, which ssh reaches as root or as a user with sudo. "
+    help="Deploy on these machines, which ssh reaches as root or as a user with sudo. The first "
+    "must have a node. "
     "[default: only this machine]",
 )
 @click.option("--dry-run", is_flag=True, help="Make all checks, and show what would change.")

@@ -30,7 +30,7 @@ _HISTORY_MAX: Final = 100
 _LOG_LINES: Final = 15
 """The number of lines that are shown after a failure, which fits the end of a traceback."""
 _PRIVATE: Final = "var/lib/waypost-deploy"
-_Placement = dict[str, tuple[str, ...]]
+_NamesByProgram = dict[str, tuple[str, ...]]
 
 
 class _Candidate(NamedTuple):
@@ -48,12 +48,16 @@ class Installation:
         self._release, self._machine, self._root = release, machine, root
         self._units, self._source = root / "etc/systemd/system", release.source
         self._private = root / _PRIVATE / release.source
-        self._trials = dict[str, _Candidate]()
+        self._trials, self._moving = dict[str, _Candidate](), set[str]()
 
     # Reading
 
     def accepted(self) -> dict[str, Accepted]:
         return {mark.program: mark.accepted for mark in self._marks().values() if mark.accepted}
+
+    def histories(self) -> _NamesByProgram:
+        removed = msgspec.json.decode(self._read("removed.json") or "{}", type=_NamesByProgram)
+        return removed | {name: each.history for name, each in self.accepted().items()}
 
     def key(self) -> str:
         return self._read("key")
@@ -61,19 +65,18 @@ class Installation:
     def token(self, name: str) -> str:
         return self._read(f"{name}.token").removeprefix("WAYPOST=").strip()
 
-    def placement(self) -> _Placement:
-        return msgspec.json.decode(self._read("placement.json") or "{}", type=_Placement)
+    def placement(self) -> _NamesByProgram:
+        return msgspec.json.decode(self._read("placement.json") or "{}", type=_NamesByProgram)
 
-    def check(self) -> None:
+    def check(self, leaves_data: Collection[str]) -> None:
         """Raise an error if a program would take a name or a port that is not its own."""
         marks = self._marks()
         own_ports = {port for mark in marks.values() for port in mark.ports}
         for name, program in self._release.programs.items():
             account = self._account(name)
             is_ours = host.comment_of(account) == self._comment(name)
-            if not is_ours and (taken := next(self._foreign_uses(account), "")):
-                message = f"{taken} has another purpose. Rename the program or the source."
-                raise program.invalid("", message)
+            if not is_ours:
+                self._require_unused(name, adopts_data=name in leaves_data)
             for key, port in program_checks.fixed_ports(program):
                 if port not in own_ports:
                     program_checks.require_free(program, key, port)
@@ -115,6 +118,8 @@ class Installation:
             account = self._account(name)
             host.ensure_user(account, self._comment(name), str(units.cache_folder(account)))
         # The team may have stopped a program that leaves this machine, to copy its data.
+        with_data = {name for name, each in self.accepted().items() if each.has_data}
+        self._moving = with_data.difference(self._release.programs)
         self._remove_leftovers(None)
         self._start_accepted(self._release.programs)
 
@@ -136,7 +141,7 @@ class Installation:
         program, account = self._release.programs[name], self._account(name)
         before = self.accepted().get(name)
         is_same = before is not None and before.version == version
-        history = before.history if before else ()
+        history = self.histories().get(name, ())
         record = Accepted(
             kind=program.kind,
             version=version,
@@ -187,17 +192,24 @@ class Installation:
         self._start_accepted([name])
 
     def suspend(self, name: str) -> None:
-        """Stop a program until it is removed or ``withdraw`` starts it again."""
+        """Stop a program that moves to another machine."""
         _systemctl("stop", units.booted_units(self._account(name), self.accepted()[name]))
 
     def withdraw(self) -> None:
-        """End all trials, and run the accepted versions."""
+        """End all trials, and run the accepted versions whose data is not in use elsewhere."""
         self._trials.clear()
         self._remove_leftovers(None)
-        self._start_accepted(self.accepted())
+        self._start_accepted(self.accepted().keys() - self._moving)
+
+    def resume(self) -> None:
+        self._start_accepted(self._moving)
 
     def remove(self, name: str) -> None:
         """Remove a program, but neither its data nor the user that owns the data."""
+        # A rollback must not repeat a job that a later release has dropped.
+        host.write_file(
+            self._private / "removed.json", msgspec.json.encode(self.histories()).decode(), 0o600
+        )
         target = f"{self._account(name)}.target"
         _systemctl("stop", [target])
         for each in self._units / target, self._link_of(target), self._private / f"{name}.token":
@@ -299,18 +311,21 @@ class Installation:
                 return port
         raise Rejected(f"The ports {_PORTS[0]} to {_PORTS[-1]} are all in use. Stop some programs.")
 
-    def _foreign_uses(self, account: str) -> Iterator[str]:
-        if host.comment_of(account) is not None:
-            yield f"The user or group {account}"
-        for folder in units.data_folder(account), units.cache_folder(account):
-            # systemd would give the folder to the program.
-            if (
-                os.path.lexists(self._root / folder.relative_to("/"))
-                or account == Path(_PRIVATE).name
-            ):
-                yield f"The folder {folder}"
-        if _states_of([target := f"{account}.target"])[target]["LoadState"] != "not-found":
-            yield f"The unit {target}"
+    def _require_unused(self, name: str, *, adopts_data: bool) -> None:
+        program, account = self._release.programs[name], self._account(name)
+        target, data = f"{account}.target", units.data_folder(account)
+        if (
+            host.comment_of(account) is not None
+            or account == Path(_PRIVATE).name
+            or os.path.lexists(self._root / units.cache_folder(account).relative_to("/"))
+            or _states_of([target])[target]["LoadState"] != "not-found"
+        ):
+            message = f"A user, a folder or a unit named {account} has another purpose."
+            raise program.invalid("", f"{message} Rename the program or the source.")
+        # systemd would give the folder to the program.
+        if os.path.lexists(self._root / data.relative_to("/")) and not adopts_data:
+            fix = f"If it has this program's data, add --leave-data {name}."
+            raise program.invalid("", f"{data} exists. {fix} Otherwise, rename the program.")
 
     def _all_marks(self) -> Iterator[tuple[str, Mark]]:
         for path in sorted(self._units.iterdir()):

@@ -34,36 +34,42 @@ class Machine:
 
     def __init__(self, host_name: str, root: Path = Path("/")) -> None:
         self._name, self._root, self._server = short_name(host_name), root, ""
-        self._has_begun = False
+        self._has_begun, self._key = False, ""
         self._lock: IO[bytes] | None = None
 
-    def survey(self, folder: str, is_dry: bool) -> Survey:
+    def survey(self, folder: str, is_dry: bool, leaves_data: list[str]) -> Survey:
         """Check the machine and its copy of the release, without changing anything."""
         systemd_host.require_systemd()
         if not is_dry:
             self._take_lock()
         self._release = release = read_release(folder, self._name)
         self._installation = installation = Installation(release, self._name, self._root)
-        installation.check()
+        installation.check(leaves_data)
+        nodes = 0
         is_admin = self._check_access()
         self._registry = DeployRegistry(self._server, release)
+        if is_admin:
+            # The stored key keeps the versions the same after a rotation of the cluster secret.
+            self._key = installation.key() or self._registry.version_key()
+            nodes = asyncio.run(self._registry.count_nodes())
         return Survey(
             machine=self._name,
             source=release.source,
             file_digest=hashlib.sha256(release.text.encode()).hexdigest(),
-            is_admin=is_admin,
-            key=installation.key(),
+            key=self._key,
+            nodes=nodes,
             wanted=release.wanted,
             local={name: local_of(release, name) for name in release.programs},
             accepted=installation.accepted(),
+            histories=installation.histories(),
             placement=installation.placement(),
             unused_variables=release.unused_variables,
         )
 
-    def begin(self, key: str) -> None:
+    def begin(self) -> None:
         """Undo an interrupted deploy, and obtain the tokens that the programs lack."""
         self._has_begun = True
-        self._installation.begin(key)
+        self._installation.begin(self._key)
         for name in self._release.programs:
             stored = self._installation.token(name)
             valid = stored and asyncio.run(machine_tokens.renewed(self._server, name, stored))
@@ -97,14 +103,16 @@ class Machine:
         return sorted({each.folder for each in accepted if each.kind != "job" or each.is_scheduled})
 
     def withdraw(self) -> None:
-        """End all trials, and run the accepted versions. This is the last request of a deploy."""
+        """End all trials, and run the accepted versions, except those with data that are moving."""
         if self._has_begun:
             self._has_begun = False
             self._installation.withdraw()
 
-    def check_registry(
-        self, versions: dict[str, list[str]], without_mtls: list[str]
-    ) -> tuple[int, list[str]]:
+    def resume(self) -> None:
+        """Run those too, because no other machine has a trial."""
+        self._installation.resume()
+
+    def check_registry(self, versions: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
         return asyncio.run(self._registry.check(versions, without_mtls))
 
     def prepare_registry(self, canaries: list[str]) -> None:

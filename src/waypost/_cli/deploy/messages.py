@@ -54,13 +54,16 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     source: str
     file_digest: str
-    is_admin: bool
     key: str
-    """The key for the hashes in versions, or "". Only the machines of admins store it."""
+    """The secret for the hashes in versions. It is "" unless the machine can apply the file."""
+    nodes: int
+    """The number of the registry's members, or 0 unless the machine can apply the file."""
     wanted: dict[str, Wanted]
     local: dict[str, Local]
     """The programs that the file places on this machine."""
     accepted: dict[str, Accepted]
+    histories: dict[str, tuple[str, ...]]
+    """The ``history`` of each program that the machine has or has had."""
     placement: dict[str, tuple[str, ...]]
     """The machines of each program that must not run twice, as of the latest deploy."""
     unused_variables: tuple[str, ...]

@@ -50,24 +50,19 @@ class Plan(NamedTuple):
     warnings: list[str]
 
 
-def label_of(version: str) -> str:
-    """Return a version without its hash."""
-    return version.rpartition("-")[0]
-
-
-def make_plan(surveys: Sequence[Survey], key: str, leaves_data: Collection[str]) -> Plan:
+def make_plan(surveys: Sequence[Survey], leaves_data: Collection[str]) -> Plan:
     """Return the steps in their order, or raise ``Invalid``.
 
     Args:
-        surveys: One survey of each machine.
-        key: The secret that keeps a reader of a version from testing guesses of its variables.
+        surveys: One survey of each machine. The first is trusted, whereas another machine may be
+            compromised, and must not decide how the programs of others are deployed.
         leaves_data: The programs with data that may move or end.
     """
     _check_machines(surveys)
     wanted = surveys[0].wanted
     names = dict.fromkeys((*wanted, *(name for each in surveys for name in each.accepted)))
     is_rollback = _is_rollback(surveys)
-    steps = {name: _step_of(name, surveys, key, is_rollback=is_rollback) for name in names}
+    steps = {name: _step_of(name, surveys) for name in names}
     warnings = list[str]()
     for name in dict.fromkeys((*names, *(name for each in surveys for name in each.placement))):
         before = {machine for each in surveys for machine in each.placement.get(name, ())}
@@ -97,7 +92,7 @@ def _check_machines(surveys: Sequence[Survey]) -> None:
                 "release to all machines."
             )
     for name, program in first.wanted.items():
-        if program.machines is None and len(machines) > 1:
+        if program.machines is None and max(len(machines), first.nodes) > 1:
             raise Invalid(
                 f'{name} does not say where it runs. Add machines = ["{first.machine}"] or '
                 'machines = "all" to its table.'
@@ -113,24 +108,24 @@ def _check_machines(surveys: Sequence[Survey]) -> None:
 
 def _is_rollback(surveys: Sequence[Survey]) -> bool:
     """Return True if a program returns to an earlier version, and none gets an unknown one."""
-    goes_back = False
-    for name, program in surveys[0].wanted.items():
-        records = [each.accepted[name] for each in surveys if name in each.accepted]
-        if not records or (program.kind == "job" and not program.is_scheduled):
-            continue
-        # A machine that was added later knows only the later versions.
-        oldest = max(records, key=lambda each: len(each.history))
-        labels = [label_of(each) for each in oldest.history]
-        for label in {each.local[name].label for each in surveys if name in each.local}:
-            if label not in labels:
+    goes_back, first = False, surveys[0]
+    for survey in surveys:
+        for name, program in survey.local.items():
+            before, version = survey.accepted.get(name), _version_of(program, first.key)
+            if before is None or before.version == version:
+                continue
+            # A machine that was added later knows only the later versions.
+            history = before.history if version in before.history else first.histories.get(name, ())
+            if version not in history:
                 return False
-            later = set(labels).difference(labels[: labels.index(label) + 1])
-            goes_back |= any(label_of(each.version) in later for each in records)
+            if before.kind != "job" or before.is_scheduled:  # A job keeps its latest version.
+                goes_back |= before.version in history[history.index(version) :]
     return goes_back
 
 
-def _step_of(name: str, surveys: Sequence[Survey], key: str, *, is_rollback: bool) -> Step:
-    wanted = surveys[0].wanted.get(name)
+def _step_of(name: str, surveys: Sequence[Survey]) -> Step:
+    wanted, key = surveys[0].wanted.get(name), surveys[0].key
+    histories = {each.machine: each.histories.get(name, ()) for each in surveys}
     old = {each.machine: each.accepted[name] for each in surveys if name in each.accepted}
     local = {each.machine: each.local[name] for each in surveys if name in each.local}
     versions = {machine: _version_of(each, key) for machine, each in local.items()}
@@ -145,30 +140,28 @@ def _step_of(name: str, surveys: Sequence[Survey], key: str, *, is_rollback: boo
                 f"{machine}: {name} is a {before.kind}, and cannot become a {wanted.kind}. Give "
                 "it another name."
             )
-        if not _is_current(before, wanted, program, version, is_rollback=is_rollback):
+        is_current = before is not None and (before.version, before.replicas) == (
+            version,
+            program.replicas,
+        )
+        if (
+            wanted.kind == "job"
+            and not wanted.is_scheduled
+            and not (before and before.is_scheduled)
+        ):
+            is_current = version in histories[machine]
+        if not is_current:
             # Two canaries at once would end each other's rollout.
             is_alone = program.stops_first or wanted.kind == "job"
             batches.setdefault(machine if is_alone else version, []).append(machine)
-    is_new = not {each.version for each in old.values()}.issuperset(versions.values())
-    is_canary = is_new and not is_rollback and any(each.is_canary for each in local.values())
+    is_new = not {e for machine in local for e in histories[machine]}.issuperset(versions.values())
+    is_canary = is_new and any(each.is_canary for each in local.values())
     return Step(name, wanted.kind, wanted, versions, [*batches.values()], leaving, old, is_canary)
 
 
 def _version_of(program: Local, key: str) -> str:
     digest = hmac.digest(key.encode(), program.digest.encode(), "sha256")
     return f"{program.label}-{digest.hex()[:_HASH_DIGITS]}"
-
-
-def _is_current(
-    before: Accepted | None, wanted: Wanted, program: Local, version: str, *, is_rollback: bool
-) -> bool:
-    if before is None:
-        return False
-    if wanted.kind == "job" and not wanted.is_scheduled and not before.is_scheduled:
-        # An old migration must not run against a newer database, even with a changed password.
-        has_run = is_rollback and program.label in map(label_of, before.history)
-        return has_run or version in before.history
-    return (before.version, before.replicas) == (version, program.replicas)
 
 
 def _is_exclusive(program: Wanted) -> bool:

@@ -1,6 +1,7 @@
 """The requests of a deploy to the registry, which a machine with a node sends as an admin."""
 
 import asyncio
+import hmac
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from waypost._cli.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._client.admin import read_status, request_configuration, request_protection
 from waypost._client.registry import core_of
 from waypost._net.ip import is_loopback
+from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
@@ -46,7 +48,7 @@ class DeployRegistry:
 
     async def check(
         self, versions: Mapping[str, Sequence[str]], without_mtls: Collection[str]
-    ) -> tuple[int, list[str]]:
+    ) -> list[str]:
         """Raise the errors that can be known before the first change.
 
         Args:
@@ -54,9 +56,13 @@ class DeployRegistry:
             without_mtls: The services that would start without mutual TLS.
 
         Returns:
-            The number of nodes, and the lines that describe the changes of the registry.
+            The lines that describe the changes of the registry.
         """
-        result = await self._send("diff", self._file)
+        try:
+            result = await self._send("diff", self._file)
+        except Rejected as error:
+            hint = " That is an option of 'waypost apply'." * ("--take-over" in error.message)
+            raise Rejected(error.message + hint) from None
         exported = await request_configuration(
             self._server, ConfigurationRequest("export", Apply(""))
         )
@@ -79,8 +85,17 @@ class DeployRegistry:
                             f"{name} {version} was rejected before. Deploy a new release, or "
                             f"accept this one with 'waypost rollout promote {service} {version}'."
                         )
-        lines = differences.as_lines(self._command(self._file), result, is_done=False)
-        return len((await read_status(self._server))[0].members), list(lines)
+        return list(differences.as_lines(self._command(self._file), result, is_done=False))
+
+    async def count_nodes(self) -> int:
+        return len((await read_status(self._server))[0].members)
+
+    def version_key(self) -> str:
+        """Return a secret that every machine with a node can compute by itself."""
+        token = parse_connection_string(self._server).token
+        return hmac.digest(
+            token.encode(), f"deploy {self._release.source}".encode(), "sha256"
+        ).hex()
 
     async def prepare(self, canaries: Collection[str]) -> None:
         judged = [self._services[name] for name in canaries]

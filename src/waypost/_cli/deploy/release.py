@@ -4,7 +4,6 @@ Machine by machine, a new caller would meet another machine's old callee, and a 
 be rejected.
 """
 
-import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -20,8 +19,8 @@ WORKER_S: Final = 10.0
 _POLL_S: Final = 0.5
 _PROGRESS_S: Final = 10.0
 """The longest time without a line, after which a pipeline's log would look stuck."""
-_UNCHANGED_S: Final = 30.0
-"""How long to wait for an unchanged service, which may still be starting after a boot."""
+_BOOT_S: Final = 30.0
+"""How long to wait for an accepted version, which may still be starting after a boot."""
 
 
 class Reporter(Protocol):
@@ -58,22 +57,19 @@ class Deploy:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        self._reporter, self._timeout_s, self._clock, self._sleep = (
-            reporter,
-            timeout_s,
-            clock,
-            sleep,
-        )
-        surveyed = [(each, each.survey(folder, is_dry)) for each in machines]
+        self._reporter, self._timeout_s = reporter, timeout_s
+        self._clock, self._sleep = clock, sleep
+        surveyed = [(each, each.survey(folder, is_dry, list(leaves_data))) for each in machines]
         self._machines = {survey.machine: each for each, survey in surveyed}
         self._surveys = {survey.machine: survey for _, survey in surveyed}
-        if not (admins := [survey for _, survey in surveyed if survey.is_admin]):
+        self._lead, first = surveyed[0]
+        if not first.key:
             raise Rejected(
-                "None of the machines has a node, so none can apply the file. Add one to --ssh."
+                f"{first.machine} has no node, so it cannot apply the file. Begin --ssh with a "
+                "machine that has one."
             )
-        self._lead, self._source = self._machines[admins[0].machine], admins[0].source
-        self._key = next((each.key for each in admins if each.key), "") or secrets.token_hex()
-        self._plan = make_plan([survey for _, survey in surveyed], self._key, leaves_data)
+        self._source, self._is_spread = first.source, max(first.nodes, len(surveyed)) > 1
+        self._plan = make_plan([survey for _, survey in surveyed], leaves_data)
         services = [step for step in self._plan.steps if step.kind == "service" and step.batches]
         versions = {
             step.name: sorted({step.versions[e] for e in step.changing}) for step in services
@@ -83,8 +79,7 @@ class Deploy:
             for step in services
             if not all(self._surveys[e].local[step.name].has_mtls for e in step.changing)
         ]
-        nodes, self._differences = self._lead.check_registry(versions, plain)
-        self._is_spread = nodes > 1 or len(surveyed) > 1
+        self._differences = self._lead.check_registry(versions, plain)
         self._phase, self._shown_s = "", 0.0
         self._done = list[Step]()
         for each in self._plan.warnings:
@@ -123,8 +118,8 @@ class Deploy:
         self._lead.prepare_registry([step.name for step in self._plan.steps if step.is_canary])
         step = None
         try:
-            for name, machine in self._machines.items():
-                machine.begin(self._key if self._surveys[name].is_admin else "")
+            for machine in self._machines.values():
+                machine.begin()
             for step in self._plan.steps:
                 self._perform(step)
         except _Failed as failure:
@@ -148,6 +143,10 @@ class Deploy:
         if step.is_exclusive:
             for name in step.leaving:
                 self._machines[name].suspend(step.name)
+        if (
+            step.is_canary and step.batches and step.old
+        ):  # Otherwise, the registry skips the canary.
+            self._await_healthy(step.name, min(each.version for each in step.old.values()))
         verdicts = list[Verdict]()
         for batch in step.batches:
             verdicts.append(self._try(step, batch))
@@ -243,19 +242,21 @@ class Deploy:
         return min(verdicts.items(), key=lambda item: order.index(item[1].state))
 
     def _await_unchanged(self, step: Step) -> None:
-        """Give a service time to start, but let its outage block neither a fix nor a rollback."""
         later = self._plan.steps[self._plan.steps.index(step) + 1 :]
         is_needed = any(
             e.batches and e.wanted and step.name in e.wanted.prerequisites for e in later
         )
-        if step.kind != "service" or not is_needed:
-            return
-        ends_s, version = self._clock() + _UNCHANGED_S, min(step.versions.values())
-        while (verdict := self._lead.verdict(step.name, version, [])).state != "accepted":
+        if step.kind == "service" and is_needed:
+            self._await_healthy(step.name, min(step.versions.values()))
+
+    def _await_healthy(self, name: str, version: str) -> None:
+        """Give a running version time to start, but do not let its outage block a fix."""
+        ends_s = self._clock() + _BOOT_S
+        while (verdict := self._lead.verdict(name, version, [])).state in ("unknown", "unhealthy"):
             if self._clock() > ends_s:
-                self._reporter.warning(f"{step.name} is not healthy. {verdict.why}")
+                self._reporter.warning(f"{name} {version} is not healthy. {verdict.why}")
                 return
-            self._pause(f"{step.name} {version}", verdict)
+            self._pause(f"{name} {version}", verdict)
 
     def _pause(self, subject: str, verdict: Verdict) -> None:
         if verdict.phase != self._phase or self._clock() >= self._shown_s + _PROGRESS_S:
@@ -285,10 +286,18 @@ class Deploy:
         if step is not None and step.kind == "service" and failed_version:
             self._attempt(lambda: self._lead.abort(step.name, failed_version))
         is_withdrawn = all([self._attempt(each.withdraw) for each in self._machines.values()])  # noqa: C419
-        if is_withdrawn:  # Otherwise, a trial might run on without its grants or its canary.
+        if is_withdrawn:  # Otherwise, a trial might run on, which needs its grants and its canary.
+            for machine in self._machines.values():
+                self._attempt(machine.resume)
             self._attempt(lambda: self._lead.restore_registry([each.name for each in self._done]))
         parts = list[str]()
-        if step is not None and step not in self._done and step.old and not step.runs_once:
+        if (
+            step is not None
+            and step not in self._done
+            and step.old
+            and not step.runs_once
+            and is_withdrawn
+        ):
             old = ", ".join(sorted({each.version for each in step.old.values()}))
             parts.append(f"{step.name} {old} still runs.")
         if new := [each.name for each in self._done if not each.runs_once]:
@@ -302,6 +311,8 @@ class Deploy:
             parts.append(f"Nothing undoes the work of {', '.join(ran)}.")
         if step is not None:
             parts.append(f"Log: journalctl -t {self._source}-{step.name}")
+        if not is_withdrawn:
+            parts.append("Run the command again when all machines can be reached.")
         self._reporter.note(" ".join(parts))
 
     def _attempt(self, action: Callable[[], None]) -> bool:
@@ -323,7 +334,7 @@ class Deploy:
         for each in outcome.warnings:
             self._reporter.warning(each)
         folders = sorted({folder for each in self._machines.values() for folder in each.folders()})
-        self._reporter.note(f"Folders in use: {', '.join(folders)}")
+        self._reporter.note(f"Folders in use: {', '.join(folders) or 'none'}")
         if outcome.unenforced:
             self._reporter.warning(
                 f"The release runs, but mutual TLS is not enforced. {outcome.unenforced} Then run "

@@ -8,6 +8,7 @@ import hashlib
 import os
 import re
 import shutil
+import stat
 import sys
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
@@ -118,17 +119,19 @@ def variables_of(folder: Path, source: str, name: str, program: FileProgram) -> 
 
 def local_of(release: Release, name: str) -> Local:
     program = release.programs[name]
-    label = str(program.options.get("version") or release.folder.name)
+    pinned = str(program.options.get("version", ""))
     table = msgspec.structs.asdict(program.table)
     definition = (
-        label,
+        pinned or str(release.folder),
         {k: v for k, v in table.items() if k not in _NOT_HASHED and v is not msgspec.UNSET},
         bool(program.options.get("mtls")),
         sorted(program.from_env_file.items()),
         [hashlib.sha256(each).hexdigest() for each in _named_files(program, release.folder)],
     )
     return Local(
-        label=re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_LABEL_CHARS_MAX],
+        label=re.sub(r"[^\w.-]", "_", pinned or release.folder.name, flags=re.ASCII)[
+            :_LABEL_CHARS_MAX
+        ],
         digest=hashlib.sha256(msgspec.json.encode(definition)).hexdigest(),
         replicas=program.replicas,
         stops_first=program.table.data or any(program_checks.fixed_ports(program)),
@@ -162,10 +165,11 @@ def _check_folder(folder: Path) -> None:
         _require_readable(each)
     for each in file, folder / variables.ENV_FILE:
         is_plain = each.is_file() or each.is_dir() or not each.exists()
-        if not (is_plain and each.resolve().is_relative_to(folder.parent)):
-            raise Invalid(f"{each} is not a file below {folder.parent}. Put a copy there.")
-    for each in folder, file, folder / variables.ENV_FILE:
-        if each.exists() and each.stat().st_mode & 0o002:
+        if not (is_plain and each.resolve().is_relative_to(folder)):
+            raise Invalid(f"{each} is not a file below {folder}. Replace the link with a copy.")
+    for each in *folder.parents, folder, file, folder / variables.ENV_FILE:
+        mode = each.stat().st_mode if each.exists() else 0
+        if mode & stat.S_IWOTH and not (mode & stat.S_ISVTX and each in folder.parents):
             raise Rejected(f"Every user can change {each}. Run 'chmod o-w {each}'.")
 
 

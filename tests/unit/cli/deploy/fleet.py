@@ -88,6 +88,7 @@ class Host:
             for each in self.setting(unit, "Conflicts"):
                 self._stop(each)
             self.states[unit] = "active"
+            self.fleet.started_s[_title(unit)] = self.fleet.now_s
             self.fleet.events.append(f"start {_title(unit)} {self.name}")
             if unit.endswith(".service"):
                 files = [each.partition(":")[0] for each in self.setting(unit, "BindReadOnlyPaths")]
@@ -118,8 +119,14 @@ class _Registry:
     def __init__(self, fleet: "Fleet") -> None:
         self._fleet = fleet
 
-    async def check(self, *_: object) -> tuple[int, list[str]]:
-        return 1, []
+    async def check(self, *_: object) -> list[str]:
+        return []
+
+    async def count_nodes(self) -> int:
+        return self._fleet.nodes
+
+    def version_key(self) -> str:
+        return "key"
 
     async def prepare(self, canaries: Collection[str]) -> None:
         self._fleet.canaries = list(canaries)
@@ -133,7 +140,7 @@ class _Registry:
         }
         if "faulty" in modes:
             return Verdict("rejected", "Its calls fail.")
-        if "unhealthy" in modes:
+        if "unhealthy" in modes or self._fleet.now_s < self._fleet.healthy_s:
             return Verdict("unhealthy", "Its check fails.")
         return Verdict("accepted", loopback="127.0.0.1" if "loopback" in modes else "")
 
@@ -170,6 +177,7 @@ class Fleet:
     """Some machines, which share their release folders.
 
     Attributes:
+        healthy_s: The time before which no instance is healthy.
         kill_at: The number of the request before which the command is killed.
         cut_at: The number of the operation before which its machine loses its power.
     """
@@ -181,6 +189,8 @@ class Fleet:
         self.events, self.output, self.canaries = list[str](), list[str](), list[str]()
         self.counts, self.now_s = Counter[str](), 0.0
         self.kill_at = self.cut_at = -1
+        self.started_s = dict[str, float]()
+        self.nodes, self.healthy_s = 1, 0.0
 
         async def obtain_token(*_: str) -> str:
             return "token"
@@ -250,8 +260,8 @@ class Fleet:
         return sorted(_title(unit) for each in booted for unit in each)
 
     def check_databases(self) -> None:
-        for host in self.hosts.values():
-            assert sum(each.startswith("db ") for each in host.running) <= 1, self.events
+        running = [each for host in self.hosts.values() for each in host.running]
+        assert sum(each.startswith("db ") for each in running) <= 1, self.events
 
     def before_request(self) -> None:
         self.counts["requests"] += 1

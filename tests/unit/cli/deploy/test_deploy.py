@@ -83,6 +83,8 @@ def test_rollback_switches_callers_first_and_repeats_no_job(fleet: Fleet) -> Non
     assert sorted(order, key=fleet.events.index) == list(order)
     assert fleet.events.index("stop new r3 m2") < fleet.events.index("start api r2 m1")
     assert (fleet.canaries, [each for each in fleet.events if "migrate" in each]) == ([], [])
+    fleet.release("r4", SHOP, api="crash")  # Only its job succeeds.
+    assert not fleet.deploy("r4")
     assert fleet.deploy("r3")
     assert fleet.events.index("stop api r2 m2") < fleet.events.index("start web r3 m2")
 
@@ -174,6 +176,7 @@ def test_data_on_a_missing_machine_is_not_replaced_silently(fleet: Fleet) -> Non
     assert fleet.deploy("r2", leaves="db")
     assert fleet.events[:2] == ["stop db 7 m1", "start db 7 m2"]
 
+    fleet.hosts["m2"].states.clear()
     with pytest.raises(Invalid, match="db has data on m2"):
         fleet.deploy("r3", "m1")
 
@@ -227,10 +230,76 @@ def test_mistake_is_found_before_the_first_change(
     assert fleet.events == []
 
 
+def test_rollback_does_not_repeat_a_job_that_was_dropped(fleet: Fleet) -> None:
+    fleet.release("r2", SHOP.replace("jobs.migrate", "#").replace('after = ["migrate"],', ""))
+    assert fleet.deploy("r2")
+
+    assert fleet.deploy("r1")
+
+    assert "migrate r1: done before." in fleet.output
+
+
+@pytest.mark.parametrize("folder", ["r1", "build2/r1"])
+def test_other_release_with_an_earlier_name_is_new(fleet: Fleet, folder: str) -> None:
+    fleet.release("r2", SHOP)
+    assert fleet.deploy("r2")
+    fleet.release(
+        folder, SHOP.replace('"true", calls', '"true again", calls') if folder == "r1" else SHOP
+    )
+
+    assert fleet.deploy(folder)
+
+    assert (fleet.events[0], fleet.canaries) == ("start migrate r1 m1", ["api", "web"])
+
+
+def test_canary_waits_for_an_old_version_that_is_starting(fleet: Fleet) -> None:
+    fleet.release("r2", SHOP.replace('calls = ["db"], ', ""))
+    fleet.healthy_s = fleet.now_s + 8
+
+    assert fleet.deploy("r2")
+
+    assert fleet.started_s["api r2"] >= fleet.healthy_s
+
+
+def test_copied_data_is_adopted_only_with_the_option(fleet: Fleet) -> None:
+    fleet.release("r2", MOVED)
+    (fleet.hosts["m2"].root / "var/lib/shop-db").mkdir()
+
+    with pytest.raises(Invalid, match="/var/lib/shop-db exists"):
+        fleet.deploy("r2")
+
+    assert fleet.deploy("r2", leaves="db")
+
+
+def test_moving_data_never_runs_twice_and_returns_after_a_failure(fleet: Fleet) -> None:
+    fleet.release("r2", MOVED, db="faulty")
+    assert not fleet.deploy("r2", leaves="db")
+    assert fleet.running == _running("r1")
+
+    for number in range(1, fleet.counts["requests"]):
+        fleet.kill_at = number
+        assert not fleet.deploy("r2", leaves="db")  # The fleet checks the number of databases.
+        assert fleet.deploy("r1")
+        assert fleet.running == _running("r1")
+
+
+def test_one_of_several_nodes_needs_machines_too(fleet: Fleet) -> None:
+    fleet.release("r2", 'workers.a.command = "true"')
+    fleet.nodes = 3
+
+    with pytest.raises(Invalid, match="a does not say where it runs"):
+        fleet.deploy("r2", "m1")
+
+
+def test_machine_without_a_node_does_not_lead(fleet: Fleet) -> None:
+    with pytest.raises(WaypostError, match="m2 has no node"):
+        fleet.deploy("r1", "m2 m1")
+
+
 def test_link_cannot_give_a_program_a_file_of_root(fleet: Fleet) -> None:
     fleet.release("r2", SHOP)
-    (fleet.folder / "private").write_text("A=1")
-    (fleet.folder / "srv/r2/.env").symlink_to(fleet.folder / "private")
+    fleet.release("other", SHOP, env="A=1")
+    (fleet.folder / "srv/r2/.env").symlink_to("../other/.env")
 
     with pytest.raises(Invalid, match=r"\.env is not a file below"):
         fleet.deploy("r2")

@@ -312,6 +312,7 @@ MAY_READ_UNFILTERED = {
     "native/inspection.py": "the auth mode",
     "native/watch.py": "the client's own session, and the statistics of consumers",
     "rest/call.py": "the roles of the services that a stream receives through its own view",
+    "rest/handlers.py": "whether a name that its own view shows is a worker or a job",
 }
 
 
