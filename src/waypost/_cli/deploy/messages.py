@@ -65,7 +65,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     histories: dict[str, tuple[str, ...]]
     """The ``history`` of each program that the machine has or has had."""
     placement: dict[str, tuple[str, ...]]
-    """The machines of each program that must not run twice, as of the latest deploy."""
+    """The machines of each permanent program, as of the latest deploy."""
     unused_variables: tuple[str, ...]
     """The names in ``.env`` that no table uses."""
 

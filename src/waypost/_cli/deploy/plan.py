@@ -41,7 +41,9 @@ class Step(NamedTuple):
     @property
     def is_exclusive(self) -> bool:
         """Whether the program must leave one machine before it starts on another."""
-        return self.wanted is not None and _is_exclusive(self.wanted)
+        return self.kind == "worker" or bool(
+            self.wanted and (self.wanted.has_data or self.wanted.is_scheduled)
+        )
 
 
 class Plan(NamedTuple):
@@ -63,17 +65,20 @@ def make_plan(surveys: Sequence[Survey], leaves_data: Collection[str]) -> Plan:
     names = dict.fromkeys((*wanted, *(name for each in surveys for name in each.accepted)))
     is_rollback = _is_rollback(surveys)
     steps = {name: _step_of(name, surveys) for name in names}
-    warnings = list[str]()
+    warnings, left = list[str](), dict[str, list[str]]()
     for name in dict.fromkeys((*names, *(name for each in surveys for name in each.placement))):
         before = {machine for each in surveys for machine in each.placement.get(name, ())}
         absent = before.difference(each.machine for each in surveys)
+        for machine in absent:
+            left.setdefault(machine, []).append(name)
         if name in steps and name not in leaves_data:
             _refuse_moved_data(steps[name], absent)
-        if absent:
-            warnings.append(
-                f"{name} may still run on {_listed(absent)}, which this deploy does not include. "
-                "Stop it there."
-            )
+        if name in steps and len(set(steps[name].versions.values())) > 1:
+            warnings.append(f"{name} differs between its machines. Check their .env and scripts.")
+    warnings += (
+        f"{machine} is not in this deploy, and may still run {_listed(programs)}. Stop them there."
+        for machine, programs in left.items()
+    )
     order = _rollback_order(steps) if is_rollback else _release_order(steps)
     return Plan([steps[name] for name in order], is_rollback, warnings)
 
@@ -164,10 +169,6 @@ def _version_of(program: Local, key: str) -> str:
     return f"{program.label}-{digest.hex()[:_HASH_DIGITS]}"
 
 
-def _is_exclusive(program: Wanted) -> bool:
-    return program.has_data or program.is_scheduled or program.kind == "worker"
-
-
 def _refuse_moved_data(step: Step, absent: set[str]) -> None:
     has_data = step.wanted is not None and step.wanted.has_data
     before = {machine for machine, each in step.old.items() if each.has_data}
@@ -232,5 +233,5 @@ def _prerequisites_first(names: Iterable[str], graph: Mapping[str, Iterable[str]
     return [each for name in names for each in visit(name)]
 
 
-def _listed(machines: Iterable[str]) -> str:
-    return ", ".join(sorted(machines))
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names))

@@ -96,10 +96,7 @@ class Deploy:
             why = f"On {', '.join(step.changing)}."
             if step.is_canary and step.old:
                 why += " It is a canary."
-            if any(
-                self._surveys[e].local[step.name].stops_first and e in step.old
-                for e in step.changing
-            ):
+            if self._stops_first(step):
                 why += " The old version stops first."
             if step.batches:
                 self._reporter.result(step.name, _version_text(step), action, why)
@@ -158,7 +155,7 @@ class Deploy:
         self._accept(step, [] if step.runs_once else step.changing)
         for name in () if step.is_exclusive else step.leaving:
             self._machines[name].remove(step.name)
-        placed = tuple(step.versions) if step.is_exclusive else ()
+        placed = () if step.runs_once else tuple(step.versions)
         for name, machine in self._machines.items():
             if self._surveys[name].placement.get(step.name, ()) != placed:
                 machine.store_placement(step.name, placed)
@@ -174,6 +171,10 @@ class Deploy:
             self._reporter.result(
                 step.name, "", "removed", f"From {', '.join(step.leaving)}.{data}"
             )
+
+    def _stops_first(self, step: Step) -> bool:
+        replaced = (each for each in step.changing if each in step.old)
+        return any(self._surveys[each].local[step.name].stops_first for each in replaced)
 
     def _accept(self, step: Step, machines: Sequence[str]) -> None:
         if machines and step not in self._done:
@@ -196,8 +197,9 @@ class Deploy:
                 step.kind == "worker" and self._clock() >= good_s + WORKER_S
             ):
                 break
-            elif step.kind == "job":
-                verdict = Verdict("unknown", f"It is running on {batch[0]}.")
+            elif step.kind == "job" and self._clock() >= self._shown_s + _PROGRESS_S:
+                latest = self._machines[batch[0]].last_output(step.name)[-1:]
+                verdict = Verdict("unknown", " ".join((f"It is running on {batch[0]}.", *latest)))
             elif step.kind == "service":
                 machine, verdict = self._verdict(step, version, ids)
                 if verdict.state == "accepted":
@@ -299,7 +301,8 @@ class Deploy:
             and is_withdrawn
         ):
             old = ", ".join(sorted({each.version for each in step.old.values()}))
-            parts.append(f"{step.name} {old} still runs.")
+            has_stopped = (step.is_exclusive and step.leaving) or self._stops_first(step)
+            parts.append(f"{step.name} {old} {'runs again' if has_stopped else 'still runs'}.")
         if new := [each.name for each in self._done if not each.runs_once]:
             parts.append(f"These programs are already new: {', '.join(new)}.")
         ran = [

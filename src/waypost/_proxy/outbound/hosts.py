@@ -111,5 +111,6 @@ def _denial(subject: str, name: str) -> ProxyError:
     return ProxyError(
         "http_request_denied",
         f"The proxy refuses {subject}, so that web pages cannot use it. If you forward the "
-        f"requests of your own site, start Waypost with --allow-host {name}.",
+        f"requests of your own site, start Waypost with --allow-host {name}. In a file, the "
+        "key is allow_host.",
     )

@@ -181,7 +181,9 @@ def test_data_on_a_missing_machine_is_not_replaced_silently(fleet: Fleet) -> Non
         fleet.deploy("r3", "m1")
 
     assert fleet.deploy("r3", "m1", leaves="db")
-    assert "report may still run on m2" in "\n".join(fleet.output)
+    assert "m2 is not in this deploy, and may still run api, db, mail, report, web." in "\n".join(
+        fleet.output
+    )
 
 
 @pytest.mark.slow
