@@ -56,8 +56,8 @@ class Installation:
         return {mark.program: mark.accepted for mark in self._marks().values() if mark.accepted}
 
     def histories(self) -> _NamesByProgram:
-        removed = msgspec.json.decode(self._read("removed.json") or "{}", type=_NamesByProgram)
-        return removed | {name: each.history for name, each in self.accepted().items()}
+        accepted = {name: each.history for name, each in self.accepted().items()}
+        return self.note("removed") | accepted
 
     def key(self) -> str:
         return self._read("key")
@@ -65,8 +65,9 @@ class Installation:
     def token(self, name: str) -> str:
         return self._read(f"{name}.token").removeprefix("WAYPOST=").strip()
 
-    def placement(self) -> _NamesByProgram:
-        return msgspec.json.decode(self._read("placement.json") or "{}", type=_NamesByProgram)
+    def note(self, topic: str) -> _NamesByProgram:
+        """Return the names that ``store_note`` has saved for each program."""
+        return msgspec.json.decode(self._read(f"{topic}.json") or "{}", type=_NamesByProgram)
 
     def check(self, leaves_data: Collection[str]) -> None:
         """Raise an error if a program would take a name or a port that is not its own."""
@@ -129,12 +130,9 @@ class Installation:
             # systemd copies a credential only at the start.
             _systemctl("try-restart", units.booted_units(self._account(name), before))
 
-    def store_placement(self, name: str, machines: tuple[str, ...]) -> None:
-        placement = {
-            key: each for key, each in (self.placement() | {name: machines}).items() if each
-        }
-        text = msgspec.json.encode(placement).decode()
-        host.write_file(self._private / "placement.json", text, 0o600)
+    def store_note(self, topic: str, name: str, names: tuple[str, ...]) -> None:
+        note = {key: each for key, each in (self.note(topic) | {name: names}).items() if each}
+        host.write_file(self._private / f"{topic}.json", msgspec.json.encode(note).decode(), 0o600)
 
     def start(self, name: str, version: str) -> list[str]:
         """Start the trial of a version, and return the ids of all its instances."""
@@ -207,9 +205,7 @@ class Installation:
     def remove(self, name: str) -> None:
         """Remove a program, but neither its data nor the user that owns the data."""
         # A rollback must not repeat a job that a later release has dropped.
-        host.write_file(
-            self._private / "removed.json", msgspec.json.encode(self.histories()).decode(), 0o600
-        )
+        self.store_note("removed", name, self.histories()[name])
         target = f"{self._account(name)}.target"
         _systemctl("stop", [target])
         for each in self._units / target, self._link_of(target), self._private / f"{name}.token":

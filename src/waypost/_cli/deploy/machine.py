@@ -23,6 +23,8 @@ TOKEN_FILE: Final = Path("/etc/waypost.token")
 _LOCK_FILE: Final = Path("/run/waypost-deploy.lock")
 _LOCK_S: Final = 120.0
 """How long to wait for another deploy. An interrupted one may need that long to end."""
+_REJECTIONS_MAX: Final = 10
+"""The number of earlier rejections to remember for a service, which is that of the registry."""
 
 
 class Machine:
@@ -62,7 +64,7 @@ class Machine:
             local={name: local_of(release, name) for name in release.programs},
             accepted=installation.accepted(),
             histories=installation.histories(),
-            placement=installation.placement(),
+            placement=installation.note("placement"),
             unused_variables=release.unused_variables,
         )
 
@@ -95,7 +97,11 @@ class Machine:
         self._installation.remove(name)
 
     def store_placement(self, name: str, machines: tuple[str, ...]) -> None:
-        self._installation.store_placement(name, machines)
+        self._installation.store_note("placement", name, machines)
+
+    def store_rejection(self, name: str, version: str) -> None:
+        earlier = self._installation.note("rejected").get(name, ())
+        self._installation.store_note("rejected", name, (*earlier[-_REJECTIONS_MAX:], version))
 
     def folders(self) -> list[str]:
         """Return the release folders that a boot needs."""
@@ -113,7 +119,14 @@ class Machine:
         self._installation.resume()
 
     def check_registry(self, versions: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
-        return asyncio.run(self._registry.check(versions, without_mtls))
+        seen = self._installation.note("rejected")
+        rejected = {
+            name: [e for e in seen.get(name, ()) if e in versions[name]] for name in versions
+        }
+        return asyncio.run(self._registry.check(rejected, without_mtls))
+
+    def forget_attempt(self, name: str, version: str, is_canary: bool) -> None:
+        asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
 
     def prepare_registry(self, canaries: list[str]) -> None:
         asyncio.run(self._registry.prepare(canaries))

@@ -26,10 +26,14 @@ from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollouts import RolloutStatus
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownRollout, UnknownService
+from waypost.model import Instance
 
+_LEASE_S: Final = 30.0
+"""How long to wait for the instances of a lost machine to expire, which is three default leases."""
 _IN_USE_S: Final = 5.0
 """How long a removal is retried, because the registry may still count a program that has ended."""
 
@@ -52,7 +56,7 @@ class DeployRegistry:
         """Raise the errors that can be known before the first change.
 
         Args:
-            versions: The versions that would start, by service.
+            versions: The versions that would start although a deploy has seen their rejection.
             without_mtls: The services that would start without mutual TLS.
 
         Returns:
@@ -82,8 +86,9 @@ class DeployRegistry:
                     request = ReadyRequest(service := self._services[name], version)
                     if (await core_of(registry).readiness(request)).state == "rejected":
                         raise Rejected(
-                            f"{name} {version} was rejected before. Deploy a new release, or "
-                            f"accept this one with 'waypost rollout promote {service} {version}'."
+                            f"{name} {version} was rejected before. Deploy a new release. For a "
+                            f"second attempt, first run 'waypost rollout {service} --to {version} "
+                            "--no-wait'."
                         )
         return list(differences.as_lines(self._command(self._file), result, is_done=False))
 
@@ -102,6 +107,27 @@ class DeployRegistry:
         await self._send(
             "apply", stages.before_release(self._stored, self._file, self._services, judged)
         )
+
+    async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> None:
+        """Judge a version anew, because the interruption of a deploy may have failed its calls."""
+        service, ends_s = self._services[name], time.monotonic() + _LEASE_S
+        async with self._connect() as registry:
+            rollout = await _rollout_of(registry, service, version)
+            status = await core_of(registry).readiness(ReadyRequest(service, version))
+            if rollout is not None and rollout.is_active:
+                await registry.abort_rollout(service)
+            elif status.state != "rejected":
+                return
+            while time.monotonic() < ends_s and any(
+                each.version == version for each in await _instances_of(registry, service)
+            ):
+                await asyncio.sleep(1)
+            await asyncio.sleep(
+                REPORT_S + 1
+            )  # The last reports must not count for the new rollout.
+            await (registry.start_rollout if is_canary else registry.promote_rollout)(
+                service, version
+            )
 
     async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
         """Judge the instances with the given ids, or else any instance of the version."""
@@ -209,12 +235,15 @@ async def _rollout_of(
     return None
 
 
-async def _on_loopback(registry: "waypost.Registry", service: str, ids: Sequence[str]) -> str:
+async def _instances_of(registry: "waypost.Registry", service: str) -> Sequence[Instance]:
     with suppress(UnknownService):
-        for each in (await registry.resolve(service, health="any")).instances:
-            if each.id in ids and is_loopback(each.host):
-                return each.host
-    return ""
+        return (await registry.resolve(service, health="any")).instances
+    return ()
+
+
+async def _on_loopback(registry: "waypost.Registry", service: str, ids: Sequence[str]) -> str:
+    hosts = (each.host for each in await _instances_of(registry, service) if each.id in ids)
+    return next(filter(is_loopback, hosts), "")
 
 
 async def _obstacle(registry: "waypost.Registry", service: str, instance_id: str) -> str:

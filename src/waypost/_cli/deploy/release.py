@@ -185,6 +185,8 @@ class Deploy:
     def _try(self, step: Step, batch: Sequence[str]) -> Verdict:
         """Start a version on some machines, and return its acceptance, or raise ``_Failed``."""
         version = step.versions[batch[0]]
+        if step.kind == "service":
+            self._lead.forget_attempt(step.name, version, step.is_canary)
         ids = {name: self._machines[name].start(step.name, version) for name in batch}
         good_s = self._shown_s = self._clock()
         self._phase = ""
@@ -230,6 +232,7 @@ class Deploy:
         for name, listed in ids.items():
             verdict = self._lead.verdict(step.name, version, listed)
             if verdict.state == "rejected":
+                self._lead.store_rejection(step.name, version)
                 raise _Failed("rejected", verdict.why, version)
             is_meant = self._surveys[name].local[step.name].has_host
             if verdict.loopback and self._is_spread and not is_meant:

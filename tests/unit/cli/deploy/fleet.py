@@ -21,6 +21,7 @@ from waypost._cli.deploy.machine import Machine
 from waypost._cli.deploy.messages import Outcome, Verdict
 from waypost._cli.deploy.release import Deploy
 from waypost._client import machine_tokens
+from waypost.errors import Rejected
 
 
 class Killed(BaseException):
@@ -119,7 +120,9 @@ class _Registry:
     def __init__(self, fleet: "Fleet") -> None:
         self._fleet = fleet
 
-    async def check(self, *_: object) -> list[str]:
+    async def check(self, rejected: dict[str, list[str]], _plain: object) -> list[str]:
+        if any(rejected.values()):
+            raise Rejected("It was rejected before.")
         return []
 
     async def count_nodes(self) -> int:
@@ -144,8 +147,10 @@ class _Registry:
             return Verdict("unhealthy", "Its check fails.")
         return Verdict("accepted", loopback="127.0.0.1" if "loopback" in modes else "")
 
-    async def abort(self, *_: object) -> None:
+    async def abort(self, *_: object, **__: object) -> None:
         pass
+
+    forget_attempt = abort
 
     async def withdraw(self, kept: Collection[str]) -> None:
         self._fleet.events.append(f"withdraw all but {', '.join(kept)}")

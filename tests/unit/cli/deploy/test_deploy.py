@@ -113,6 +113,14 @@ def test_failed_release_leaves_the_old_one(fleet: Fleet, modes: dict[str, str], 
     assert (fleet.running, sorted(fleet.folder.glob("m?/etc/**/*"))) == (_running("r1"), files)
 
 
+def test_rejected_release_gets_no_second_attempt_by_accident(fleet: Fleet) -> None:
+    fleet.release("r2", SHOP, api="faulty")
+    assert not fleet.deploy("r2")
+
+    with pytest.raises(WaypostError, match="rejected before"):
+        fleet.deploy("r2")
+
+
 def test_failure_names_the_programs_that_are_already_new(fleet: Fleet) -> None:
     fleet.release("r2", SHOP, mail="crash")
 
@@ -274,13 +282,15 @@ def test_copied_data_is_adopted_only_with_the_option(fleet: Fleet) -> None:
 
 
 def test_moving_data_never_runs_twice_and_returns_after_a_failure(fleet: Fleet) -> None:
-    fleet.release("r2", MOVED, db="faulty")
+    fleet.release("r2", MOVED.replace('"7"', '"8"'), db="faulty")
     assert not fleet.deploy("r2", leaves="db")
     assert fleet.running == _running("r1")
 
+    fleet.release("r3", MOVED, db="crash")
+    assert not fleet.deploy("r3", leaves="db")
     for number in range(1, fleet.counts["requests"]):
         fleet.kill_at = number
-        assert not fleet.deploy("r2", leaves="db")  # The fleet checks the number of databases.
+        assert not fleet.deploy("r3", leaves="db")  # The fleet checks the number of databases.
         assert fleet.deploy("r1")
         assert fleet.running == _running("r1")
 
