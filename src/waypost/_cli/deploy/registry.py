@@ -118,7 +118,7 @@ class DeployRegistry:
                 await registry.abort_rollout(service)
             elif status.state != "rejected":
                 return
-            while time.monotonic() < ends_s and any(
+            while time.monotonic() < ends_s and any(  # noqa: ASYNC110
                 each.version == version for each in await _instances_of(registry, service)
             ):
                 await asyncio.sleep(1)
