@@ -1,4 +1,4 @@
-# A secured cluster of three nodes on one machine. See docs/how-to/containers.md.
+# A secured cluster of three nodes on one machine. See docs/integrations/containers.md.
 #   docker compose -f deploy/compose.cluster.yaml up --wait
 #   docker compose -f deploy/compose.cluster.yaml exec a waypost allow orders --calls prices
 name: waypost-cluster

@@ -1,4 +1,4 @@
-# A single secured node. See docs/how-to/containers.md.
+# A single secured node. See docs/integrations/containers.md.
 #   docker compose -f deploy/compose.yaml up --wait
 #   docker compose -f deploy/compose.yaml exec waypost waypost allow orders --calls prices
 name: waypost

@@ -29,7 +29,8 @@ VARIABLES = {
     ),
     NAMESPACE_VARIABLE: (
         "That of the connection string or the identity",
-        "The [default namespace](../how-to/environments.md) for service names. `/` selects none.",
+        "The [default namespace](../how-to/gitops.md#use-namespaces) for service names. "
+        "`/` selects none.",
     ),
     HOST_VARIABLE: (
         "Detected",
@@ -37,7 +38,7 @@ VARIABLES = {
     ),
     READY_PORT_VARIABLE: (
         "",
-        "The [readiness port](../how-to/deploy-services.md#readiness) of commands and hooks.",
+        "The [readiness port](../how-to/run.md#readiness) of commands and hooks.",
     ),
     NO_PATCH_VARIABLE: (
         "",
@@ -93,9 +94,10 @@ CONNECTION_STRINGS = {
     "TOKEN@10.0.0.1:8300#FINGERPRINT": "A secured registry, as printed by `waypost allow`. The "
     "client uses TLS, and sends the token only to nodes that match the fingerprint.",
     "TOKEN@10.0.0.1:8300/staging#FINGERPRINT": "The same with a "
-    "[default namespace](../how-to/environments.md), so that `orders` means `staging/orders`.",
-    "jwt:/run/token@10.0.0.1:8300#FINGERPRINT": "A [login](../how-to/login.md) with the JWT in "
-    "the file.",
+    "[default namespace](../how-to/gitops.md#use-namespaces), so that `orders` means "
+    "`staging/orders`.",
+    "jwt:/run/token@10.0.0.1:8300#FINGERPRINT": "A [login](../integrations/login.md) with the JWT "
+    "in the file.",
     "@/run/secrets/waypost": "A file that contains a connection string. The client reads it "
     "again when it reconnects, so you can replace the token.",
     "static:orders=127.0.0.1:8001": "Fixed instances, for a Python client without a registry.",

@@ -17,7 +17,7 @@ _INTRODUCTION = """\
 # HTTP API
 
 A node serves this API on port 8500, and over HTTPS on port 8501. `/openapi.json` describes it in
-OpenAPI 3.1. For examples, see [Use the HTTP API](../how-to/http.md).
+OpenAPI 3.1. For examples, see [Use the HTTP API](../integrations/http.md).
 
 - **Bodies** are JSON, regardless of the `Content-Type`. An unknown field or parameter is an error.
 - **Service names** are case-insensitive. A name can have a namespace, as in

@@ -16,7 +16,7 @@ def page() -> Iterator[str]:
         "Every node serves these Prometheus metrics at `/metrics` on its HTTP port. A secured "
         "registry needs a token, and reports only the services that the token may see. The "
         "metrics of an API or of other sites are present if that feature is enabled. The "
-        "[runbook](../how-to/runbook.md) explains each `kind` of `waypost_problems`."
+        "[runbook](runbook.md) explains each `kind` of `waypost_problems`."
     )
     yield (
         "The `waypost_service_` metrics cover every service that is down or degraded, and healthy "

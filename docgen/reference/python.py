@@ -96,7 +96,7 @@ def _index() -> Iterator[str]:
     yield "# Python API"
     yield (
         "These pages list the whole public API. Names that start with an underscore are private. "
-        "For an introduction, see [the Python client](../how-to/python-client.md)."
+        "For an introduction, see [the Python client](../integrations/python-client.md)."
     )
     for name, page in PAGES.items():
         yield f"## {page.title}"

@@ -1,4 +1,4 @@
-"""Update the Deployment of docs/how-to/deploy-versions.md, with the script of that guide.
+"""Update the Deployment of docs/integrations/deploy-versions.md, with the script of that guide.
 
 The releases differ only in their ConfigMap.
 """

@@ -1,4 +1,4 @@
-"""Reads the files and commands of a how-to page, so that the tests run exactly those."""
+"""Reads the files and commands of a guide, so that the tests run exactly those."""
 
 import re
 
@@ -7,7 +7,8 @@ from tests.support.paths import ROOT
 
 class Page:
     def __init__(self, name: str) -> None:
-        self.text = (ROOT / "docs/how-to" / name).read_text()
+        pages = (ROOT / "docs" / folder / name for folder in ("how-to", "integrations"))
+        self.text = next(each for each in pages if each.exists()).read_text()
         blocks = re.findall(
             r'^```\w+ title="(\S+)"\n(.*?)^```', self.text, re.MULTILINE | re.DOTALL
         )

@@ -613,7 +613,7 @@ def _judge_problems(statuses: list[NodeStatus]) -> list[Finding]:
             "bad" if problem.is_failure else "poor",
             problem.message,
             (problem.command and f"Run '{problem.command}'. ")
-            + f"See Waypost{problem.kind} in docs/how-to/runbook.md.",
+            + f"See Waypost{problem.kind} in docs/reference/runbook.md.",
         )
         for problem, nodes in reporters.items()
     ]

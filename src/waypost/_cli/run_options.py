@@ -167,7 +167,7 @@ run_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_op
         default="500ms",
         show_default=True,
         help="The minimum time that the program keeps running after the drain, to serve "
-        "clients that poll (see docs/how-to/instances.md). The last instance skips the default.",
+        "clients that poll (see docs/how-to/rollouts.md). The last instance skips the default.",
     ),
     click.option(
         "--stop-signal",

@@ -7,7 +7,7 @@ until then any node can be downgraded. The design follows etcd's cluster version
 version is never raised automatically.
 
 A new command, a new snapshot format or a different result of an existing command needs a new
-version. ``docs/how-to/upgrade.md`` states the policy for users.
+version. ``docs/how-to/cluster.md`` states the policy for users.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""Run the Compose script of docs/how-to/deploy-versions.md, with the node of deploy/."""
+"""Run the Compose script of docs/integrations/deploy-versions.md, with the node of deploy/."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Run a registry and service replicas as processes, as docs/how-to/hooks.md shows."""
+"""Run a registry and service replicas as processes, as docs/integrations/hooks.md shows."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 
 PAGE = "".join(
-    (ROOT / "docs/how-to" / name).read_text() for name in ("hooks.md", "deploy-services.md")
+    (ROOT / "docs" / name).read_text() for name in ("integrations/hooks.md", "how-to/run.md")
 )
 FILES = dict(re.findall(r'^```\w+ title="(\S+)"\n(.*?)^```', PAGE, re.MULTILINE | re.DOTALL))
 COMMANDS = {name: line for line, name in re.findall(r"^([a-z].*?) {3,}# (.*)$", PAGE, re.MULTILINE)}

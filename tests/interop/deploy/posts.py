@@ -2,7 +2,7 @@
 
 python -m tests.interop.deploy.posts [--posts N] [--client NAME] [--command COMMAND] [ROW ...]
 
-By default, it checks every HTTP server command of docs/how-to/hooks.md. Several clients,
+By default, it checks every HTTP server command of docs/integrations/hooks.md. Several clients,
 each with its own connections, send POSTs without a pause, first directly and then by name. A POST
 is lost if it raises an error or gets an unexpected status. The applications read the body of a POST
 to ``/``, and reject other paths without reading it. The fastest client, aiohttp, finds most losses.

@@ -4,7 +4,7 @@ To add a row:
 
 1. Put the application in ``shop/``. It serves GET and POST on ``/``, and returns the status from
    ``shop.status_for(body)``.
-2. Show the file with the hook in docs/how-to/hooks.md, in a code block with
+2. Show the file with the hook in docs/integrations/hooks.md, in a code block with
    ``title="FILE"``. Rows run in a directory that contains these files. A command on that page that
    ends with ``# NAME`` is available as ``COMMANDS[NAME]``.
 3. Add a ``Row`` whose command listens on 0.0.0.0:8000.

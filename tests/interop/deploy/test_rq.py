@@ -1,4 +1,4 @@
-"""Run the RQ recipe of docs/how-to/jobs-and-functions.md with RQ's own worker command."""
+"""Run the RQ recipe of docs/integrations/jobs-and-functions.md with RQ's own worker command."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ from tests.support.ports import free_ports
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 
-PAGE = (ROOT / "docs/how-to/jobs-and-functions.md").read_text()
+PAGE = (ROOT / "docs/integrations/jobs-and-functions.md").read_text()
 
 
 async def test_jobs_are_counted_and_survive_an_outage(tmp_path: Path) -> None:

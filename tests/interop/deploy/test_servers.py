@@ -1,4 +1,4 @@
-"""Run the application servers in docs/how-to/hooks.md as real processes."""
+"""Run the application servers in docs/integrations/hooks.md as real processes."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Runs docs/how-to/databases.md with real servers, through a failover and a registry outage."""
+"""Runs docs/integrations/databases.md with real servers, through a failover and an outage."""
 
 import asyncio
 import os

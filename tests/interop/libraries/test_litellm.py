@@ -1,4 +1,4 @@
-"""Runs docs/how-to/litellm.md with LiteLLM and two llama.cpp servers."""
+"""Runs docs/integrations/litellm.md with LiteLLM and two llama.cpp servers."""
 
 import asyncio
 import os

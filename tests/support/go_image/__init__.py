@@ -1,4 +1,4 @@
-"""Build an image from ``main.go`` and the lines in docs/how-to/containers.md."""
+"""Build an image from ``main.go`` and the lines in docs/integrations/containers.md."""
 
 import os
 import subprocess

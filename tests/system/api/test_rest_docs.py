@@ -1,4 +1,4 @@
-"""Check the examples in docs/how-to/http.md against a running node."""
+"""Check the examples in docs/integrations/http.md against a running node."""
 
 import asyncio
 import os
@@ -11,7 +11,7 @@ from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from tests.support.secured import connection_string_for
 
-PAGE = (ROOT / "docs/how-to/http.md").read_text()
+PAGE = (ROOT / "docs/integrations/http.md").read_text()
 OPEN, SECURED = PAGE.split("## Use a secured registry")
 _EXAMPLE = re.compile(r"^\$ ((?:[^\n]*\\\n)*[^\n]*)\n(.*?)(?=^\$ |\Z)", re.DOTALL | re.MULTILINE)
 _BOOKMARK = re.compile(r"event: bookmark\nid: \d+\ndata: .*\n\n")

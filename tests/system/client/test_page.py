@@ -1,4 +1,4 @@
-"""Run the examples in docs/how-to/python-client.md and the related pages."""
+"""Run the examples in docs/integrations/python-client.md and the related pages."""
 
 import os
 import re
@@ -10,7 +10,7 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.processes import Process, run_process
 
-PAGE = ROOT / "docs/how-to/python-client.md"
+PAGE = ROOT / "docs/integrations/python-client.md"
 BLOCKS = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 
 

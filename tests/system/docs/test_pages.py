@@ -12,9 +12,9 @@ from tests.system.docs.runner import blocks_of, environment, run_page
 
 ELSEWHERE = {
     "README.md": "tests/system/platforms/test_laptop.py",
-    "docs/how-to/etcd.md": "tests/system/etcd/test_page.py",
-    "docs/how-to/http.md": "tests/system/api/test_rest_docs.py",
-    "docs/how-to/python-client.md": "tests/system/client/test_page.py",
+    "docs/integrations/etcd.md": "tests/system/etcd/test_page.py",
+    "docs/integrations/http.md": "tests/system/api/test_rest_docs.py",
+    "docs/integrations/python-client.md": "tests/system/client/test_page.py",
     "design/wal-format.md": "tests/unit/consensus/storage/test_wal_format_page.py",
 }
 """The pages that have their own tests, and the files of those tests."""

@@ -227,7 +227,7 @@ def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
 def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
     installed("node", "nodejs")
     installed("redis-server", "redis-server")
-    page = (ROOT / "docs/how-to/languages.md").read_text()
+    page = (ROOT / "docs/how-to/call-services.md").read_text()
     recipes = re.sub(r"(?s)## Call a gRPC service.*?\n## ", "## ", page)  # See the interop tests.
 
     output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *_steps(recipes)], tmp_path)
@@ -295,7 +295,7 @@ def test_rollout_guide_deploys_a_version_and_goes_back(tmp_path: Path) -> None:
 
 
 def test_split_guide_switches_from_blue_to_green(tmp_path: Path) -> None:
-    _, start, look_up, switch, remove = _steps((ROOT / "docs/how-to/splits.md").read_text())
+    _, start, look_up, switch, remove = _steps((ROOT / "docs/how-to/rollouts.md").read_text())
 
     offered = _offered_versions([start, look_up, switch, STOP_OLD + remove], tmp_path)
 

@@ -1,4 +1,4 @@
-"""Check docs/how-to/etcd.md and design/etcd-keys.md against the code and a real etcd."""
+"""Check docs/integrations/etcd.md and design/etcd-keys.md against the code and a real etcd."""
 
 import re
 
@@ -11,7 +11,7 @@ from waypost._cli.serve.command import serve
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.settings import EtcdSettings
 
-PAGE = (ROOT / "docs/how-to/etcd.md").read_text()
+PAGE = (ROOT / "docs/integrations/etcd.md").read_text()
 KEYS = (ROOT / "design/etcd-keys.md").read_text()
 
 

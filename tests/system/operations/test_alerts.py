@@ -120,7 +120,7 @@ def test_failure_turns_every_signal_red_until_it_is_repaired(
 
 
 def test_each_kind_of_problem_has_an_alert_a_runbook_entry_and_a_test() -> None:
-    runbook = (ROOT / "docs/how-to/runbook.md").read_text()
+    runbook = (ROOT / "docs/reference/runbook.md").read_text()
 
     assert [f"Waypost{kind}" for kind in KINDS] == ALERTS
     assert re.findall(r"^## (\w+)", runbook, re.MULTILINE) == ALERTS

@@ -18,7 +18,7 @@ GUIDES = tuple(
     for name in ("cluster", "backup", "upgrade", "security", "instances", "monitor", "troubleshoot")
 )
 """The pages on which every section needs a test."""
-PAGES = (*GUIDES, "docs/how-to/runbook.md")
+PAGES = (*GUIDES, "docs/reference/runbook.md")
 DATA_DIR = "/var/lib/waypost/data"
 _FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 _COMMAND = re.compile(r"^(?:\$ )?((?:waypost|curl) [^|&;>#\n]*)", re.MULTILINE)

@@ -28,7 +28,7 @@ class FailedEntry(CorruptData):
         super().__init__(
             f"Log entry {index} could not be applied, because {_some(map(_describe, writes))} "
             f"raised {type(error).__name__}. This is a bug. Follow "
-            "docs/how-to/runbook.md#recover-from-a-failed-log-entry."
+            "docs/reference/runbook.md#recover-from-a-failed-log-entry."
         )
         self.index = index
         self.names = {name for write in writes for name in names_of(write)}

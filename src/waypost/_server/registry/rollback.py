@@ -40,6 +40,7 @@ class RollbackDetector:
         if now_ns < self._reported_until_ns and node.engine.status.engine == "etcd":
             message = (
                 "A client has seen a later revision than etcd contains. If etcd's data was rolled "
-                "back, stop all nodes and follow the restore procedure in docs/how-to/etcd.md."
+                "back, stop all nodes and follow the restore procedure in "
+                "docs/integrations/etcd.md."
             )
             yield NodeProblem("EtcdFailing", "warning", message, "rollback")

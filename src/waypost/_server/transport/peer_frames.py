@@ -307,7 +307,7 @@ def _decode_handshake(kind: type[_Message], body: bytes) -> _Message:
         raise Invalid(
             f"A node of an earlier, unreleased build (peer protocol {version}) cannot be in a "
             f"cluster with this release (peer protocol {PEER_VERSION}). Run this release on every "
-            "node, with new data directories (see docs/how-to/upgrade.md).",
+            "node, with new data directories (see docs/how-to/cluster.md).",
             field="version",
         )
     return msgspec.msgpack.decode(body, type=kind)

@@ -57,7 +57,7 @@ async def test_staging_from_the_guide_changes_nothing_in_production(node: Node) 
 
     await deploy("", "127.1.0.1")
     before = await production()
-    guide = (ROOT / "docs/how-to/environments.md").read_text()
+    guide = (ROOT / "docs/how-to/gitops.md").read_text()
     (text,) = re.findall(r'title="access.toml"\n(.*?)```', guide, re.DOTALL)
     for name, grants in tomllib.loads(text)["identities"].items():
         node.tokens[name] = await allow(node.server, name, keys=["*"], **grants)

@@ -62,7 +62,7 @@ class NearMiss(NamedTuple):
             f"its claim {claim!r} is {quoted(self.claims.get(claim))} instead of {glob!r}"
             for claim, glob in self.unmet
         )
-        hint = " See 'Match claims' in docs/how-to/login.md." * (NAME in reasons)
+        hint = " See 'Match claims' in docs/integrations/login.md." * (NAME in reasons)
         return f"The closest trust rule is {self.rule.name!r}, but {reasons}.{hint}"
 
 

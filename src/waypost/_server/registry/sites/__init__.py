@@ -1,5 +1,5 @@
 """Cache the instances of remote sites, and resolve service names across sites.
 
-A site is a separate registry, such as one in another data center (see ``docs/how-to/sites.md``).
-None of this state is written to the log. Start reading at ``lookup.py``.
+A site is a separate registry, such as one in another data center. None of this state is written
+to the log. See ``docs/integrations/sites.md``, and start reading at ``lookup.py``.
 """

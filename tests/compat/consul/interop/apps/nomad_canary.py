@@ -1,4 +1,4 @@
-"""Update the Nomad job of docs/how-to/deploy-versions.md, with its script and security on.
+"""Update the Nomad job of docs/integrations/deploy-versions.md, with its script and security on.
 
 python -m tests.compat.consul.interop.apps.nomad_canary DIRECTORY
 """
