@@ -29,8 +29,7 @@ VARIABLES = {
     ),
     NAMESPACE_VARIABLE: (
         "That of the connection string or the identity",
-        "The [default namespace](../how-to/gitops.md#use-namespaces) for service names. "
-        "`/` selects none.",
+        "The [default namespace](../how-to/gitops.md#use-namespaces) of names. `/` selects none.",
     ),
     HOST_VARIABLE: (
         "Detected",
