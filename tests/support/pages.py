@@ -14,6 +14,11 @@ class Page:
         )
         self.files: dict[str, str] = dict(blocks)
 
+    def section(self, heading: str) -> str:
+        """Return the text under a second-level heading, including its subsections."""
+        _, text = self.text.split(f"\n## {heading}\n")
+        return text.partition("\n## ")[0]
+
     def command(self, start: str) -> str:
         (line,) = (line for line in self.text.splitlines() if line.startswith(start))
         return line

@@ -89,7 +89,7 @@ def test_pages_load_completely_and_only_from_the_site(url: str) -> None:
         ("canary", "rollouts"),
         ("staging", "environments"),
         ("ingress", "gateways"),
-        ("golang", "languages"),
+        ("golang", "call-services"),
         ("gitops", "gitops"),
     ],
 )

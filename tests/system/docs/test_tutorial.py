@@ -227,12 +227,11 @@ def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
 def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
     installed("node", "nodejs")
     installed("redis-server", "redis-server")
-    page = (ROOT / "docs/how-to/call-services.md").read_text()
-    recipes = re.sub(r"(?s)## Call a gRPC service.*?\n## ", "## ", page)  # See the interop tests.
+    recipes = Page("call-services.md").section("Run Go, Java and Node services")
 
     output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *_steps(recipes)], tmp_path)
 
-    assert re.findall("green tea|PONG", output) == [*["green tea"] * 3, "PONG"]
+    assert re.findall("green tea|PONG", output) == ["green tea", "PONG", "green tea", "green tea"]
 
 
 def test_database_guide_connects_and_switches_to_a_standby(tmp_path: Path) -> None:
@@ -286,7 +285,9 @@ def _offered_versions(steps: list[str], directory: Path) -> list[str]:
 
 
 def test_rollout_guide_deploys_a_version_and_goes_back(tmp_path: Path) -> None:
-    allow, deploy, go_back = _steps((ROOT / "docs/how-to/rollouts.md").read_text())
+    page = Page("rollouts.md")
+    allow, deploy = _steps(page.section("Roll out a version"))
+    (go_back,) = _steps(page.section("Go back to the previous version"))
     deploy = deploy.replace("--no-wait", "--no-wait --steps 25,100 --hold 10s")
 
     offered = _offered_versions([allow, deploy + STOP_OLD, go_back], tmp_path)
@@ -295,7 +296,8 @@ def test_rollout_guide_deploys_a_version_and_goes_back(tmp_path: Path) -> None:
 
 
 def test_split_guide_switches_from_blue_to_green(tmp_path: Path) -> None:
-    _, start, look_up, switch, remove = _steps((ROOT / "docs/how-to/rollouts.md").read_text())
+    section = Page("rollouts.md").section("Split the traffic, or deploy blue/green")
+    start, look_up, switch, remove = _steps(section)
 
     offered = _offered_versions([start, look_up, switch, STOP_OLD + remove], tmp_path)
 

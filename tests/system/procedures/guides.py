@@ -15,7 +15,7 @@ from tests.support.waiting import poll_until
 
 GUIDES = tuple(
     f"docs/how-to/{name}.md"
-    for name in ("cluster", "backup", "upgrade", "security", "instances", "monitor", "troubleshoot")
+    for name in ("cluster", "backup", "security", "rollouts", "monitor", "troubleshoot")
 )
 """The pages on which every section needs a test."""
 PAGES = (*GUIDES, "docs/reference/runbook.md")

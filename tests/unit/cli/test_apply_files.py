@@ -161,7 +161,7 @@ def test_grants_follow_from_the_dependencies(tmp_path: Path) -> None:
     assert list(entries) == [("jobs", "report"), ("services", "web")]
 
 
-@pytest.mark.parametrize("page", ["gitops", "up"])
+@pytest.mark.parametrize("page", ["gitops", "up", "run", "call-services", "mutual-tls", "rollouts"])
 def test_examples_in_the_guide_are_valid(page: str, tmp_path: Path) -> None:
     guide = (ROOT / f"docs/how-to/{page}.md").read_text("utf-8")
     examples = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)
