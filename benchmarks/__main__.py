@@ -10,7 +10,6 @@ capacity  the CPU time and memory of an instance, a request, a watch and a check
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
 failover  the write outage after the leader is killed, compared with etcd
-crash     the acknowledged writes that survive 200 kills of the registry
 idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)
@@ -18,12 +17,10 @@ dns       DNS throughput and query loss (requires dnsperf)
 scale     one node with a million instances
 growth    the cost of every API operation at 100, 10,000 and 1,000,000 instances
 consul    writes through the Consul API, compared with Consul if it is installed
-nacos     the Nacos API: throughput, a push to 1,000 clients, and memory use with 10,000 clients
 checks    the cost and the failure detection time of 10,000 health checks
 agents    the cost of an agent, and 200 agent sessions while the leader and an agent are killed
 apis      reads through the Consul API, and the cost of thousands of idle blocking queries
 stalls    the longest event loop iteration of every operation, with 50,000 instances
-hostile   the longest event loop iteration that a hostile request causes
 blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
@@ -31,16 +28,14 @@ overload  a simulation of retries when a service stalls or loses an instance
 calls     the cost of calls by name to a consumer, compared with a fixed address and with Envoy
           (has its own options; see ``python -m benchmarks calls --help``)
 traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers
-xds_reports
-          the CPU time of a node for Envoy's access logs, and during a flood of reports
 provider  the CPU time of provider reports in a minimal Starlette request under Uvicorn
 hosting   the time, CPU and memory that 'waypost run' adds to three servers
-console   history queries and the web console on a large registry (requires Chromium)
 
 ``--against COMMIT`` compares this build with another commit. See ``benchmarks/against.py``.
 ``python -m benchmarks.balancing`` simulates the tail latency of the balancing policies.
 ``python -m benchmarks.soak`` checks for two hours that nodes and clients do not leak memory.
 ``python -m benchmarks.soak.hosted`` does the same for 'waypost run' and 'waypost proxy'.
+``tests/measurements`` has the benchmarks that need the tests' clients or scenarios.
 """
 
 import argparse
@@ -57,7 +52,6 @@ NAMES = (
     "etcd",
     "cluster",
     "failover",
-    "crash",
     "idle",
     "tls",
     "dns",
@@ -65,20 +59,16 @@ NAMES = (
     "scale",
     "growth",
     "consul",
-    "nacos",
     "checks",
     "agents",
     "stalls",
-    "hostile",
     "blocking_queries",
     "micro",
     "overload",
     "calls",
     "traffic",
-    "xds_reports",
     "provider",
     "hosting",
-    "console",
 )
 
 

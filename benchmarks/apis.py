@@ -11,13 +11,12 @@ import resource
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
 import httpx2
 
-from tests.support.processes import NodeProcess
+from benchmarks.servers import WITH_CONSUL, Ours, ours
 
 SECONDS = 4
 INSTANCES = 10
@@ -30,17 +29,11 @@ def main() -> None:
     assert shutil.which("wrk"), "wrk is not installed. Run 'apt-get install wrk'."
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 2 * WAITING + 1000)), hard))
-    with tempfile.TemporaryDirectory() as directory:
-        node = NodeProcess("--with", "consul", name="a", directory=Path(directory) / "a")
-        node.begin()
-        node.wait_ready()
-        try:
-            asyncio.run(_measure(node))
-        finally:
-            node.kill()
+    with ours(**WITH_CONSUL) as node:
+        asyncio.run(_measure(node))
 
 
-async def _measure(node: NodeProcess) -> None:
+async def _measure(node: Ours) -> None:
     url = f"http://{node.http}"
     async with httpx2.AsyncClient(base_url=url, timeout=30) as client:
         register(node.http)
@@ -110,7 +103,7 @@ def wrk_rate(url: str) -> float:
     return float(found[1])
 
 
-def _resident(node: NodeProcess) -> int:
+def _resident(node: Ours) -> int:
     status = Path(f"/proc/{node.process.pid}/status").read_text()
     found = re.search(r"VmRSS:\s+(\d+) kB", status)
     assert found is not None

@@ -20,7 +20,6 @@ from urllib.request import urlopen
 import msgspec
 
 from benchmarks.operations import ApiClients, Operations, contents
-from tests.support.nodes import running_server
 from waypost._extensions import apis
 from waypost._net.event_loop import new_event_loop
 from waypost._protocol.native import wire
@@ -220,7 +219,10 @@ async def audit_stall_ms(data_dir: Path) -> float:
     """Return the longest iteration while a node lists 200 long lines of its audit log."""
     did = [{"what": "register", "service": "web", "id": f"i{n}", "port": n} for n in range(2_000)]
     line = json.dumps({"time": "2999", "revision": 1, "did": did}, separators=(",", ":"))
-    async with running_server(NodeConfig(data_dir=str(data_dir))) as server:
+    node = NodeConfig(data_dir=str(data_dir))
+    server = Server(ServerConfig(node=node, native_port=0, http_port=0, dns_port=0))
+    await server.start()
+    try:
         (data_dir / "audit").mkdir(exist_ok=True)
         (data_dir / "audit" / f"{1:020}.jsonl").write_text(f"{line}\n" * 200)
 
@@ -229,6 +231,8 @@ async def audit_stall_ms(data_dir: Path) -> float:
                 assert len(response.read()) > 200 * len(line)
 
         return await longest_stall_ms(read)
+    finally:
+        await server.stop()
 
 
 def main(*shapes: str) -> None:

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 import waypost
 from benchmarks import tls
+from benchmarks.calls.programs import installed
 from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
 from benchmarks.fleet.processes import Clients
 from benchmarks.servers import ours
-from tests.support.downloads import installed
 from waypost._net.free_ports import free_ports
 
 SMALL, MEDIUM, LARGE = 3, 20, 1_000
@@ -77,6 +77,7 @@ class Deployment:
     """Servers that run until ``processes`` closes."""
 
     def __init__(self, processes: Processes) -> None:
+        self.directory = processes.directory
         # pip compiles an installed package. A consumer that compiles modules needs more memory.
         compileall.compile_dir(Path(waypost.__file__).parent, quiet=1)
         self.ports = dict(zip((HTTP, HTTPS, SHORT_HTTPS, GRPC), free_ports(4), strict=True))

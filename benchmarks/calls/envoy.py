@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from benchmarks.calls.deployment import HOSTS, HTTP, Deployment, Listener
+from benchmarks.calls.programs import envoy_program
 from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
-from tests.support.clients.xds.programs import envoy_program
 from waypost._net.free_ports import free_ports
 
 
@@ -42,7 +42,7 @@ class Sidecar(NamedTuple):
 def sidecar(
     deployment: Deployment, listener: Listener, size: int
 ) -> contextlib.AbstractContextManager[Sidecar]:
-    return _running(_cluster(deployment, listener, size), {})
+    return _running(deployment, _cluster(deployment, listener, size), {})
 
 
 @contextlib.contextmanager
@@ -56,20 +56,23 @@ def mutual_tls_pair(deployment: Deployment) -> Iterator[tuple[Sidecar, Sidecar]]
     }
     chain = _tls("Downstream", common_tls_context=context, require_client_certificate=True)
     cluster = _cluster(deployment, HTTP, 1)
-    with _running(cluster, chain) as inner:
+    with _running(deployment, cluster, chain) as inner:
         cluster |= _tls("Upstream", common_tls_context=context)
-        with _running(cluster | _assignment([("127.0.0.1", inner.port)]), {}) as outer:
+        with _running(deployment, cluster | _assignment([("127.0.0.1", inner.port)]), {}) as outer:
             yield outer, inner
 
 
 @contextlib.contextmanager
-def _running(cluster: dict[str, Any], chain: dict[str, Any]) -> Iterator[Sidecar]:
+def _running(
+    deployment: Deployment, cluster: dict[str, Any], chain: dict[str, Any]
+) -> Iterator[Sidecar]:
     (port,) = free_ports(1)
     resources = {"listeners": [_listener(port, chain)], "clusters": [cluster]}
     with Processes() as processes:
         (processes.directory / "envoy.json").write_text(json.dumps({"static_resources": resources}))
         options = "-c envoy.json --concurrency 1 --log-level warning --disable-hot-restart"
-        envoy = Sidecar(processes.start(str(envoy_program()), *options.split()).pid, port)
+        program = envoy_program(deployment.directory)
+        envoy = Sidecar(processes.start(program, *options.split()).pid, port)
         wait_for(envoy.listens, "Envoy")
         yield envoy
 

@@ -7,18 +7,16 @@ import re
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 
 from benchmarks.calls.deployment import GRPC, HOSTS, HTTP, SMALL, Deployment, Listener
 from benchmarks.calls.envoy import Sidecar, sidecar
+from benchmarks.calls.programs import grpc_peer, installed
 from benchmarks.calls.report import Table
 from benchmarks.checks import rss_mb
 from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
 from benchmarks.idle import processor_ns
 from benchmarks.rounds import Figures
-from tests.support.clients.xds.programs import GRPC_GO
-from tests.support.downloads import go_program, installed
 from waypost._net.free_ports import free_ports
 
 CONNECTIONS = 32
@@ -63,7 +61,7 @@ def compare(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> I
 
 def compare_grpc(deployment: Deployment, _libraries: Sequence[str], rounds: int) -> Iterator[Table]:
     """Measure unary calls of grpc-go, whose client uses one connection."""
-    program = go_program(Path(__file__).with_name("grpc_peer.go"), GRPC_GO)
+    program = grpc_peer(deployment.directory)
 
     def cpu_us(proxy: Sidecar, calls: int, concurrency: int) -> float:
         before_ns, address = processor_ns(proxy.pid), f"127.0.0.1:{proxy.port}"

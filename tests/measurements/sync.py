@@ -1,6 +1,7 @@
 """Measure how long a sync takes to copy a large Consul catalog, and its CPU use afterward.
 
-    python -m benchmarks.sync [--instances 100000] [--services 100] [--batch 1] [--connections 32]
+    python -m tests.measurements.sync [--instances 100000] [--services 100] [--batch 1]
+                                      [--connections 32]
 
 Consul and Waypost both write to disk. With ``--batch 64``, Consul is filled using transactions.
 """

@@ -67,3 +67,7 @@ def main() -> None:
             SecuredCluster(Path(name), apis=("xds",)) as cluster,
         ):
             measure(cluster)
+
+
+if __name__ == "__main__":
+    main()

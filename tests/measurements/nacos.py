@@ -141,3 +141,7 @@ async def crowd(node: Ours) -> None:
 def _peak_mb(pid: int) -> float:
     (kib,) = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
     return int(kib) * 1024 / 1e6
+
+
+if __name__ == "__main__":
+    main()

@@ -38,3 +38,7 @@ def main() -> None:
             print(f"  {stalls_s[name] * 1000:6.0f} ms  {name}")
         if max(stalls_s.values()) > STALL_S_MAX:
             raise SystemExit("A hostile request has stalled the loop. Limit or split its work.")
+
+
+if __name__ == "__main__":
+    main()

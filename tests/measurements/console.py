@@ -111,3 +111,7 @@ def measure(server: Ours) -> None:
                 f"{view:32} {cost:.1%} of a core; longest task over 50 ms: {longest or 'none'}",
                 flush=True,
             )
+
+
+if __name__ == "__main__":
+    main()
