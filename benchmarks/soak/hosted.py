@@ -2,8 +2,9 @@
 
 Two servers with mutual TLS and a consumer run under 'waypost run', beside 'waypost proxy' and a
 secured node. They call three more services over HTTP, gRPC and TCP, whose instances keep being
-replaced by ones with new ids, ports and versions. The run passes if the calls succeed, and if the
-memory, threads and descriptors of no process grow during the second half. It requires Linux.
+replaced by ones with new ids, ports and versions. Some gRPC servers stop during a call. The run
+passes if the calls succeed, and if the memory, threads and descriptors of no process grow during
+the second half. It requires Linux.
 """
 
 import argparse
@@ -38,12 +39,7 @@ The largest is uvloop's. It looks like a leak until a proxy has connected to abo
 CONNECT_TIMEOUT_S = 1
 """How long an extra connection may delay the next change. Only the consumer's calls are judged."""
 CRASH_EVERY = 5
-"""One in this many instances closes its port one change before it is deregistered.
-
-grpcio cannot end a server as a crash would, so as many gRPC ports are closed from the start.
-"""
-GRPC_DRAIN_S = 1
-"""How long a gRPC server keeps running after its other ports have closed."""
+"""One in this many instances closes its ports one change before it is deregistered."""
 FAILED_SHARE_MAX = 0.01
 """The share of each URL's calls that may fail, because a crash ends the calls in flight."""
 
@@ -73,9 +69,11 @@ def main() -> int:
     with servers.waypost(PYTHON, 1) as node, servers.Processes() as processes:
         watched, urls = _start(processes, node.connection_string)
         tcp_urls = [url for name, url in urls.items() if name.endswith("TCP")]
-        samples = asyncio.run(_churn(node.connection_string, watched, tcp_urls, minutes))
+        stops = list[bool]()
+        samples = asyncio.run(_churn(node.connection_string, watched, tcp_urls, minutes, stops))
         calls = Counter((processes.directory / "calls").read_text().splitlines())
-    passed = True
+    print(f"{sum(stops)} of {len(stops)} gRPC servers stopped during a call.")
+    passed = any(stops)
     for name, url in urls.items():
         results = Counter({key.split()[1]: n for key, n in calls.items() if key.split()[0] == url})
         print(f"Calls {name}: {dict(results)}")
@@ -171,15 +169,22 @@ def _kill_children(parent: psutil.Process) -> None:
 
 
 async def _churn(
-    address: str, watched: dict[str, psutil.Process], tcp_urls: list[str], minutes: float
+    address: str,
+    watched: dict[str, psutil.Process],
+    tcp_urls: list[str],
+    minutes: float,
+    stops: list[bool],
 ) -> dict[str, list[Usage]]:
-    """Replace an instance and sample all processes in each step."""
+    """Replace an instance and sample all processes in each step.
+
+    ``stops`` records for each gRPC server whether it stopped during a call.
+    """
     samples = {name: list[Usage]() for name in watched}
     running = deque[tuple[AsyncExitStack, list[waypost.Registration]]]()
     began_s, per_minute = time.monotonic(), 60 * CHANGES_PER_S
-    async with waypost.connect(address, cache_dir=None) as registry, asyncio.TaskGroup() as drains:
+    async with waypost.connect(address, cache_dir=None) as registry:
         for number in range(round(minutes * per_minute) + 1):
-            running.append(await _serve(registry, number, drains))
+            running.append(await _serve(registry, number, stops))
             if len(running) > REPLICAS:
                 listeners, registrations = running.popleft()
                 for registration in registrations:
@@ -215,7 +220,7 @@ async def _connect(url: str) -> None:
 
 
 async def _serve(
-    registry: waypost.Registry, number: int, drains: asyncio.TaskGroup
+    registry: waypost.Registry, number: int, stops: list[bool]
 ) -> tuple[AsyncExitStack, list[waypost.Registration]]:
     async def respond(_: web.BaseRequest) -> web.Response:
         return web.Response(text="ok")
@@ -224,17 +229,16 @@ async def _serve(
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     host, port = runner.addresses[0]
-    grpc_server, grpc_port = await serve_grpc()
-    if number % CRASH_EVERY == CRASH_EVERY - 1:
-        await grpc_server.stop(None)
+    open_calls = set[object]()
+    grpc_server, grpc_port = await serve_grpc(open_calls)
 
-    async def drain_grpc() -> None:
-        await asyncio.sleep(GRPC_DRAIN_S)
-        await grpc_server.stop(GRPC_DRAIN_S)
+    async def stop_grpc() -> None:
+        stops.append(bool(open_calls))
+        await grpc_server.stop(1)
 
     listeners = AsyncExitStack()
     listeners.push_async_callback(runner.cleanup)
-    listeners.callback(lambda: drains.create_task(drain_grpc()))
+    listeners.push_async_callback(stop_grpc)
     return listeners, [
         await registry.register(name, id=f"i{number}", host=host, port=each, version=f"v{number}")
         for name, each in (("web", port), ("raw", port), ("rpc", grpc_port))

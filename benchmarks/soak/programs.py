@@ -18,6 +18,14 @@ import requests
 PAUSE_S = 0.04
 """The pause between calls, which keeps the whole run below one core."""
 TIMEOUT_S = 10
+GRPC_DEADLINE_S = 2
+"""The deadline of every gRPC call, which also limits the harm of a fault in grpcio 1.83 and 1.86.
+
+When its server stops, a call can in rare cases retry in a tight loop until its deadline, also
+without Waypost. The consumer then logs DEADLINE_EXCEEDED, and grows by hundreds of MiB.
+"""
+ECHO_S = 0.02
+"""The duration of a gRPC call, without which hardly any server would stop during one."""
 
 app, client = fastapi.FastAPI(), httpx.AsyncClient(timeout=TIMEOUT_S)
 
@@ -27,11 +35,15 @@ async def item(number: int) -> str:
     return (await client.get(f"http://web.waypost/items/{number}")).raise_for_status().text
 
 
-async def serve_grpc() -> tuple[grpc.aio.Server, int]:
+async def serve_grpc(open_calls: set[object]) -> tuple[grpc.aio.Server, int]:
     """Start a server that echoes each message, and return it with its port."""
 
-    async def echo(message: bytes, _: object) -> bytes:
-        return message
+    async def echo(message: bytes, call: object) -> bytes:
+        open_calls.add(call)
+        try:
+            return await asyncio.sleep(ECHO_S, message)
+        finally:
+            open_calls.remove(call)
 
     methods = {"Echo": grpc.unary_unary_rpc_method_handler(echo)}
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("soak", methods)])
@@ -41,7 +53,7 @@ async def serve_grpc() -> tuple[grpc.aio.Server, int]:
 
 
 async def serve_grpc_forever() -> None:
-    server, _ = await serve_grpc()
+    server, _ = await serve_grpc(set())
     await server.wait_for_termination()
 
 
@@ -65,13 +77,15 @@ async def consume(log: TextIO, urls: list[str]) -> None:
 
     async def with_grpc(url: str) -> int:
         echo = channels[url.split("/")[2]].unary_unary("/soak/Echo")
-        return int(await echo(b"200", timeout=TIMEOUT_S))
+        return int(await echo(b"200", timeout=GRPC_DEADLINE_S))
 
     calls = product((with_aiohttp, with_httpx, with_new_connection), urls)
     for number, (get, url) in enumerate(cycle(calls)):
         try:
             call = with_grpc if url.startswith("grpc://") else get
             result = str(await call(f"{url}/items/{number}"))
+        except grpc.aio.AioRpcError as error:
+            result = error.code().name
         except (OSError, aiohttp.ClientError, httpx.HTTPError, grpc.RpcError) as error:
             result = type(error).__name__
         print(url, result, file=log, flush=True)
