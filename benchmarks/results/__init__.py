@@ -9,7 +9,6 @@ import datetime
 import logging
 import multiprocessing
 import os
-import platform
 import re
 import subprocess
 import time
@@ -17,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.against import ROOT
+from benchmarks.results.interpreters import interpreter
 from benchmarks.results.sections import CHART, DOCS, RESULTS, SECTIONS, Pages
 from waypost._os.open_files import raise_files_max
 
@@ -54,7 +54,7 @@ def _measure(name: str, rounds: int | None) -> None:
     rounds = rounds or default_rounds
     conditions = (
         f"Measured on {datetime.datetime.now(datetime.UTC):%Y-%m-%d} at commit {_commit()}, with "
-        f"{os.cpu_count()} cores and Python {platform.python_version()}, in {rounds} rounds."
+        f"{os.cpu_count()} cores and {interpreter()}, in {rounds} rounds."
     )
     pages = measure(rounds)
     for page in pages.keys() & {RESULTS, DOCS}:

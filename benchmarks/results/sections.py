@@ -1,6 +1,7 @@
 """The sections of RESULTS.md. Each runs an existing benchmark at a size that takes few minutes."""
 
 import os
+import platform
 import sys
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -13,8 +14,9 @@ from benchmarks.calls import LIBRARIES, mutual_tls, parts, proxy
 from benchmarks.calls.deployment import Deployment
 from benchmarks.calls.report import Table, format_table
 from benchmarks.deployed import report
-from benchmarks.deployed.servers import Processes
+from benchmarks.deployed.servers import Processes, waypost
 from benchmarks.fleet import CLIENTS, costs
+from benchmarks.results.interpreters import interpreter
 from benchmarks.rounds import OURS, Figures, alternate, format_comparison
 
 RESULTS, CHART = "benchmarks/RESULTS.md", "benchmarks/deployed.svg"
@@ -44,6 +46,9 @@ def _throughput(rounds: int) -> Pages:
 
 def throughput_pages(run: report.Run) -> Pages:
     english, chinese = report.summaries(run)
+    python = f"{platform.python_implementation()} {platform.python_version()}"
+    english += f"\nWaypost ran on {python}."
+    chinese += f"Waypost 运行在 {python} 上。"
     image = "![A bar chart of the table](deployed.svg)"
     return {
         RESULTS: f"{english}\n\n{report.table(run)}\n\n{image}",
@@ -51,6 +56,23 @@ def throughput_pages(run: report.Run) -> Pages:
         "README.md": english,
         "README.zh.md": chinese,
     }
+
+
+def _interpreters(rounds: int) -> Pages:
+    if not (other := os.environ.get("WAYPOST_BENCH_PYTHON")):
+        raise RuntimeError(
+            "There is no interpreter to compare with. "
+            "Set WAYPOST_BENCH_PYTHON to a Python 3.11 in which this checkout is installed."
+        )
+
+    def measure(python: str) -> Figures:
+        with waypost(python, 1) as server:
+            (rate,) = server.endpoint.rates([server.loads["register"]], LOAD_S)
+        return {"Register over HTTPS on one node, per second": rate}
+
+    sides = {OURS: sys.executable, f"{OURS} on {interpreter(other)}": other}
+    results = alternate({side: partial(measure, each) for side, each in sides.items()}, rounds)
+    return {RESULTS: format_comparison(results, {})[0]}
 
 
 def _native(rounds: int) -> Pages:
@@ -179,6 +201,7 @@ def _overload(rounds: int) -> Pages:
 SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "throughput": (_throughput, 5),
     "native": (_native, 3),
+    "interpreters": (_interpreters, 5),
     "quiet": (_quiet, 5),
     "fleet": (_fleet, 3),
     "capacity": (_capacity, 3),
