@@ -42,6 +42,7 @@ from tests.virtual.world import current_world
 from waypost._client.admin import request_access, request_cluster, request_configuration
 from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
 from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
@@ -54,7 +55,7 @@ from waypost.errors import WaypostError
 
 P = TypeVar("P", bound=Program)
 _Send = Callable[[str, Any], Awaitable[object]]
-FaultKind = Literal["restart", "kill", "power", "pause", "cut"]
+FaultKind = Literal["restart", "kill", "power", "pause", "hang", "cut"]
 
 _READY_S: Final = 600.0
 """How long a program may take to become ready. Kubernetes gives a deploy the same time."""
@@ -120,6 +121,8 @@ class Deployment:
         """The figures that the search prints in addition to the calls."""
         self.planned_end_s = math.inf
         """When the steps of a generated scenario end if no operation takes any time."""
+        self.policy: PolicyName | None = None
+        """The policy of the Python consumers that start from now on."""
         self._tokens: dict[str, str] = {}
         self._unrotated: list[str] = []
         self._in_use_until_s: list[float] = []
@@ -363,6 +366,14 @@ class Deployment:
                 program.process.resume()
 
     @contextmanager
+    def hung(self, provider: Provider) -> Iterator[None]:
+        """Let a provider ignore its calls, while the registry still finds it healthy."""
+        with self._fault("hang", [provider]):
+            provider.hangs = True
+            yield
+            provider.hangs = False
+
+    @contextmanager
     def cut_off(self, *programs: Program, **options: Any) -> Iterator[None]:
         """Cut the links from the programs' machines to the nodes. See ``Network.cut``."""
         with self._fault("cut", self.neighbors(programs)):
@@ -407,7 +418,7 @@ class Deployment:
     async def _python_consumer(self, number: int, services: Sequence[str]) -> PythonConsumer:
         consumer = PythonConsumer(f"python-{number}", "", services)
         consumer.registry = await self._credential("shop")
-        consumer.cache_dir = self._directory / consumer.name
+        consumer.cache_dir, consumer.policy = self._directory / consumer.name, self.policy
         return consumer
 
     def _check_drain(self, provider: PythonProvider, result: Drained) -> None:

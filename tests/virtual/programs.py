@@ -33,6 +33,7 @@ from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
 from waypost._lifecycle.settings import CONFIRM_S, LINGER_S
 from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rules import RoutingRule
@@ -199,6 +200,7 @@ class Provider(Program):
     Attributes:
         error_rate: The fraction of the calls that get status 500.
         latency_s: The mean time for a response.
+        hangs: Whether calls get no response. Health checks and renewals still succeed.
         added_s: When the deployment first found the provider ready.
         stopping_s: When the deployment began to remove the provider.
         removed_s: When the removed provider had exited.
@@ -209,6 +211,7 @@ class Provider(Program):
         self.service, self.version, self.port = service, version, port
         self.address = f"{self.ip}:{port}"
         self.error_rate, self.latency_s = 0.0, 0.005
+        self.hangs = False
         self.added_s = self.stopping_s = self.removed_s = math.inf
 
     @asynccontextmanager
@@ -226,7 +229,10 @@ class Provider(Program):
         with closing(writer), suppress(OSError, EOFError):
             while request := await reader.readuntil(b"\r\n\r\n"):
                 await asyncio.sleep(rng.expovariate(1 / self.latency_s))
-                fails = b" /health " not in request and rng.random() < self.error_rate
+                is_call = b" /health " not in request
+                if is_call and self.hangs:
+                    continue
+                fails = is_call and rng.random() < self.error_rate
                 head = b"HTTP/1.1 %d \r\ncontent-length: %d\r\n\r\n"
                 writer.write(head % (500 if fails else 200, len(body)) + body)
 
@@ -381,6 +387,7 @@ class PythonConsumer(Consumer):
 
     registry: Callable[[], str]
     cache_dir: Path
+    policy: PolicyName | None
 
     def may_call(self, instance: waypost.Instance) -> bool:
         """Return True if the consumer's copy of a service lists an instance as passing."""
@@ -407,7 +414,7 @@ class PythonConsumer(Consumer):
         async with waypost.connect(self.registry(), cache_dir=self.cache_dir) as registry:
             views = [registry.service(name, "round_robin") for name in self.services]
             self._copies = {view.name: view._live for view in views}
-            balancer = waypost.Balancer(registry, services=self.services)
+            balancer = waypost.Balancer(registry, services=self.services, policy=self.policy)
             async with _http_client(transport=AsyncTransport(balancer)) as client:
                 yield client
 

@@ -18,6 +18,7 @@ from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Agent, DnsConsumer, Issuer, Program, PythonConsumer
 from tests.virtual.verdict import Finding, judge
+from waypost._protocol.calls.call_settings import PolicyName
 
 SERVICES: Final = {"orders": "python", "web": "consul"}
 """The API with which each service registers."""
@@ -56,6 +57,8 @@ _WRITE_S: Final = 0.012
 """The time in which an operation usually connects and commits its first write."""
 _INCIDENTS: Final = 8
 """More incidents would make a failure slower to shrink, and fewer would waste time on the setup."""
+_HANG_S: Final = 120
+"""How long a provider hangs. Without an ejection, it then causes far too many timeouts."""
 
 
 class Step(NamedTuple):
@@ -67,8 +70,12 @@ class Step(NamedTuple):
     amount: float = 0
     """The duration of a fault in seconds, or the number of replicas."""
 
+    @property
+    def is_fault(self) -> bool:
+        return self.action in FAULTS or self.action == "hang"
+
     def __str__(self) -> str:
-        amount = f"for {self.amount:g} s" if self.action in FAULTS else f"to {self.amount:g}"
+        amount = f"for {self.amount:g} s" if self.is_fault else f"to {self.amount:g}"
         return " ".join(filter(None, (self.action, self.target, self.amount and amount)))
 
 
@@ -88,6 +95,7 @@ class Setup(NamedTuple):
     engine: str
     logins: bool
     replicas: dict[str, int]
+    policy: PolicyName | None = None
 
 
 def generate(seed: int) -> tuple[Setup, list[Step | Loss]]:
@@ -110,6 +118,11 @@ def generate(seed: int) -> tuple[Setup, list[Step | Loss]]:
     # A loss delays the deploys of its service past their faults, so only some scenarios have one.
     if rng.random() < 0.5:
         steps.append(_loss(rng, rng.uniform(0, at_s / 2)))
+    # The registry hides other silent providers within seconds, and the default policy avoids any
+    # slow one. Only round robin at a hung provider therefore depends on the ejection.
+    if rng.random() < 1 / 3:
+        setup = setup._replace(policy="round_robin")
+        steps.append(Step(at_s, "hang", rng.choice(list(SERVICES)), _HANG_S))
     return setup, sorted(steps, key=lambda step: step.at_s)
 
 
@@ -144,6 +157,7 @@ def _log_uniform(rng: Random, low: float, high: float) -> float:
 
 async def perform(deployment: Deployment, setup: Setup, steps: list[Step | Loss]) -> list[Finding]:
     """Start a deployment, wait until all steps have ended, and return the findings."""
+    deployment.policy = setup.policy
     await deployment.start_cluster(engine=setup.engine, logins=setup.logins)
     for service, api in SERVICES.items():
         await deployment.deploy(service, replicas=setup.replicas[service], api=api)
@@ -170,7 +184,7 @@ async def perform(deployment: Deployment, setup: Setup, steps: list[Step | Loss]
 def _end_s(step: Step | Loss) -> float:
     if isinstance(step, Loss):
         return step.at_s + max(step.reused_after_s, step.replaced_after_s)
-    return step.at_s + (step.amount if step.action in FAULTS else 0)
+    return step.at_s + (step.amount if step.is_fault else 0)
 
 
 async def _lose(deployment: Deployment, loss: Loss) -> None:
@@ -207,6 +221,12 @@ async def _operate(deployment: Deployment, step: Step) -> None:
             await deployment.deploy(step.target, f"{step.at_s:.0f}")
         case "scale":
             await deployment.scale(step.target, int(step.amount))
+        case "hang":
+            replicas = max(2, len(deployment.providers(step.target)))
+            provider, *_ = await deployment.scale(step.target, replicas)
+            await wait_until(lambda: not deployment.is_down(provider), timeout_s=math.inf)
+            with deployment.hung(provider):
+                await advance(step.amount)
         case "restart":
             for program in ROLES[step.target](deployment):
                 if program in deployment.programs and not deployment.is_down(program):

@@ -8,8 +8,9 @@ reached. The deployment knows when each provider was down, so the control needs 
 import gc
 import math
 import re
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
 from typing import Final, NamedTuple
 
 from tests.virtual.deployment import Deployment, Fault, advance
@@ -39,6 +40,12 @@ _ELECTION_S: Final = 10.0
 """How long a node may need to rejoin the others after a fault."""
 _START_S: Final = 1.0
 """A program opens its ports within this time of its start."""
+_TIMEOUTS_UNTIL_EJECTION: Final = 4
+"""Three timeouts in a row eject a provider, and one more call may have begun by then."""
+_TIMEOUTS_PER_RETURN: Final = 2
+"""One timeout ejects a provider again, and one more call may have begun by then."""
+_EJECTED_S: Final = 20
+"""The duration of the first ejection. Each further one lasts twice as long as the previous one."""
 
 
 class Finding(NamedTuple):
@@ -75,6 +82,7 @@ async def judge(deployment: Deployment, heal_s: int = _HEAL_S) -> list[Finding]:
         *_failed_requests(deployment),
         *_false_drains(deployment),
         *_failed_calls(deployment),
+        *_missed_ejections(deployment),
     ]
 
 
@@ -150,6 +158,43 @@ def _failed_calls(deployment: Deployment) -> Iterator[Finding]:
                 yield Finding("worse than the control", details, _limit(deployment, call, working))
 
 
+def _missed_ejections(deployment: Deployment) -> Iterator[Finding]:
+    """Bound a Python consumer's timeouts at a silent provider, although the control has more."""
+    for consumer, fault in product(deployment.of(PythonConsumer), deployment.faults):
+        for provider in filter(fault.stops, deployment.all_providers):
+            for calls in _timeouts(deployment, consumer, provider, fault):
+                elapsed_s = calls[-1].began_s - calls[0].began_s
+                returns = int(math.log2(1 + elapsed_s / _EJECTED_S))
+                allowed = _TIMEOUTS_UNTIL_EJECTION + returns * _TIMEOUTS_PER_RETURN
+                if len(calls) > allowed:
+                    times = ", ".join(f"{each.began_s:.0f}" for each in calls)
+                    details = f"{consumer} timed out at {provider} over {allowed} times: {times} s."
+                    yield Finding("missed ejection", details)
+
+
+def _timeouts(
+    deployment: Deployment, consumer: Consumer, provider: Provider, fault: Fault
+) -> Iterable[list[Call]]:
+    """Return the timeouts that only one provider explains, and that another could have avoided.
+
+    A call counts only if it began after the previous timeout, so the rate of calls does not matter.
+    Each further fault starts a new list, because it may end an ejection or restart the consumer.
+    """
+    others = [consumer, *(p for p in deployment.all_providers if p.service == provider.service)]
+    others.remove(provider)
+    lists, last_s, has_choice = defaultdict[int, list[Call]](list), fault.began_s, False
+    for call in consumer.calls:
+        if call.service != provider.service or not fault.began_s <= call.began_s < fault.ended_s:
+            continue
+        if not call.error:
+            has_choice = True
+        elif "Timeout" in call.error and call.began_s >= last_s:
+            if has_choice and not any(_was_down(deployment, each, call) for each in others):
+                lists[len(_faults(deployment, 0, call.began_s))].append(call)
+            last_s, has_choice = call.ended_s, False
+    return lists.values()
+
+
 def _better_choices(deployment: Deployment, call: Call) -> list[Provider]:
     """Return the working providers of the control, unless its call could have failed too."""
     during = _faults(deployment, call.began_s, call.ended_s)
@@ -218,7 +263,7 @@ def _limit_of_return(deployment: Deployment, call: Call, provider: Provider) -> 
     if not (downtimes := [each for each in faults if each.stops(provider)]):
         return ""
     last = downtimes[-1]
-    is_checked = isinstance(provider, ConsulProvider) and last.kind != "restart"
+    is_checked = isinstance(provider, ConsulProvider) and last.kind not in ("restart", "hang")
     if is_checked and call.began_s < last.ended_s + 2 * CHECK_INTERVAL_S:
         return "a provider has returned since its last check"
     if any(each is not last for each in _outages(deployment, call, provider, call.consumer)):
@@ -248,7 +293,7 @@ def _outages(deployment: Deployment, call: Call, *programs: Program) -> list[Fau
 def _silences(fault: Fault, program: Program) -> bool:
     """Return True if a fault can keep a program from the registry, although the nodes are up."""
     has_login = isinstance(program, PythonProvider | PythonConsumer)
-    return any(
+    return fault.kind != "hang" and any(
         each.machine == program.machine or (has_login and isinstance(each, Issuer))
         for each in fault.programs
     )

@@ -9,6 +9,7 @@ import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import PythonConsumer
 from tests.virtual.verdict import count_calls, judge
+from waypost._balance.outliers import Ejection
 from waypost._protocol.native.provider_wire import Drained
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.needs("agent")]
@@ -49,6 +50,22 @@ async def test_timeout_at_a_frozen_provider_is_accepted(
 
     assert any(call.method == method and "ReadTimeout" in call.error for call in consumer.calls)
     assert await broken_rules(deployment) == set()
+
+
+@pytest.mark.parametrize(("ejects", "rules"), [(True, set()), (False, {"missed ejection"})])
+async def test_timeouts_at_a_hung_provider_are_bounded(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, ejects: bool, rules: set[str]
+) -> None:
+    if not ejects:
+        monkeypatch.setattr(Ejection, "why_failing", lambda *_: "")
+    hung, _ = await deployment.scale("orders", 2)
+    deployment.policy = "round_robin"
+    await deployment.start_python_consumer("orders")
+    with deployment.hung(hung):
+        await advance(120)
+
+    # A node reports the failed calls for longer than ``broken_rules`` waits.
+    assert {each.rule for each in await judge(deployment)} == rules
 
 
 async def test_eviction_beside_a_heard_provider_is_a_known_limit(deployment: Deployment) -> None:
