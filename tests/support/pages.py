@@ -5,6 +5,12 @@ import re
 from tests.support.paths import ROOT
 
 
+def steps_of(page: str) -> list[str]:
+    """Return a shell command for each block that the reader runs or saves."""
+    blocks = re.findall(r'(?ms)^```(?:sh|\w+ title="(\S+)")\n(.*?)^```', page)
+    return [f"cat > {file} <<'END'\n{text}END\n" if file else text for file, text in blocks]
+
+
 class Page:
     def __init__(self, name: str) -> None:
         pages = (ROOT / "docs" / folder / name for folder in ("how-to", "integrations"))

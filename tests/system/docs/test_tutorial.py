@@ -1,4 +1,7 @@
-"""Run the tutorial, the README and some recipes from their own code blocks."""
+"""Run the README and some recipes from their own code blocks.
+
+The tutorial needs systemd, so ``tests/system/deployment/systemd/test_tutorial.py`` runs it.
+"""
 
 import json
 import math
@@ -14,10 +17,11 @@ import pytest
 from tests.support.downloads import installed
 from tests.support.namespaces import private_loopback
 from tests.support.pages import Page
+from tests.support.pages import steps_of as _steps
 from tests.support.paths import ROOT
 from tests.support.processes import Process
 
-# The tutorial waits for two rollouts and an alert, which takes about three minutes.
+# Some recipes wait for a rollout or a database.
 pytestmark = pytest.mark.timeout(600)
 
 TUTORIAL = (ROOT / "docs/tutorials/quickstart.md").read_text()
@@ -127,17 +131,7 @@ UP = """
 waypost up > ready.json 2> up.log &
 until [ -s ready.json ]; do kill -0 $! || { cat up.log; exit 1; }; sleep 0.2; done
 """
-UP_UNTIL_CTRL_C = """
-until grep Responses up.log; do kill -0 $!; sleep 0.2; done
-kill -INT $! && wait $!
-"""
 STOP_OLD = "kill $old; wait $old || true\n"
-
-
-def _steps(page: str) -> list[str]:
-    """Return a shell command for each block that the reader runs or saves."""
-    blocks = re.findall(r'(?ms)^```(?:sh|\w+ title="(\S+)")\n(.*?)^```', page)
-    return [f"cat > {file} <<'END'\n{text}END\n" if file else text for file, text in blocks]
 
 
 def _run(steps: list[str], directory: Path) -> str:
@@ -161,25 +155,6 @@ def _run(steps: list[str], directory: Path) -> str:
         shell.expect(lambda: "[exit " in shell.out, "the steps end", timeout_s=math.inf)
         assert "[exit 0]" in shell.out, shell.out
         return shell.out
-
-
-def test_tutorial_rolls_back_and_alerts_without_a_failed_call(tmp_path: Path) -> None:
-    installed("prometheus", "prometheus")
-    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
-    page = TUTORIAL.replace("\nwaypost status\n", '\nwaypost status || echo "[status $?]"\n')
-    install, *steps = _steps(page.replace("\nwaypost up\n", UP + UP_UNTIL_CTRL_C))
-    assert "pip install" in install  # The tests' own environment replaces this step.
-
-    output = _run(steps, tmp_path)
-
-    assert '{"cents":1350}' in output
-    assert "round_robin" in output
-    assert "The deploy failed with exit code 5." in output
-    assert "fails more often" in output
-    assert "customer | Responses by status: {200: 50}" in output
-    assert re.search(r"(?m)^Responses by status: \{200: \d+\}$", output)
-    assert "\nWaypostServiceDown\n" in output
-    assert "[status 5]" in output
 
 
 def test_chinese_tutorial_has_the_same_steps() -> None:
@@ -213,8 +188,10 @@ def test_readme_sets_a_policy_and_calls_from_node(tmp_path: Path) -> None:
 
 def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
     _save_files_of_the_readme(tmp_path)
-    script = f"""
-        {_steps(README)[-1].strip()} &
+    script = """
+        waypost apply services.toml
+        waypost rotate orders --output orders.token
+        WAYPOST=@orders.token waypost run --file services.toml orders &
         until waypost resolve orders | grep passing; do kill -0 $!; sleep 0.2; done
         export WAYPOST=@orders.token
         waypost register web --host 127.0.0.1 --port 9 --ttl 0 || echo "[refused $?]"
