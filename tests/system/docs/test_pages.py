@@ -1,14 +1,16 @@
 """Run the examples in the documentation, and check its links."""
 
+import os
 import re
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
-from tests.support.processes import Process, run_process
-from tests.system.docs.runner import blocks_of, environment, run_page
+from tests.support.processes import run_process
+from tests.system.docs.runner import blocks_of, run_page
 
 ELSEWHERE = {
     "README.md": "tests/system/platforms/test_laptop.py",
@@ -93,23 +95,18 @@ def test_no_text_suggests_installing_from_a_package_index() -> None:
     assert [str(path) for path in sources if command.search(path.read_text())] == []
 
 
-@pytest.mark.parametrize("server", ["uvicorn", "flask"])
-def test_home_page_example_works(server: str, tmp_path: Path) -> None:
+def test_home_page_example_works(tmp_path: Path) -> None:
     page = (ROOT / "docs/index.md").read_text()
-    for name, code in re.findall(r'(?s)```python title="(\S+)"\n(.*?)```', page):
+    for name, code in re.findall(r'(?s)```\w+ title="(\S+)"\n(.*?)```', page):
         (tmp_path / name).write_text(code)
-    [command] = re.findall(rf"Run it with `(waypost run orders -- {server} .*)`", page)
-    [call] = re.findall(r"`(waypost run -- .*?)`", page)
-    [curl] = re.findall(r"(?m)^waypost run --upstream .*", page)
+    commands = re.findall(r"(?m)^waypost up .*", page)
+    env = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "XDG_CACHE_HOME": str(tmp_path),
+    }
 
-    with (
-        private_loopback(),
-        environment(tmp_path) as env,
-        Process(command.split(), cwd=tmp_path, env=env) as provider,
-    ):
-        provider.expect(lambda: "Waypost registered" in provider.err, "it has registered")
-        called = run_process(call.split(), cwd=tmp_path, env=env)
-        proxied = run_process(curl.split(), cwd=tmp_path, env=env)
+    with private_loopback():
+        called, proxied = (run_process(each.split(), cwd=tmp_path, env=env) for each in commands)
 
-    assert proxied.json == {"name": "tea"}, proxied
     assert called.out == "{'name': 'tea'}\n", called
+    assert proxied.json == {"name": "tea"}, proxied
