@@ -15,6 +15,7 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, Discovery
 import waypost
 from tests.support.clients.nacos.programs import Client
 from tests.support.nodes import server_in_thread
+from tests.support.waiting import poll_until
 from waypost._compat.xds.server import SERVICE
 
 # The first run downloads and compiles the clients.
@@ -53,7 +54,8 @@ def test_java_instances_are_shared_with_every_api(node, tmp_path: Path):
 
         native.register("shop", host="127.0.0.1", port=9, weight=7, zone="west", meta={"k": "v"})
         java.expect(8001, 9)
-        assert re.search(r"port=9, weight=7.0, .*clusterName='DEFAULT'.*k=v", java.log())
+        logged = r"port=9, weight=7.0, .*clusterName='DEFAULT'.*k=v"  # Another thread logs it.
+        poll_until(lambda: re.search(logged, java.log()), "the listener has logged the instance")
 
 
 def by_xds(address: str, service: str) -> ClusterLoadAssignment:
