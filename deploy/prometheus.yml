@@ -3,6 +3,9 @@
 #   waypost.token   The token (wpt_...) from the connection string printed by
 #                   "waypost allow prometheus --resolve '*/*'".
 rule_files: [alerts.yml]
+alerting:
+  alertmanagers:
+    - static_configs: [{targets: ["127.0.0.1:9093"]}]
 scrape_configs:
   - job_name: waypost
     scrape_interval: 15s

@@ -87,7 +87,7 @@ def test_pages_load_completely_and_only_from_the_site(url: str) -> None:
     ("word", "page"),
     [
         ("canary", "rollouts"),
-        ("staging", "environments"),
+        ("staging", "gitops"),
         ("ingress", "gateways"),
         ("golang", "call-services"),
         ("gitops", "gitops"),

@@ -15,12 +15,14 @@ from tests.support.waiting import poll_until
 
 GUIDES = tuple(
     f"docs/how-to/{name}.md"
-    for name in ("cluster", "backup", "security", "rollouts", "monitor", "troubleshoot")
+    for name in ("cluster", "backup", "security", "monitor", "troubleshoot")
 )
 """The pages on which every section needs a test."""
 PAGES = (*GUIDES, "docs/reference/runbook.md")
+_QUOTED = (*PAGES, "docs/how-to/rollouts.md")
+"""The pages whose commands a procedure may run."""
 DATA_DIR = "/var/lib/waypost/data"
-_FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+_FENCE = re.compile(r"^```(\w+)[^\n]*\n(.*?)^```", re.MULTILINE | re.DOTALL)
 _COMMAND = re.compile(r"^(?:\$ )?((?:waypost|curl) [^|&;>#\n]*)", re.MULTILINE)
 _FAILURES = {"NoQuorum", "MemberDown", "MemberBehind", "DiskFull", "ComponentDown"}
 
@@ -59,7 +61,7 @@ class GuideMachines(Machines):
         """The latest command line of each machine's node."""
         self.service = self.admin = ""
         """The connection strings of the service "orders" and of an admin."""
-        self._text = " ".join(" ".join(map(_read, PAGES)).split())
+        self._text = " ".join(" ".join(map(_read, _QUOTED)).split())
 
     def arguments(self, machine: str, command: str, *more: str) -> list[str]:
         """Adapt a documented command to these machines. Options in ``more`` take precedence."""

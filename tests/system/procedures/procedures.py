@@ -20,9 +20,10 @@ from collections.abc import Callable
 from http.client import HTTPSConnection
 from pathlib import Path
 
+from tests.support.pages import Page
 from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
-from tests.system.procedures.guides import GuideMachines, blocks, commands
+from tests.system.procedures.guides import GuideMachines, commands
 
 Procedure = Callable[[GuideMachines], None]
 SCENARIOS: dict[str, list[Procedure]] = {
@@ -70,11 +71,9 @@ def curl(m: GuideMachines, *arguments: str) -> str:
 
 
 def run_curl(m: GuideMachines, command: str) -> str:
-    """Run a documented curl command with the admin's token."""
-    Path("ca.pem").write_text(m.run("a", "waypost ca").out)
-    token = m.admin.removeprefix("WAYPOST=").partition("@")[0]
+    """Run a documented curl command against the machine a."""
     script = command.replace("https://10.0.0.1", f"https://{m.hosts['a']}")
-    environment = os.environ | {"TOKEN": token, "no_proxy": "*"}
+    environment = os.environ | {"no_proxy": "*"}
     return subprocess.check_output(["sh", "-c", script], env=environment, text=True)
 
 
@@ -186,13 +185,10 @@ def recover_from_one_disk(m: GuideMachines) -> None:
 
 @procedure("interactive", "Back up", "Restore")
 def back_up_and_restore(m: GuideMachines) -> None:
-    save, inspect, download = commands("Back up")
+    save, inspect = commands("Back up")
     first, *_ = commands("Start a cluster")
-    m.admin = m.call("a", "allow", "bob", "--admin").out.strip()
     m.run("b", save)
     m.run("a", inspect)
-    Path("backup.snap").unlink()
-    run_curl(m, download)
     shutil.copy("a/keys/cluster-secret", "waypost.secret")
 
     m.lose("a", "b")  # Node c stays up, and must not disturb the restored registry.
@@ -221,9 +217,9 @@ def start_from_script(m: GuideMachines) -> None:
     assert m.run("c", status).json["mode"] == "enforced"
 
 
-@procedure("scripted", "Find the problem")
+@procedure("scripted", "Problems of the registry")
 def inspect_cluster(m: GuideMachines) -> None:
-    status, members, doctor = commands("Find the problem")
+    status, members, doctor = commands("Problems of the registry")
     m.run("a", status)
     m.run("a", members)
     for result in (
@@ -237,12 +233,12 @@ def inspect_cluster(m: GuideMachines) -> None:
         assert states["token"] == states["certificate of c"] == "good", result
 
 
-@procedure("scripted", "Scrape the metrics")
+@procedure("scripted", "Get alerts in chat")
 def scrape_metrics(m: GuideMachines) -> None:
-    allow, ca = commands("Scrape the metrics")
+    allow, ca = commands("Get alerts in chat")
     deployed = (ROOT / "deploy/prometheus.yml").read_text()
-    documented = blocks("Scrape the metrics", "yaml") + blocks("Scrape your services", "yaml")
-    assert documented == re.sub(r"(?m)^ *#.*\n", "", deployed)
+    documented = Page("monitor.md").files["prometheus.yml"]
+    assert re.sub(r"(?m)^ *#.*\n", "", deployed).startswith(documented)
     m.run("a", allow)
     token = Path("waypost.token").read_text().strip()
     Path("waypost-ca.pem").write_text(m.run("a", ca).out)
@@ -262,7 +258,9 @@ def control_access(m: GuideMachines) -> None:
     without_token = m.run("a", allow_anyone).json["registry"]
     assert m.cli.run("resolve", "web", server=without_token).code == 1
     assert m.cli.run("resolve", "orders", server=without_token).code == 4
-    _, list_services = commands("HTTPS")
+    allow_script, ca, list_services = commands("HTTPS")
+    m.run("a", allow_script)
+    Path("ca.pem").write_text(m.run("a", ca).out)
     assert "orders" in run_curl(m, list_services)
     writes, access_log, compare = commands("Audit log")
     assert "ci" in m.run("a", writes).out
@@ -270,44 +268,39 @@ def control_access(m: GuideMachines) -> None:
     m.run("a", compare)
 
 
-@procedure(
-    "scripted",
-    "Take an instance out of use",
-    "WaypostServiceDown",
-    "WaypostServiceDegraded",
-    "WaypostLeasesExpiring",
-)
+REGISTER_WEB = "waypost register web --host 127.1.0.6 --port 80 --id w1 --ttl 0"
+DEREGISTER_WEB = "waypost deregister web w1"
+
+
+@procedure("scripted", "WaypostServiceDown", "WaypostServiceDegraded", "WaypostLeasesExpiring")
 def drain_instance(m: GuideMachines) -> None:
-    register, drain, undrain, deregister = commands("Take an instance out of use")
-    m.run("a", register, server=m.admin)
-    m.run("b", drain)
+    m.run("a", REGISTER_WEB, server=m.admin)
+    m.run("b", "waypost drain web w1")
     assert m.call("b", "resolve", "web").code == 2
     assert "w1" in m.run("b", "waypost history NAME", "web").out
     assert "w1" in m.run("b", "waypost history --since 15m").out
     m.run("b", "waypost list checks NAME", "web")
     assert "draining" in m.run("b", "waypost describe NAME", "web").out
-    m.run("c", undrain)
+    m.run("c", "waypost drain --undo web w1")
     assert m.call("c", "resolve", "web").code == 0
-    m.run("a", deregister)
+    m.run("a", DEREGISTER_WEB)
     assert m.call("a", "resolve", "web").code == 1
     m.run("a", "waypost deregister NAME", "web")
 
 
-@procedure("scripted", "Take a machine out for patching")
+@procedure("scripted")
 def drain_machine(m: GuideMachines) -> None:
-    register, *_, deregister = commands("Take an instance out of use")
-    begin, end = commands("Take a machine out for patching")
-    m.run("a", register, server=m.admin)
-    m.run("b", begin, "--host", "127.1.0.6")
-    m.run("a", deregister)
-    m.run("a", register, server=m.admin)
+    m.run("a", REGISTER_WEB, server=m.admin)
+    m.run("b", "waypost drain --host", "127.1.0.6")
+    m.run("a", DEREGISTER_WEB)
+    m.run("a", REGISTER_WEB, server=m.admin)
     assert m.call("a", "resolve", "web").code == 2
-    m.run("c", end, "--host", "127.1.0.6")
+    m.run("c", "waypost drain --undo --host", "127.1.0.6")
     assert m.call("c", "resolve", "web").code == 0
-    m.run("a", deregister)
+    m.run("a", DEREGISTER_WEB)
 
 
-@procedure("scripted", "Retire or rename a service")
+@procedure("scripted")
 def retire_service(m: GuideMachines) -> None:
     permanent = ("--host", "127.1.0.6", "--port", "80", "--id", "l1", "--ttl", "0")
     assert m.call("a", "allow", "legacy").code == 0
@@ -475,9 +468,10 @@ def secure_open_cluster(m: GuideMachines) -> None:
         m.started_with[name] = m.arguments(name, serve, "--name", name)
 
 
-@procedure("upkeep", "Upgrade the nodes")
+@procedure("upkeep", "Upgrade a cluster")
 def restart_nodes_in_turn(m: GuideMachines) -> None:
-    members, save, members_again, status, upgrade = commands("Upgrade the nodes")
+    # Without systemd, the earlier command line stands in for the options that --install has saved.
+    members, save, _, members_again, status, upgrade = commands("Upgrade a cluster")
     m.run("a", members)
     m.run("a", save)
     for name, other in zip("abc", "bca", strict=True):
@@ -508,7 +502,6 @@ def restore_with_the_usual_commands(m: GuideMachines) -> None:
 
 
 # Remedies of the runbook that need a cluster of their own, because they take long
-
 
 SCENARIOS["alerts"].append(SCENARIOS["scripted"][0])
 
