@@ -111,7 +111,7 @@ def test_first_screen_shows_installation_and_code(url: str) -> None:
             expect(browser.locator("code", has_text=text).first).to_be_in_viewport()
 
 
-@pytest.mark.parametrize("page", ["tutorials/quickstart", "how-to/cluster", "how-to/http"])
+@pytest.mark.parametrize("page", ["tutorials/quickstart", "how-to/cluster", "integrations/http"])
 def test_copy_button_copies_only_the_commands(url: str, page: str) -> None:
     expected = []
     blocks = re.findall(r"(?ms)^```(sh|console)\n(.*?)^```", (DOCS / f"{page}.md").read_text())
