@@ -17,6 +17,7 @@ gate_packages=(
 )
 
 full_packages=(
+  caddy=caddy                # the gateway guide
   cc=gcc                     # the library that injects disk faults
   dnsperf=dnsperf            # a DNS client, like the next three
   haproxy=haproxy

@@ -26,6 +26,10 @@ from tests.support.waiting import poll_until
 PAGE = (ROOT / "docs/how-to/gateways.md").read_text()
 USERS = 4
 """The number of simultaneous requests under load."""
+SELF_SIGN = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop"
+    " -addext subjectAltName=DNS:shop.example.com -keyout privkey.pem -out fullchain.pem"
+)
 
 
 def file_of(title: str, replacements: dict[str, object]) -> str:
@@ -35,6 +39,15 @@ def file_of(title: str, replacements: dict[str, object]) -> str:
         assert old in text, old
         text = text.replace(old, str(new))
     return text
+
+
+def nginx_config(config: str) -> str:
+    """Return a whole configuration around the contents of an ``http`` block."""
+    modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    paths = " ".join(f"{module}_temp_path temp;" for module in modules)
+    return (
+        f"daemon off; master_process off; pid nginx.pid; events {{}}\nhttp {{ {paths} {config} }}"
+    )
 
 
 class Upstream(ThreadingHTTPServer):
@@ -134,10 +147,16 @@ class Setup:
         self.start(from_conda("traefik", TRAEFIK), "--configfile", "traefik.yml")
 
     def start_nginx(self) -> None:
-        """Start nginx and the guide's proxy."""
+        """Start nginx without TLS, which test_https.py covers, and the guide's proxy."""
         port = free_port()
         self._start_command("waypost proxy", PAGE.replace(":9000", f":{port}"))
-        config = file_of("orders.conf", {":8080": f":{self.port}", ":9000": f":{port}"})
+        replacements = {
+            "443 ssl": f"127.0.0.1:{self.port}",
+            "listen 80": f"listen 127.0.0.1:{free_port()}",
+            "ssl_certificate": "# ssl_certificate",
+            ":9000": f":{port}",
+        }
+        config = file_of("orders.conf", {**replacements})
         self._start_nginx(f"access_log off; {config}")
 
     def start_direct_nginx(self, *instances: Upstream) -> None:
@@ -152,12 +171,7 @@ class Setup:
         )
 
     def _start_nginx(self, config: str) -> None:
-        modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        paths = " ".join(f"{module}_temp_path temp;" for module in modules)
-        (self.directory / "nginx.conf").write_text(
-            "daemon off; master_process off; pid nginx.pid; events {}\n"
-            f"http {{ {paths} {config} }}"
-        )
+        (self.directory / "nginx.conf").write_text(nginx_config(config))
         nginx = installed("nginx", "nginx-light")
         self.start(nginx, "-e", "stderr", "-p", self.directory, "-c", "nginx.conf")
 
