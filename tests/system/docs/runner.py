@@ -7,9 +7,9 @@ The info string after the opening fence selects how a block runs:
     console                      in a shell, for the lines that start with ``$``
 
 A block with another title is saved under that name if a ``console`` block runs or names the file.
-All other blocks are ignored. An in-memory registry listens at ``$WAYPOST``, ``$WAYPOST_HTTP`` and
-``$WAYPOST_DNS``, and serves the APIs that the test needs. Each page starts in an empty working
-directory.
+All other blocks are ignored. An in-memory registry listens at ``$WAYPOST``, and serves the APIs
+that the test needs. Its addresses replace the default ones of those APIs, unless the page starts
+its own nodes. Each page starts in an empty working directory.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,21 +53,31 @@ def blocks_of(page: str) -> list[Block]:
 
 
 @contextlib.contextmanager
-def environment(directory: Path) -> Iterator[dict[str, str]]:
-    """Run a registry, and yield an environment with its addresses."""
+def environment(directory: Path) -> Generator[dict[str, str]]:
+    """Run a registry, and yield an environment with its address."""
+    with _registry(directory) as (env, _):
+        yield env
+
+
+@contextlib.contextmanager
+def _registry(directory: Path) -> Generator[tuple[dict[str, str], dict[str, str]]]:
+    """Yield the environment, and the replacement for each default address."""
     with server_in_thread(dns_port=0) as thread:
-        yield {
+        addresses = {
+            "127.0.0.1:8500": thread.server.http_address,
+            "127.0.0.1:8502": thread.server.addresses.get("xds", ""),
+            "-p 8600": f"-p {thread.server.addresses['dns'].rpartition(':')[2]}",
+        }
+        env = {
             **os.environ,
             "WAYPOST_SERVE_WITH": "",  # A page must enable the APIs of the nodes that it starts.
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             # The simulator is not installed, so its page must be able to import it from the clone.
             "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])),
             "WAYPOST": thread.server.native_address,
-            "WAYPOST_HTTP": thread.server.http_address,
-            "WAYPOST_DNS": thread.server.addresses["dns"],
-            "WAYPOST_XDS": thread.server.addresses.get("xds", ""),
             "XDG_CACHE_HOME": str(directory / "cache"),
         }
+        yield env, addresses
 
 
 def run_page(page: str, directory: Path) -> None:
@@ -75,8 +85,11 @@ def run_page(page: str, directory: Path) -> None:
     working_directory, output = directory / "page", directory / "output"
     working_directory.mkdir()
     _save_files(page, working_directory)
-    with environment(directory) as env, contextlib.ExitStack() as stack:
-        for block in blocks_of(page):
+    blocks = blocks_of(page)
+    has_own_nodes = any(re.search(r"waypost (serve|up)\b", each.content) for each in blocks)
+    with _registry(directory) as (env, addresses), contextlib.ExitStack() as stack:
+        for written in blocks:
+            block = written if has_own_nodes else _with_addresses(written, addresses)
             # A program in the background would keep a pipe open.
             with output.open("w") as file:
                 process = Process(
@@ -90,6 +103,13 @@ def run_page(page: str, directory: Path) -> None:
             stack.callback(_end_group, stack.enter_context(process).pid)
             code = process.wait(BLOCK_TIMEOUT_S).code
             assert code == 0, f"{page}:{block.line} ended with {code}:\n{output.read_text()}"
+
+
+def _with_addresses(block: Block, addresses: dict[str, str]) -> Block:
+    content = block.content
+    for default, actual in addresses.items():
+        content = content.replace(default, actual)
+    return block._replace(content=content)
 
 
 def _save_files(page: str, directory: Path) -> None:

@@ -22,7 +22,7 @@ def test_blocks_share_a_directory_and_a_registry(
         """
 ```console
 $ waypost register db --host 127.1.0.5 --port 5432 --ttl 0
-$ curl -sf "http://$WAYPOST_HTTP/api/v1/services/db" > found
+$ curl -sf "http://127.0.0.1:8500/api/v1/services/db" > found
 sample output
 ```
 ```python
