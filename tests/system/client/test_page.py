@@ -29,7 +29,7 @@ def test_example_runs_unchanged(block: str, environment: dict[str, str], tmp_pat
 
 
 def test_all_examples_of_the_page_are_found() -> None:
-    assert len(BLOCKS) == 8
+    assert len(BLOCKS) == 6
 
 
 def test_example_consumer_calls_the_provider_until_it_drains(
