@@ -214,7 +214,8 @@ def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
 def test_database_guide_connects_and_switches_to_a_standby(tmp_path: Path) -> None:
     installed("redis-server", "redis-server")
     installed("pg_ctlcluster", "postgresql")
-    allow, register, connect, *_ = _steps(Page("databases.md").text)
+    _, text = Page("databases.md").text.split("## Register the database")
+    allow, register, connect, *_ = _steps(text)
     switch = Page("databases.md").command("waypost register postgres")
     worker = WORKER.replace("REGISTER", switch)
 
