@@ -80,7 +80,8 @@ class Deploy:
             if not all(self._surveys[e].local[step.name].has_mtls for e in step.changing)
         ]
         self._differences = self._lead.check_registry(versions, plain)
-        self._phase, self._shown_s = "", 0.0
+        self._phase: str = ""
+        self._shown_s = 0.0
         self._done = list[Step]()
         for each in self._plan.warnings:
             reporter.warning(each)
