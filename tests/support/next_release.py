@@ -28,11 +28,11 @@ _EDITS = (
         "\nClientCommand = ",
         f"\nSINCE_VERSION[NextEvent] = {NEXT_VERSION}\nClientCommand = ",
     ),
-    ("_server/catalog/apply.py", "    FireEvent,\n", "    FireEvent,\n    NextEvent,\n"),
     (
         "_server/catalog/apply.py",
-        "    FireEvent:",
-        "    NextEvent: events.fire_event,\n    FireEvent:",
+        '"""The handler of each command type',
+        "from waypost._protocol.native.commands import NextEvent\n"
+        'COMMANDS[NextEvent] = events.fire_event\n"""The handler of each command type',
     ),
     ("_compat/consul/events.py", "import FireEvent", "import NextEvent as FireEvent"),
 )

@@ -24,6 +24,7 @@ from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.native import admin_wire, provider_wire, wire
 from waypost._protocol.native.diagnostics import FailingRoute, ServiceHealth, TrafficList
 from waypost._protocol.native.frames import encode_frame
+from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.problems import NodeProblem
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest
@@ -148,6 +149,7 @@ def hostile_node() -> Iterator[str]:
         instances=[HOSTILE], has_more_instances=False, first_ms=1, last_ms=1,
     )  # fmt: skip
     inspected = {"states": [down], "traffic": TrafficList(False, {}), "routes": [route]}
+    inspected["programs"] = ProgramList([])
     responses: dict[int, tuple[int, object]] = {
         wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(HOSTILE)])),
         wire.LIST: (

@@ -117,7 +117,7 @@ def start_interactively(m: GuideMachines) -> None:
 
 @procedure("interactive", "Add or remove a node")
 def change_members(m: GuideMachines) -> None:
-    invite, serve, transfer, remove, switch = commands("Add or remove a node")
+    invite, serve, remove, transfer, switch = commands("Add or remove a node")
     m.serve("d", serve, "--join", m.run("c", invite).out.strip(), "--learner")
     poll_until(lambda: has_learner(m, "d"), "d is a learner")
     poll_until(
