@@ -15,6 +15,7 @@ import waypost
 from waypost._protocol.versions import NEWEST
 
 NEXT_VERSION = NEWEST + 1
+_IMPORT = "from waypost._protocol.native.commands import NextEvent"
 _EDITS = (
     ("_protocol/versions.py", "\nclass Build(", f"NEWEST = {NEXT_VERSION}\nclass Build("),
     (
@@ -30,9 +31,8 @@ _EDITS = (
     ),
     (
         "_server/catalog/apply.py",
-        '"""The handler of each command type',
-        "from waypost._protocol.native.commands import NextEvent\n"
-        'COMMANDS[NextEvent] = events.fire_event\n"""The handler of each command type',
+        "\nCOMMANDS: Final[dict[type, _Handler]] = {",
+        f"\n{_IMPORT}\nCOMMANDS = {{NextEvent: events.fire_event}} | {{",
     ),
     ("_compat/consul/events.py", "import FireEvent", "import NextEvent as FireEvent"),
 )
