@@ -69,6 +69,11 @@ class Recorder:
 
     async def follow(self, start: Start, stop_signal: int) -> Program | OSError:
         """Do the work of ``follow_unregistered``, and record the program's start and end."""
+        # The proxy's client, which has its own thread, already reports its connections.
+        thread = threading.get_ident()
+        logging.getLogger("waypost.client").addFilter(
+            lambda record: record.thread != thread or record.levelno > logging.INFO
+        )
         self.open()
         result = await follow_unregistered(start, stop_signal, self._note_stop)
         if isinstance(result, OSError):
@@ -107,11 +112,6 @@ class Recorder:
         writes = WriteSender(channel)
         writes.on_unattached = self._reconnect
         self._link = channel, writes
-        # The proxy's client, which has its own thread, already reports its connections.
-        thread = threading.get_ident()
-        logging.getLogger("waypost.client").addFilter(
-            lambda record: record.thread != thread or record.levelno > logging.INFO
-        )
         channel.hurry(LEASE_MS // 3)
         channel.open(self)
 
