@@ -8,6 +8,7 @@ import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from waypost._compat.consul.app import ConsulApi
 from waypost._compat.eureka.app import EurekaApi
 from waypost._server.api.rest.app import RestApi
 from waypost._server.runtime import scheduler
+from waypost._server.runtime.wakeups import wakeups
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos")]
 
@@ -35,6 +37,11 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 @contextmanager
 def without_periodic_work(loop: Any) -> Iterator[None]:
     """Postpone the earlier timers and the garbage collector, whose calls would be counted too."""
+    # A request can set the node's shared timer again, which would then run all overdue work.
+    shared = wakeups()
+    if shared._timer is not None:
+        shared._timer.cancel()
+    shared._timer, shared._next_s = None, -inf
     timers, loop._scheduled = loop._scheduled, []
     gc.disable()
     try:
@@ -42,6 +49,8 @@ def without_periodic_work(loop: Any) -> Iterator[None]:
     finally:
         gc.enable()
         loop._scheduled = sorted(timers + loop._scheduled)
+        shared._next_s = inf
+        shared._set_timer()
 
 
 async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
