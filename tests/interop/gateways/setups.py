@@ -8,7 +8,7 @@ import re
 import threading
 import time
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -26,13 +26,9 @@ from tests.support.waiting import poll_until
 PAGE = (ROOT / "docs/how-to/gateways.md").read_text()
 USERS = 4
 """The number of simultaneous requests under load."""
-SELF_SIGN = (
-    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop"
-    " -addext subjectAltName=DNS:shop.example.com -keyout privkey.pem -out fullchain.pem"
-)
 
 
-def file_of(title: str, replacements: dict[str, object]) -> str:
+def file_of(title: str, replacements: Mapping[str, object]) -> str:
     """Return a file of the guide, with other addresses."""
     text: str = re.findall(rf'title="{title}"\n(.*?)^```', PAGE, re.MULTILINE | re.DOTALL)[0]
     for old, new in replacements.items():
@@ -121,7 +117,7 @@ class Setup:
             "registry.example.com": NAME,
             "TOKEN": self.edge.partition("@")[0],
         }
-        config = file_of("envoy.yml", {**replacements})
+        config = file_of("envoy.yml", replacements)
         (self.directory / "envoy.yml").write_text(config)
         self.start(
             envoy_program(), "-c", "envoy.yml", "--concurrency", "1", "--disable-hot-restart"
@@ -156,7 +152,7 @@ class Setup:
             "ssl_certificate": "# ssl_certificate",
             ":9000": f":{port}",
         }
-        config = file_of("orders.conf", {**replacements})
+        config = file_of("orders.conf", replacements)
         self._start_nginx(f"access_log off; {config}")
 
     def start_direct_nginx(self, *instances: Upstream) -> None:

@@ -10,7 +10,7 @@ import httpx2
 import pytest
 from websockets.sync.client import connect
 
-from tests.interop.gateways.setups import PAGE, SELF_SIGN, file_of, nginx_config
+from tests.interop.gateways.setups import PAGE, file_of, nginx_config
 from tests.support.downloads import installed
 from tests.support.processes import Process
 from tests.support.secured_machine import HOST, SecuredMachine, secured_machine
@@ -20,6 +20,10 @@ pytestmark = pytest.mark.timeout(400)
 NAME, USER = "shop.example.com", "127.0.0.9"
 UVICORN, GUNICORN = "uvicorn app:app --port $PORT", "gunicorn app:wsgi --bind 127.0.0.1:$PORT"
 TRUST = 'env = { FORWARDED_ALLOW_IPS = "*" }'
+SELF_SIGN = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop"
+    f" -addext subjectAltName=DNS:{NAME} -keyout privkey.pem -out fullchain.pem"
+)
 APP = """
 import os
 from django.conf import settings
@@ -70,7 +74,7 @@ class Site:
 
     def start_caddy(self) -> None:
         installed("caddy", "caddy")
-        changes: dict[str, object] = {
+        changes = {
             "admin off": "admin off\nskip_install_trust",
             "reverse_proxy": "tls internal\nreverse_proxy",
         }
@@ -132,7 +136,10 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.mark.parametrize("gateway", ["caddy", "nginx"])
 def test_gateway_passes_on_the_scheme_the_user_and_websockets(site: Site, gateway: str) -> None:
-    site.start_caddy() if gateway == "caddy" else site.start_nginx()
+    if gateway == "caddy":
+        site.start_caddy()
+    else:
+        site.start_nginx()
     poll_until(lambda: site.status() == 503, lambda: f"the status is 503, not {site.status()}")
     assert "orders" not in site.request().text
     assert "proxy-status" not in site.request().headers

@@ -16,8 +16,7 @@ import pytest
 
 from tests.support.downloads import installed
 from tests.support.namespaces import private_loopback
-from tests.support.pages import Page
-from tests.support.pages import steps_of as _steps
+from tests.support.pages import Page, steps_of
 from tests.support.paths import ROOT
 from tests.support.processes import Process
 
@@ -158,7 +157,7 @@ def _run(steps: list[str], directory: Path) -> str:
 
 
 def test_chinese_tutorial_has_the_same_steps() -> None:
-    assert _steps((ROOT / "docs/zh/quickstart.md").read_text()) == _steps(TUTORIAL)
+    assert steps_of((ROOT / "docs/zh/quickstart.md").read_text()) == steps_of(TUTORIAL)
 
 
 def _save_files_of_the_readme(directory: Path) -> None:
@@ -206,7 +205,7 @@ def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
     installed("redis-server", "redis-server")
     recipes = Page("call-services.md").section("Run Go, Java and Node services")
 
-    output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *_steps(recipes)], tmp_path)
+    output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *steps_of(recipes)], tmp_path)
 
     assert re.findall("green tea|PONG", output) == ["green tea", "PONG", "green tea", "green tea"]
 
@@ -215,7 +214,7 @@ def test_database_guide_connects_and_switches_to_a_standby(tmp_path: Path) -> No
     installed("redis-server", "redis-server")
     installed("pg_ctlcluster", "postgresql")
     _, text = Page("databases.md").text.split("## Register the database")
-    allow, register, connect, *_ = _steps(text)
+    allow, register, connect, *_ = steps_of(text)
     switch = Page("databases.md").command("waypost register postgres")
     worker = WORKER.replace("REGISTER", switch)
 
@@ -241,7 +240,7 @@ def test_sample_job_scrapes_only_instances_with_metrics(tmp_path: Path) -> None:
     for name in "prometheus.yml", "alerts.yml":
         text = (ROOT / "deploy" / name).read_text()
         (tmp_path / name).write_text(re.sub(r"10\.0\.0\.\d", "127.0.0.1", text))
-    credentials, *_ = _steps(Page("monitor.md").text)
+    credentials, *_ = steps_of(Page("monitor.md").text)
 
     _run([SECURED_NODE, credentials, SCRAPE], tmp_path)
 
@@ -264,8 +263,8 @@ def _offered_versions(steps: list[str], directory: Path) -> list[str]:
 
 def test_rollout_guide_deploys_a_version_and_goes_back(tmp_path: Path) -> None:
     page = Page("rollouts.md")
-    allow, deploy = _steps(page.section("Roll out a version"))
-    (go_back,) = _steps(page.section("Go back to the previous version"))
+    allow, deploy = steps_of(page.section("Roll out a version"))
+    (go_back,) = steps_of(page.section("Go back to the previous version"))
     deploy = deploy.replace("--no-wait", "--no-wait --steps 25,100 --hold 10s")
 
     offered = _offered_versions([allow, deploy + STOP_OLD, go_back], tmp_path)
@@ -275,7 +274,7 @@ def test_rollout_guide_deploys_a_version_and_goes_back(tmp_path: Path) -> None:
 
 def test_split_guide_switches_from_blue_to_green(tmp_path: Path) -> None:
     section = Page("rollouts.md").section("Split the traffic, or deploy blue/green")
-    start, look_up, switch, remove = _steps(section)
+    start, look_up, switch, remove = steps_of(section)
 
     offered = _offered_versions([start, look_up, switch, STOP_OLD + remove], tmp_path)
 
