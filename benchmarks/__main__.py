@@ -39,10 +39,14 @@ hosting   the time, CPU and memory that 'waypost run' adds to three servers
 """
 
 import argparse
+import compileall
 import importlib
 import sys
 import time
 from collections.abc import Collection
+from pathlib import Path
+
+import waypost
 
 NAMES = (
     "deployed",
@@ -73,6 +77,9 @@ NAMES = (
 
 
 def main() -> int:
+    # pip compiles an installed package, but not a checkout. Without that, and with
+    # PYTHONDONTWRITEBYTECODE, every process would need more time and memory to start.
+    compileall.compile_dir(Path(waypost.__file__).parent, quiet=1)
     if sys.argv[1:2] in (["results"], ["deployed"], ["fleet"], ["calls"]):
         return importlib.import_module(f"benchmarks.{sys.argv[1]}").main(sys.argv[2:])
     parser = argparse.ArgumentParser(

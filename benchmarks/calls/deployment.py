@@ -1,6 +1,5 @@
 """A secured registry, one nginx that serves the addresses of all instances, and consumers."""
 
-import compileall
 import contextlib
 import json
 import os
@@ -78,8 +77,6 @@ class Deployment:
 
     def __init__(self, processes: Processes) -> None:
         self.directory = processes.directory
-        # pip compiles an installed package. A consumer that compiles modules needs more memory.
-        compileall.compile_dir(Path(waypost.__file__).parent, quiet=1)
         self.ports = dict(zip((HTTP, HTTPS, SHORT_HTTPS, GRPC), free_ports(4), strict=True))
         names = [
             f"DNS:{listener.service(size)}"

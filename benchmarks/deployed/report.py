@@ -183,16 +183,15 @@ def summaries(run: Run) -> tuple[str, str]:
     english = (
         f"With HTTPS and a token on every request, three nodes that share {cores} cores "
         f"handle {rates[0]} registrations, {rates[1]} renewals or {rates[2]} lookups per second. "
-        f"The last two are {ratios[1]} and {ratios[2]} times those of the HTTPS gateway of {etcd} "
-        "in the same run. Registrations are about as fast as etcd's, and up to 40% slower on a "
-        f"slow machine. Each figure is the median of {len(run.rounds)} rounds, followed by their "
-        "range."
+        f"That is {ratios[0]}, {ratios[1]} and {ratios[2]} times as many as the HTTPS gateway of "
+        f"{etcd} in the same run. Each figure is the median of {len(run.rounds)} rounds, followed "
+        "by their range."
     )
     chinese = (
         f"在使用 HTTPS 且每个请求都带令牌的情况下，共用 {cores} 个核心的三个节点每秒可处理 "
         f"{rates[0]} 次注册、{rates[1]} 次续约或 {rates[2]} 次查询，"
-        f"后两项分别是同一次测试中 {etcd} 的 HTTPS 网关的 {ratios[1]} 和 {ratios[2]} 倍。"
-        "注册的速度与 etcd 相当，在较慢的机器上最多慢 40%。"
+        f"分别是同一次测试中 {etcd} 的 HTTPS 网关的 "
+        f"{ratios[0]}、{ratios[1]} 和 {ratios[2]} 倍。"
         f"每个数字都是 {len(run.rounds)} 轮测试的中位数，括号内是各轮的范围。"
     )
     return textwrap.fill(english, 116), re.sub(r" \((\S+) to (\S+)\) ?", r"（\1 至 \2）", chinese)
