@@ -17,7 +17,7 @@ from waypost._client.admin import read_backup
 from waypost._protocol.access.identities import OPERATOR, Grants, sha256_of
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import commands as c
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.engine.member_engine import MemberEngine
@@ -42,6 +42,7 @@ def _commands(part: str) -> list[c.Command]:
     rollout = Rollout("2", limit=5, state="paused")
     return [
         c.PutIdentity(part, Grants(register=(part,), resolve=(part,)), sha256_of(token_of(part))),
+        c.ObtainToken(part, sha256_of(token_of(f"{part}-on-m1")), holder="m1"),
         c.LogOut(part, 2**50, 1),
         c.PutInvite(sha256_of(part), part, _DAY_MS),
         c.PutNode(NodeEntry(part, "127.1.0.9")),
@@ -58,7 +59,14 @@ def _commands(part: str) -> list[c.Command]:
         c.Register(instance("gone", 4, f"{part}-crashed")),
         c.Override(f"{part}-crashed", "gone", c.OperatorValues(weight=2)),
         c.Deregister(f"{part}-crashed", "gone", crash="exit code 1"),
-        c.Apply(part, {part: declared}),
+        c.Apply(
+            part,
+            {part: declared},
+            workers={f"{part}-mail": DeclaredWorker(min_instances=2)},
+            jobs={f"{part}-report": DeclaredJob()},
+        ),
+        c.RecordRun(f"{part}-mail", "running", "m1", "1", session=part),
+        c.RecordRun(f"{part}-report", "failed", "m1", exit_code=3, failure="exited with code 3"),
         c.SetRouting(part, RoutingRule({"1": 90, "2": 10})),
         c.SetRouting(f"{part}-canary", RoutingRule(rollout=rollout, rejected=("0",)), cas=0),
         c.OpenLockSession(part, part, part, 0, "release", 0),

@@ -32,12 +32,15 @@ async def check_lasting_state(server: LocalServer, part: str) -> None:
     assert catalog.routing_rules[part].shares == {"1": 90, "2": 10}
     assert "0" in catalog.routing_rules[f"{part}-canary"].rejected
     assert catalog.declarations.services[part].min_instances == 2
+    assert catalog.declarations.workers[f"{part}-mail"].min_instances == 2
+    assert [run.exit_code for run in catalog.declarations.runs[f"{part}-report"]] == [3]
     assert part in catalog.identities.rules
     assert (pair := catalog.keys.find(f"/{part}")) is not None
     assert pair.value == b"value"
 
     path, token = f"/api/v1/services/{part}", bearer(token_of(part))
     await server.request(path, 401)
+    await server.request(path, 200, headers=bearer(token_of(f"{part}-on-m1")))
     await server.request("/api/v1/services/other", 403, headers=token)
     (await server.client.delete(f"{path}/instances/owned", headers=token)).raise_for_status()
 
