@@ -8,9 +8,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.systemd_machines import booted
+from tests.support.pages import Page
+from tests.support.systemd_machines import PYTHON, booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import Shop
+from tests.system.procedures.guides import blocks
 
 pytestmark = [pytest.mark.xdist_group("three_nodes"), pytest.mark.timeout(600)]
 
@@ -90,6 +92,39 @@ def test_worker_and_timer_switch_last(shop: Shop) -> None:
     assert shop.starts("mail", shop.machines[2])[-1] == name
     poll_until(lambda: name in shop.starts("report", shop.machines[1]))
     shop.expect_settled()
+
+
+def test_scheduled_job_runs_on_request(shop: Shop) -> None:
+    machine, command = shop.machines[1], Page("deploy.md").command("systemctl start")
+    runs = len(shop.starts("report", machine))
+    machine.run(f"{command}; {command}; {command}")  # The first may join a run of the timer.
+    assert len(shop.starts("report", machine)) >= runs + 2
+
+
+def test_upgrade_of_waypost_restarts_no_program(shop: Shop) -> None:
+    new = "/opt/waypost-2"
+    lines = blocks("Upgrade a cluster").splitlines()
+    link, install, users = (
+        next(each for each in lines if each.startswith(start))
+        for start in ("ln ", "waypost serve", "grep ")
+    )
+    script = f'#!/bin/sh\nexec {PYTHON.replace("/opt/waypost", new)} -P -m waypost "$@"\n'
+    places = [(name, each) for name in ("db", "gateway", "api") for each in shop.places[name]]
+    starts = [shop.starts(*each) for each in places]
+
+    with shop.load() as responses:
+        for each in shop.machines:
+            each.run(f"cp -a /opt/waypost {new}")  # The machines have no package index.
+            each.write(f"{new}/bin/waypost", script, 0o755)
+            assert "is ready" in each.run(f"{link}; {install}")
+        shop.expect_settled()
+        assert [shop.starts(*each) for each in places] == starts
+        shop.deploy(shop.release("api"))
+
+    assert {each.split()[0] for each in responses} == {"200"}
+    assert shop.starts(*places[0]) == starts[0]
+    with_old_build = re.findall(r"/([\w-]+)[@.]\S*$", shop.machines[0].run(users), re.MULTILINE)
+    assert sorted(with_old_build) == ["shop-db", "shop-gateway", "shop-web"]
 
 
 def test_application_returns_after_a_power_cut_without_a_quorum(shop: Shop) -> None:
