@@ -56,3 +56,5 @@ def test_rows_from_another_machine_survive_a_release_and_a_power_cut(tmp_path: P
 
         log = m2.run("journalctl -t shop-insert -o cat")
         assert re.findall(r"rows=(\d+)", log) == ["1", "2", "3"]
+        [stop] = re.findall(r"`(systemctl stop .*?)`", Page("deploy.md").text)
+        m1.run(f"{stop}; test ! -e /var/lib/shop-db/data/postmaster.pid")
