@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from waypost._net.keepalive import Keepalive, prepare_close
+from waypost._net.keepalive import SOCKET_ERRORS, Keepalive, prepare_close
 from waypost._net.tls import TCP_TRANSPORT
 
 BUFFER_BYTES: Final = 64 * 1024
@@ -126,7 +126,7 @@ class Connection(asyncio.Protocol, ABC):
         """Close the sending side, if the transport can."""
         self.write()
         if not self.transport.is_closing() and self.transport.can_write_eof():
-            with suppress(OSError):  # The peer has reset the connection.
+            with suppress(*SOCKET_ERRORS):  # The peer has reset the connection.
                 self.transport.write_eof()
 
     def reset(self) -> None:
@@ -157,7 +157,7 @@ class Connection(asyncio.Protocol, ABC):
             import fcntl
             import termios
 
-            with suppress(OSError, ValueError):  # The connection may have just ended.
+            with suppress(*SOCKET_ERRORS):  # The connection may have just ended.
                 return any(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
         return False
 
@@ -167,7 +167,7 @@ class Connection(asyncio.Protocol, ABC):
         uvloop 0.21 reports a normal end if it finds data and a reset in the same poll.
         """
         if sock := self._plain_socket():  # TLS announces a normal end itself.
-            with suppress(OSError):
+            with suppress(*SOCKET_ERRORS):
                 return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
         return False
 
@@ -194,7 +194,7 @@ class Connection(asyncio.Protocol, ABC):
 
     def set_option(self, level: int, option: int, value: int | bytes) -> None:
         if sock := self.transport.get_extra_info("socket"):
-            with suppress(OSError):  # The connection may have just ended.
+            with suppress(*SOCKET_ERRORS):  # The connection may have just ended.
                 sock.setsockopt(level, option, value)
 
     @property

@@ -15,6 +15,8 @@ import sys
 from contextlib import suppress
 from typing import Final
 
+SOCKET_ERRORS: Final = OSError, ValueError
+"""The errors of a transport's socket. Once the transport has closed, uvloop raises the second."""
 SILENCE_S: Final = 27
 """How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s."""
 _UNANSWERED_MIN: Final = 2
@@ -64,18 +66,18 @@ class Keepalive:
     def _set_options(self, *, is_patient: bool) -> None:
         if not (sock := self._transport.get_extra_info("socket")):
             return
-        with suppress(OSError):
+        with suppress(*SOCKET_ERRORS):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, usual, patient in _OPTIONS:
             if option is not None:
-                with suppress(OSError):  # The kernel may be older than the option.
+                with suppress(*SOCKET_ERRORS):  # The kernel may be older than the option.
                     sock.setsockopt(socket.IPPROTO_TCP, option, patient if is_patient else usual)
 
 
 def _counters_of(transport: asyncio.BaseTransport) -> tuple[int, int, int, int] | None:
     """Return the counters of ``_TCP_INFO``, with the times in seconds."""
     if sys.platform == "linux" and (sock := transport.get_extra_info("socket")):
-        with suppress(OSError):  # The connection may have just ended.
+        with suppress(*SOCKET_ERRORS):  # The connection may have just ended.
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             retransmissions, probes, timeout_us, *silent_ms = _TCP_INFO.unpack(info)
             return retransmissions, probes, timeout_us // 10**6, min(silent_ms) // 1000
@@ -96,5 +98,5 @@ def prepare_close(transport: asyncio.BaseTransport) -> None:
     Linux discards a closed socket once the time between its probes has reached the maximum.
     """
     if sys.platform == "linux" and (sock := transport.get_extra_info("socket")):
-        with suppress(OSError):
+        with suppress(*SOCKET_ERRORS):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _RTO_MAX_MS_DEFAULT)
