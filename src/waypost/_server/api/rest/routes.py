@@ -174,7 +174,11 @@ _CONSOLE_OPERATIONS: Final = (
         "List the declared workers and jobs, those with a problem first",
         Access.FILTERED,
         ProgramList,
-        Parameter("name", "Only include this worker or job, with all of its recorded runs."),
+        Parameter(
+            "name",
+            "Only include this worker or job, with all of its recorded runs.",
+            {"anyOf": [SERVICE_SCHEMA, {"const": ""}]},
+        ),
         _IN_NAMESPACE,
     ),
     _read(
