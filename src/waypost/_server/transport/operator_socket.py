@@ -90,7 +90,9 @@ def operator_connection_string(data_dir: Path) -> str:
         sock.sendall(CONNECTION_STRING_REQUEST + os.fsencode(link_name))
         if connection_string := sock.recv(4096):
             return connection_string.decode()
-    raise PermissionError("Only root and the user that runs the node may use its socket.")
+    raise PermissionError(
+        "Only root and the user that runs the node may use its socket, and never 'nobody'."
+    )
 
 
 def find_operator_connection_string() -> str:
