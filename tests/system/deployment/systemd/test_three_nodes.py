@@ -96,6 +96,7 @@ def test_worker_and_timer_switch_last(shop: Shop) -> None:
 
 def test_scheduled_job_runs_on_request(shop: Shop) -> None:
     machine, command = shop.machines[1], Page("deploy.md").command("systemctl start")
+    shop.deploy(shop.release("report"))  # systemd still lists the deleted unit of the old version.
     runs = len(shop.starts("report", machine))
     machine.run(f"{command}; {command}; {command}")  # The first may join a run of the timer.
     assert len(shop.starts("report", machine)) >= runs + 2
