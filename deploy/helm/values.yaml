@@ -26,6 +26,7 @@ clusterDomain: cluster.local
 # More names for the certificate, such as that of a load balancer.
 publicNames: []
 # The APIs of other registries to serve, such as [consul, eureka]. Agents add consul by themselves.
+# A change of the APIs restarts the nodes, one at a time.
 apis: []
 
 # The number of nodes, from 3 to 9. With etcd, any number works. Change it with "helm upgrade",

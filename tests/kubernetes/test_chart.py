@@ -173,7 +173,9 @@ def test_agents_and_syncs_stay_within_their_grants(
         )
 
     shop, pay = new_namespace(), new_namespace()
-    release.upgrade(NO_CHECKS)
+    release.upgrade(
+        f"{NO_CHECKS},apis={{consul}}"
+    )  # Agents would add it, which restarts the nodes.
     log_in(release, shop)
     verify_certificate(release)
     first = node_uids(release)
