@@ -84,7 +84,7 @@ class Site:
         )
         caddy.wait_for_stderr("certificate obtained successfully")
         self.tls.load_verify_locations(
-            self.machine.folder / "share/caddy/pki/authorities/local/root.crt"
+            self.machine.folder / ".waypost/gateway/caddy/pki/authorities/local/root.crt"
         )
 
     def start_nginx(self) -> None:
