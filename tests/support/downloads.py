@@ -48,6 +48,11 @@ def from_conda(program: str, package: str) -> str:
     return shutil.which(program) or str(conda_environment(package) / "bin" / program)
 
 
+def docker_compose() -> str:
+    """Return the path of a current Compose. Debian 12's has the same name, but is version 1."""
+    return str(conda_environment("docker-compose") / "bin/docker-compose")
+
+
 def conda_environment(package: str) -> Path:
     """Install a conda-forge package, and return the directory of its environment."""
     if not shutil.which("micromamba"):

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from tests.support.downloads import from_conda, installed
+from tests.support.downloads import docker_compose, installed
 from tests.support.pages import Page
 from tests.support.processes import Process
 from tests.support.secured_machine import HOST, secured_machine
@@ -32,7 +32,7 @@ app = PlainTextResponse(f"{schema} {os.environ['SECRET_KEY']}")
 
 
 def test_programs_start_with_their_tokens_after_the_migration(tmp_path: Path) -> None:
-    compose = from_conda("docker-compose", "docker-compose")
+    compose = docker_compose()
     installed("redis-server", "redis-server")
     (entrypoint,) = re.findall(r'ENTRYPOINT (\["waypost", .*)', PAGE.text)
     script = PAGE.files["start.sh"].replace("/tmp/", f"{tmp_path}/node-")

@@ -11,7 +11,7 @@ import pytest
 import uvicorn
 
 from tests.support.deploys import PROGRAMS, parse_calls, scripts
-from tests.support.downloads import from_conda
+from tests.support.downloads import docker_compose
 from tests.support.paths import ROOT
 from tests.support.processes import Process
 
@@ -43,7 +43,7 @@ def test_deploy_fails_only_for_a_crash_or_a_rejection(tmp_path: Path) -> None:
     (tmp_path / "orders.toml").write_text(scripts.SHORT_PLAN)
     (tmp_path / "compose.override.yaml").write_text(json.dumps(OVERRIDE))
     (plugins := tmp_path / ".docker/cli-plugins").mkdir(parents=True)
-    (plugins / "docker-compose").symlink_to(from_conda("docker-compose", "docker-compose"))
+    (plugins / "docker-compose").symlink_to(docker_compose())
     env = {"PATH": f"{sys.prefix}/bin:{os.environ['PATH']}", "HOME": str(tmp_path)}
     env |= {"DOCKER_HOST": HOST, "WAYPOST_IMAGE": IMAGE}
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.program import Program
-from tests.support.downloads import from_conda
+from tests.support.downloads import docker_compose
 from tests.support.go_image import COMMAND, build_go_image
 from tests.support.paths import ROOT
 from tests.support.processes import WAYPOST
@@ -70,7 +70,7 @@ def up(compose: list[str]) -> None:
 def project(file: str, directory: Path) -> Iterator[list[str]]:
     """Start a Compose file, and yield the command that controls it."""
     url = f"unix://{directory}/api"
-    compose = [from_conda("docker-compose", "docker-compose"), "-H", url, "-p", "waypost-test"]
+    compose = [docker_compose(), "-H", url, "-p", "waypost-test"]
     compose += ["-f", str(DEPLOY / file)]
     with Program(directory, ["podman", "system", "service", "--time=0", url]):
         poll_until((directory / "api").exists)
