@@ -67,12 +67,15 @@ class Mesh(contextlib.ExitStack):
             self.allow(service)
         port = port or free_port()
         run = "run", service, "--mtls", "--mtls-port", str(port), *options
-        process = self.start(service, *run, "--", *PROGRAM, kind, str(free_port()))
+        record = self.directory / f"{service}-{port}.requests"
+        record.write_text("")
+        program = *PROGRAM, kind, str(free_port())
+        process = self.start(service, *run, "--", *program, REQUESTS_FILE=str(record))
         process.expect(lambda: "accepts" in process.out and is_open(port), "it listens")
         if self.node.is_running:
             process.wait_for_stderr("with mutual TLS")
             poll_until(lambda: json.loads(self.run("describe", service))["mtls"], "it reports")
-        return Served(service, port, process)
+        return Served(service, port, process, record)
 
     def enforce(self, served: "Served") -> None:
         self.run("mtls", served.service, "--enforce", "--anyway")
@@ -90,13 +93,13 @@ class Mesh(contextlib.ExitStack):
 
 
 class Served:
-    def __init__(self, service: str, port: int, process: Process) -> None:
-        self.service, self.port, self.process = service, port, process
+    def __init__(self, service: str, port: int, process: Process, record: Path) -> None:
+        self.service, self.port, self.process, self._record = service, port, process, record
 
     @property
     def requests(self) -> list[str]:
         """The method and the path of each request that has reached the program."""
-        return [line for line in self.process.out.splitlines() if line != "accepts"]
+        return self._record.read_text().splitlines()
 
 
 def is_open(port: int) -> bool:

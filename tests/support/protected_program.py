@@ -1,9 +1,15 @@
-"""A server on 127.0.0.1 that prints its requests. The arguments are its kind and its port."""
+"""A server on 127.0.0.1 that records its requests. The arguments are its kind and its port.
 
+A request is in the file ``$REQUESTS_FILE`` before its response is sent. A pipe would deliver it
+to the test later.
+"""
+
+import os
 import socketserver
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any, ClassVar
 
 
@@ -17,7 +23,8 @@ class Http(BaseHTTPRequestHandler):
     broken: ClassVar[set[str]] = set()
 
     def do_GET(self) -> None:
-        print(self.command, self.path, flush=True)
+        with Path(os.environ.get("REQUESTS_FILE", os.devnull)).open("a") as file:
+            print(self.command, self.path, file=file)
         if self.path == "/break":
             self.broken.add("/health")
         if self.path == "/early":
