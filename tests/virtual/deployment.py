@@ -352,7 +352,7 @@ class Deployment:
             for program in programs:
                 program.process.kill()
                 self.programs.remove(program)
-            provider.stopping_s = self.world.elapsed_s
+            provider.stopping_s, provider.is_lost = self.world.elapsed_s, True
             yield
             provider.removed_s = self.world.elapsed_s
 

@@ -201,6 +201,7 @@ class Provider(Program):
         error_rate: The fraction of the calls that get status 500.
         latency_s: The mean time for a response.
         hangs: Whether calls get no response. Health checks and renewals still succeed.
+        is_lost: Whether its machine has died for good, so that it never deregisters.
         added_s: When the deployment first found the provider ready.
         stopping_s: When the deployment began to remove the provider.
         removed_s: When the removed provider had exited.
@@ -211,7 +212,7 @@ class Provider(Program):
         self.service, self.version, self.port = service, version, port
         self.address = f"{self.ip}:{port}"
         self.error_rate, self.latency_s = 0.0, 0.005
-        self.hangs = False
+        self.hangs = self.is_lost = False
         self.added_s = self.stopping_s = self.removed_s = math.inf
 
     @asynccontextmanager

@@ -182,6 +182,8 @@ def _timeouts(
     """
     others = [consumer, *(p for p in deployment.all_providers if p.service == provider.service)]
     others.remove(provider)
+    if not _may_be_ejected(deployment, provider, fault):
+        return []
     lists, last_s, has_choice = defaultdict[int, list[Call]](list), fault.began_s, False
     for call in consumer.calls:
         if call.service != provider.service or not fault.began_s <= call.began_s < fault.ended_s:
@@ -193,6 +195,14 @@ def _timeouts(
                 lists[len(_faults(deployment, 0, call.began_s))].append(call)
             last_s, has_choice = call.ended_s, False
     return lists.values()
+
+
+def _may_be_ejected(deployment: Deployment, provider: Provider, fault: Fault) -> bool:
+    """Return True if half of the providers would stay in use. A lost one is still registered."""
+    providers = [each for each in deployment.all_providers if each.service == provider.service]
+    lost = [each for each in providers if each.is_lost and each.stopping_s < fault.ended_s]
+    working = [each for each in providers if each.stopping_s >= fault.ended_s]
+    return not lost or 2 * (len(working) - 1) >= len(working) + len(lost)
 
 
 def _better_choices(deployment: Deployment, call: Call) -> list[Provider]:
