@@ -198,7 +198,7 @@ def _timeouts(
 
 
 def _may_be_ejected(deployment: Deployment, provider: Provider, fault: Fault) -> bool:
-    """Return True if half of the providers would stay in use. A lost one is still registered."""
+    """Return True if an ejection leaves half of the providers in use, counting the lost ones."""
     providers = [each for each in deployment.all_providers if each.service == provider.service]
     lost = [each for each in providers if each.is_lost and each.stopping_s < fault.ended_s]
     working = [each for each in providers if each.stopping_s >= fault.ended_s]

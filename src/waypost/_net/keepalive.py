@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final
 
 SOCKET_ERRORS: Final = OSError, ValueError
-"""The errors of a transport's socket. Once the transport has closed, uvloop raises the second."""
+"""The errors of a transport's socket. uvloop raises ``ValueError`` after the transport closes."""
 SILENCE_S: Final = 27
 """How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s."""
 _UNANSWERED_MIN: Final = 2

@@ -91,7 +91,8 @@ def operator_connection_string(data_dir: Path) -> str:
         if connection_string := sock.recv(4096):
             return connection_string.decode()
     raise PermissionError(
-        "Only root and the user that runs the node may use its socket, and never 'nobody'."
+        "Only root and the user that runs the node may use its socket. If that user is 'nobody', "
+        "run the node as another user."
     )
 
 

@@ -83,6 +83,7 @@ _KEY_NAMESPACE: Final = Parameter(
     "The namespace of the keys, or `/` for none. The default is that of the token.",
     {"type": "string", "pattern": NAMESPACE_PATTERN},
 )
+_SERVICE_OR_EMPTY: Final = {"anyOf": [SERVICE_SCHEMA, {"const": ""}]}
 _IN_NAMESPACE: Final = Parameter(
     "namespace", "Only include the services of this namespace, or with `/` those that have none."
 )
@@ -177,7 +178,7 @@ _CONSOLE_OPERATIONS: Final = (
         Parameter(
             "name",
             "Only include this worker or job, with all of its recorded runs.",
-            {"anyOf": [SERVICE_SCHEMA, {"const": ""}]},
+            _SERVICE_OR_EMPTY,
         ),
         _IN_NAMESPACE,
     ),
@@ -322,7 +323,7 @@ _OVERRIDE_OPERATIONS: Final = (
         Parameter(
             "service",
             "Only include the instances of this service. If empty, include all services.",
-            {"anyOf": [SERVICE_SCHEMA, {"const": ""}]},
+            _SERVICE_OR_EMPTY,
         ),
     ),
     Operation(
