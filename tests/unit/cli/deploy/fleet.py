@@ -1,306 +1,441 @@
 """Machines whose systemd and registry are simulated, so that a test can interrupt any operation.
 
-Everything else is real, from the release folder to the text of the units. A program behaves as the
-file ``NAME.mode`` in its release folder says.
+Everything else is real, from the release folder to the text of the units. Only this module knows
+how the command is built, so that the tests depend on nothing but its behavior.
 """
 
+import io
 import re
 import subprocess
+import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from waypost._cli import systemd_host
-from waypost._cli.deploy import machine, survey, units
+from tests.unit.cli.deploy.host import Host
+from waypost._cli import program_checks, systemd_host
+from waypost._cli.deploy import machine, survey
 from waypost._cli.deploy.connection import Lost
 from waypost._cli.deploy.machine import Machine
 from waypost._cli.deploy.messages import Outcome, Verdict
 from waypost._cli.deploy.release import Deploy
 from waypost._client import machine_tokens
-from waypost.errors import Rejected
+from waypost.errors import Rejected, Unauthenticated, Unavailable
+
+CANARY_STEP_S = 6.0
+"""The duration of each of the two steps of a canary."""
 
 
-class Killed(BaseException):
+class _Killed(BaseException):
     """The command has been killed."""
 
 
 class _PowerCut(BaseException):
-    pass
+    """The machine has lost its power in the middle of a request."""
 
 
-class Host:
-    """The disk and the running units of one machine."""
+class Registry:
+    """Records its requests, and judges each instance by the mode of its unit.
 
-    def __init__(self, fleet: "Fleet", name: str) -> None:
-        self.fleet, self.name, self.root = fleet, name, fleet.folder / name
-        self.units = self.root / "etc/systemd/system"
-        self.units.mkdir(parents=True)
-        (self.root / "var/lib").mkdir(parents=True)
-        self.states, self.users = dict[str, str](), dict[str, str]()
-        self.is_on = True
+    Attributes:
+        requests: The arguments of the latest deploy's requests, by operation.
+        failing: The operations that raise an error.
+        healthy_s: The time before which no instance is healthy.
+        tokens: The valid token of each program on each machine.
+    """
 
-    def setting(self, unit: str, key: str) -> list[str]:
-        return " ".join(
-            re.findall(rf"^{key}=(.*)", (self.units / unit).read_text(), re.MULTILINE)
-        ).split()
+    def __init__(self, fleet: "Fleet") -> None:
+        self._fleet = fleet
+        self.requests = dict[str, list[Any]]()
+        self.failing = set[str]()
+        self.nodes = 1
+        self.key = "key"
+        self.address = "a1"
+        self.healthy_s = 0.0
+        self.forgives = False
+        self.refuses_machines = False
+        self.warnings: tuple[str, ...] = ()
+        self.unenforced = ""
+        self.tokens = dict[tuple[str, str], str]()
+        self._issued = 0
 
-    def mode(self, unit: str) -> str:
-        folder = self.setting(unit, "WorkingDirectory")[0]
-        program = self.setting(unit, "ExecStart")[-1]
-        return file.read_text() if (file := Path(folder, f"{program}.mode")).exists() else ""
+    async def check(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
+        self._receive("check", (self._plain(rejected), list(without_mtls)))
+        if any(rejected.values()) and not self.forgives:
+            raise Rejected("It was rejected before.")
+        return ["+ a difference"]
 
-    @property
-    def running(self) -> list[str]:
-        """The replicas and the timers, as "PROGRAM LABEL"."""
-        active = (unit for unit, state in self.states.items() if state == "active" and "@" in unit)
-        return sorted(_title(each) for each in active if self.setting(each, "Type") != ["oneshot"])
+    async def count_nodes(self) -> int:
+        return self.nodes
 
-    def boot(self) -> None:
-        self.is_on, self.states = True, {}
-        for link in self.units.glob("multi-user.target.wants/*"):
-            if (self.units / link.name).exists():
-                self._start(link.name)
+    def version_key(self) -> str:
+        return self.key
 
-    def systemctl(self, action: str, *words: str) -> str:
-        names = words[words.index("--") + 1 :] if "--" in words else ()
-        if action == "show":
-            return "\n\n".join(map(self._properties, names))
-        for unit in names:
-            if action == "start":
-                self._start(unit)
-            elif action == "stop":
-                self._stop(unit)
-        return ""
+    async def prepare(self, canaries: Collection[str]) -> None:
+        self._receive("prepare", list(canaries))
 
-    def _properties(self, unit: str) -> str:
-        load = "loaded" if (self.units / unit).exists() else "not-found"
-        state = self.states.get(unit, "inactive")
-        return f"LoadState={load}\nActiveState={state}\nResult=\nExecMainCode=1\nExecMainStatus=3"
+    async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> None:
+        self._receive("forget", (name, self._fleet.plain(version), is_canary))
 
-    def _start(self, unit: str) -> None:
-        if unit.endswith(".target"):
-            for each in self.setting(unit, "Wants"):
-                self._start(each)
-        elif self.states.get(unit) != "active":
-            for each in self.setting(unit, "Conflicts"):
-                self._stop(each)
-            self.states[unit] = "active"
-            self.fleet.started_s[_title(unit)] = self.fleet.now_s
-            self.fleet.events.append(f"start {_title(unit)} {self.name}")
-            if unit.endswith(".service"):
-                files = [each.partition(":")[0] for each in self.setting(unit, "BindReadOnlyPaths")]
-                files += [self.setting(unit, "LoadCredential")[0].partition(":")[2]]
-                assert all(Path(each).exists() for each in files)
-                if self.mode(unit) == "crash":
-                    self.states[unit] = "failed"
-                    for each in self.setting(unit, "OnFailure"):
-                        self._start(each)
-            self.fleet.check_databases()
+    async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
+        label = self._fleet.plain(version)
+        self._receive("verdict", (name, label, [self._fleet.plain(text) for text in ids]))
+        modes = self._modes(name, version, ids)
 
-    def _stop(self, unit: str) -> None:
-        if unit.endswith(".target"):
-            for each in self.setting(unit, "Wants"):
-                self._stop(each)
-        elif self.states.pop(unit, "") == "active":
-            assert (self.units / unit).exists(), "Without its file, a unit cannot drain."
-            self.fleet.events.append(f"stop {_title(unit)} {self.name}")
+        if "faulty" in modes:
+            return Verdict("rejected", "Its calls fail.")
+        if "silent" in modes:
+            return Verdict("unknown", "It has not registered.")
+        if "unhealthy" in modes or self._fleet.now_s < self.healthy_s:
+            return Verdict("unhealthy", "Its check fails.")
+        if "canary" in modes:
+            return self._canary_verdict(f"start {name} {label} ")
+        return Verdict("accepted", "It is up.", loopback="127.0.0.1" if "loopback" in modes else "")
+
+    async def abort(self, name: str, version: str) -> None:
+        self._receive("abort", (name, self._fleet.plain(version)))
+
+    async def withdraw(self, kept: Collection[str]) -> None:
+        self._receive("withdraw", list(kept))
+
+    async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
+        self._receive("apply", self._plain(versions))
+        self._fleet.record("apply")
+        return Outcome(self.warnings, self.unenforced)
+
+    async def may_deploy(self, server: str) -> tuple[str, tuple[str, ...] | None]:
+        self._receive("whoami", server)
+        host = self._fleet.current
+        if self.refuses_machines and not host.has_node:
+            raise Unauthenticated("The token has ended.")
+        return f"machine-{host.name}", host.grants
+
+    async def obtain_token(self, server: str, identity: str, holder: str) -> str:
+        self._receive("obtain", (server, identity, holder))
+        self._issued += 1
+        self.tokens[identity, holder] = f"token{self._issued}"
+        return f"token{self._issued}@{self.address}"
+
+    async def renewed(self, server: str, identity: str, stored: str) -> str:
+        self._receive("renew", (server, identity, stored))
+        token = stored.partition("@")[0]
+        is_valid = self.tokens.get((identity, self._fleet.current.name)) == token
+        return f"{token}@{self.address}" if is_valid else ""
+
+    def _modes(self, name: str, version: str, ids: Sequence[str]) -> set[str]:
+        modes = set[str]()
+        for host in self._fleet.hosts.values():
+            if ids and not ids[0].startswith(host.name):
+                continue
+            units = [unit for unit in host.states if unit.startswith(f"shop-{name}@{version}")]
+            modes.update(map(host.mode, units))
+        return modes
+
+    def _canary_verdict(self, start: str) -> Verdict:
+        began_s = max(at_s for event, at_s in self._fleet.times_s.items() if start in event)
+        step = int((self._fleet.now_s - began_s) // CANARY_STEP_S) + 1
+        if step > 2:
+            return Verdict("accepted", "It is as good.", "passed")
+        return Verdict("canary", f"It is in step {step}.", f"step {step}")
+
+    def _plain(self, versions: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
+        return {name: list(map(self._fleet.plain, listed)) for name, listed in versions.items()}
+
+    def _receive(self, operation: str, arguments: object) -> None:
+        self.requests.setdefault(operation, []).append(arguments)
+        if operation in self.failing:
+            raise Unavailable("The registry is down.")
 
 
-def _title(unit: str) -> str:
-    return "{} {}".format(*re.findall(r"shop-(\w+)@(\w+)-", unit)[0])
-
-
-class _Registry:
-    """Judges a version by its mode."""
+class _TokenFile:
+    """Stands for a file that only root could create."""
 
     def __init__(self, fleet: "Fleet") -> None:
         self._fleet = fleet
 
-    async def check(self, rejected: dict[str, list[str]], _plain: object) -> list[str]:
-        if any(rejected.values()):
-            raise Rejected("It was rejected before.")
-        return []
+    def __str__(self) -> str:
+        return "/etc/waypost.token"
 
-    async def count_nodes(self) -> int:
-        return self._fleet.nodes
+    def exists(self) -> bool:
+        return self._fleet.current.token_file is not None
 
-    def version_key(self) -> str:
-        return "key"
-
-    async def prepare(self, canaries: Collection[str]) -> None:
-        self._fleet.canaries = list(canaries)
-
-    async def verdict(self, name: str, version: str, _ids: Sequence[str]) -> Verdict:
-        modes = {
-            host.mode(unit)
-            for host in self._fleet.hosts.values()
-            for unit in host.states
-            if unit.startswith(f"shop-{name}@{version}")
-        }
-        if "faulty" in modes:
-            return Verdict("rejected", "Its calls fail.")
-        if "unhealthy" in modes or self._fleet.now_s < self._fleet.healthy_s:
-            return Verdict("unhealthy", "Its check fails.")
-        return Verdict("accepted", loopback="127.0.0.1" if "loopback" in modes else "")
-
-    async def abort(self, *_: object, **__: object) -> None:
-        pass
-
-    forget_attempt = abort
-
-    async def withdraw(self, kept: Collection[str]) -> None:
-        self._fleet.events.append(f"withdraw all but {', '.join(kept)}")
-
-    async def finish(self, _versions: object) -> Outcome:
-        self._fleet.events.append("apply")
-        return Outcome()
+    def stat(self) -> SimpleNamespace:
+        assert self._fleet.current.token_file is not None
+        mode, owner = self._fleet.current.token_file
+        return SimpleNamespace(st_mode=mode, st_uid=owner)
 
 
 class _Connection:
     """Calls a machine as ``connection`` does, and notices its power cut."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._machine = host, Machine(host.name, host.root)
+        self._host = host
+        self._machine = Machine(host.host_name, host.root)
 
     def __getattr__(self, method: str) -> Callable[..., Any]:
         def call(*arguments: object) -> Any:
-            self._host.fleet.before_request()
-            self._host.fleet.current = self._host
+            self._host.fleet.before_request(self._host)
             with suppress(_PowerCut):
-                if self._host.is_on:
+                if self._host.is_on and self._host.is_reachable:
                     return getattr(self._machine, method)(*arguments)
             raise Lost(f"{self._host.name}: The connection has ended.")
 
         return call
 
+    def close(self) -> None:
+        """End the machine's input, after which its process exits."""
+        with suppress(Lost):
+            self.withdraw()
+
+        for value in vars(self._machine).values():
+            if isinstance(value, io.IOBase):
+                value.close()
+
 
 class Fleet:
-    """Some machines, which share their release folders.
+    """Two machines that share their release folders, and of which m1 has a node.
 
     Attributes:
-        healthy_s: The time before which no instance is healthy.
+        events: The starts and the stops in the latest deploy.
+        times_s: The time of each event.
+        output: The lines of the latest deploy. Those of its progress begin with the time.
+        after: The function to call after an event.
         kill_at: The number of the request before which the command is killed.
         cut_at: The number of the operation before which its machine loses its power.
+        unreadable: A path that the users of the programs cannot read. Waypost is below /opt.
     """
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch, names: str = "m1 m2") -> None:
-        self.folder, self.hosts = folder, dict[str, Host]()
-        self.hosts.update({name: Host(self, name) for name in names.split()})
-        self.current = self.hosts["m1"]
-        self.events, self.output, self.canaries = list[str](), list[str](), list[str]()
-        self.counts, self.now_s = Counter[str](), 0.0
-        self.kill_at = self.cut_at = -1
-        self.started_s = dict[str, float]()
-        self.nodes, self.healthy_s = 1, 0.0
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder = folder
+        self.m1 = Host(self, "m1", has_node=True)
+        self.m2 = Host(self, "m2", has_node=False)
+        self.hosts = {"m1": self.m1, "m2": self.m2}
+        self.current = self.m1
+        self.registry = Registry(self)
+        self.modes = dict[tuple[str, str], str]()
 
-        async def obtain_token(*_: str) -> str:
-            return "token"
+        self.now_s = 0.0
+        self.events = list[str]()
+        self.times_s = dict[str, float]()
+        self.output = list[str]()
+        self.counts = Counter[str]()
+        self._began_s = 0.0
 
-        replaced: dict[object, dict[str, Callable[..., object]]] = {
-            systemd_host: {
-                "require_systemd": lambda: None,
-                "run": self._run,
-                "write_file": self._write_file,
-                "comment_of": self._comment_of,
-                "ensure_user": lambda name, text, _: self.current.users.setdefault(name, text),
-                "journal_lines": lambda *_: ["Traceback"],
-            },
-            survey: {"_require_readable": lambda _: None},
-            machine: {"DeployRegistry": lambda *_: _Registry(self)},
-            Machine: {
-                "_take_lock": lambda _: None,
-                "_check_access": lambda _: self.current.name == "m1",
-            },
-            machine_tokens: {"obtain_token": obtain_token, "renewed": obtain_token},
-        }
-        for owner, functions in replaced.items():
-            for name, function in functions.items():
-                monkeypatch.setattr(owner, name, function)
+        self.after = dict[str, Callable[[], object]]()
+        self.on_sleep: Callable[[], object] = lambda: None
+        self.kill_at = -1
+        self.cut_at = -1
+        self.unreadable = "/nothing"
+        self.journal = ["Starting", "Traceback"]
 
-    def release(self, name: str, text: str, env: str = "", **modes: str) -> None:
-        (folder := self.folder / "srv" / name).mkdir(parents=True, exist_ok=True)
-        files = {f"{program}.mode": mode for program, mode in modes.items()}
-        files |= {"services.toml": f'source = "shop"\n{text}', **({".env": env} if env else {})}
-        for file, content in files.items():
-            (folder / file).write_text(content)
+        self._monkeypatch = monkeypatch
+        self._replace_surroundings()
 
-    def deploy(self, name: str, hosts: str = "", *, is_dry: bool = False, leaves: str = "") -> bool:
+    def release(self, name: str, text: str, env: str = "", **modes: str) -> Path:
+        """Write a release folder, whose programs behave as ``modes`` says, and return its path."""
+        folder = (self.folder / "srv" / name).resolve()
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "services.toml").write_text(f'source = "shop"\n{text}')
+        if env:
+            (folder / ".env").write_text(env)
+
+        for program, mode in modes.items():
+            self.modes[str(folder), program] = mode
+        return folder
+
+    def install(self, name: str, text: str, hosts: str = "") -> None:
+        """Write a release, and deploy it successfully."""
+        self.release(name, text)
+        assert self.deploy(name, hosts), self.output
+
+    def deploy(
+        self,
+        name: str,
+        hosts: str = "",
+        *,
+        is_dry: bool = False,
+        leaves: str = "",
+        timeout_s: float = 3,
+    ) -> bool:
         """Run the command. Afterward, each machine that has power sees the end of its input."""
-        self.events, self.output, self.counts = [], [], Counter()
-        connections = [_Connection(self.hosts[each]) for each in hosts.split() or self.hosts]
+        self._forget_latest_deploy()
+        connections = [_Connection(self.hosts[host]) for host in hosts.split() or self.hosts]
         try:
-            run = Deploy(
+            deploy = Deploy(
                 cast("list[Machine]", connections),
                 str(self.folder / "srv" / name),
                 self,
                 is_dry=is_dry,
                 leaves_data=leaves.split(),
-                timeout_s=120,
+                timeout_s=timeout_s,
                 clock=lambda: self.now_s,
-                sleep=self._sleep,
+                sleep=self.sleep,
             )
-            return run.describe() is None if is_dry else run.run()
-        except (Killed, Lost):
+            if is_dry:
+                deploy.describe()
+                return True
+            return deploy.run()
+        except (_Killed, Lost):
             return False
         finally:
-            self.kill_at, counts = -1, self.counts.copy()
-            for each in connections:
-                with suppress(Lost):
-                    each.withdraw()
-            self.cut_at, self.counts = -1, counts
+            counts = self.counts.copy()
+            self.kill_at = -1
+            for connection in connections:
+                connection.close()
+            self.cut_at = -1
+            self.counts = counts
 
     @property
     def running(self) -> dict[str, list[str]]:
         return {name: host.running for name, host in self.hosts.items()}
 
-    def accepted(self, host: Host) -> list[str]:
-        marks = (units.mark_in(each.read_text()) for each in host.units.glob("*.target"))
-        booted = (
-            units.booted_units(f"shop-{e.program}", e.accepted) for e in marks if e and e.accepted
-        )
-        return sorted(_title(unit) for each in booted for unit in each)
+    @property
+    def elapsed_s(self) -> float:
+        """The time since the latest deploy began."""
+        return self.now_s - self._began_s
 
-    def check_databases(self) -> None:
-        running = [each for host in self.hosts.values() for each in host.running]
-        assert sum(each.startswith("db ") for each in running) <= 1, self.events
+    def plain(self, text: str) -> str:
+        """Remove the parts of a text that differ between runs, such as the hashes in versions."""
+        text = text.replace(str(self.folder), "")
+        text = text.replace(sys.executable, "/python/python")
+        text = text.replace(f":{Path(sys.executable).parent}\n", ":/python\n")
+        return re.sub(r"-[0-9a-f]{6}\b", "", text)
 
-    def before_request(self) -> None:
+    def kill(self) -> None:
+        """Kill the command before its next request."""
+        self.kill_at = self.counts["requests"] + 1
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+        assert self.elapsed_s < 200, "The deploy does not end."
+
+        for host in self.hosts.values():
+            host.advance()
+        self.on_sleep()
+
+    def record(self, event: str) -> None:
+        self.events.append(event)
+        self.times_s[event] = self.now_s
+
+        running = self.m1.running + self.m2.running
+        assert sum(title.startswith("db ") for title in running) <= 1, self.events
+
+        if event in self.after:
+            self.after.pop(event)()
+
+    def before_request(self, host: Host) -> None:
         self.counts["requests"] += 1
         if self.counts["requests"] == self.kill_at:
-            raise Killed
+            raise _Killed
+
+        if host is not self.current:
+            self.current = host
+            self._monkeypatch.setattr(machine, "_LOCK_FILE", host.lock_file)
 
     def result(self, program: str, version: str, result: str, why: str = "") -> None:
-        self.output.append(f"{program} {version.rpartition('-')[0]}: {result}. {why}".strip())
+        subject = f"{program} {version}".strip()
+        self.note(f"{subject}: {result}. {why}".strip())
 
     def progress(self, text: str) -> None:
-        self.output.append(text)
+        self.note(f"[{self.elapsed_s:g} s] {text}")
 
-    note = warning = progress
+    def warning(self, text: str) -> None:
+        self.note(f"Warning: {text}")
+
+    def note(self, text: str) -> None:
+        self.output.append(self.plain(text))
+
+    def _forget_latest_deploy(self) -> None:
+        self.events = []
+        self.output = []
+        self.counts = Counter()
+        self.registry.requests = {}
+        self._began_s = self.now_s
+        for host in self.hosts.values():
+            host.operations = []
+
+    def _replace_surroundings(self) -> None:
+        require_readable = survey._require_readable
+        replacements: dict[object, dict[str, object]] = {
+            systemd_host: {
+                "require_systemd": self._require_systemd,
+                "run": self._run,
+                "write_file": self._write_file,
+                "comment_of": self._comment_of,
+                "ensure_user": self._ensure_user,
+                "journal_lines": self._journal_lines,
+                "unreachable_part": self._unreachable_part,
+            },
+            program_checks: {"is_in_use": lambda port: port in self.current.busy_ports},
+            survey: {"_require_readable": lambda path: require_readable(self._on_machine(path))},
+            machine: {
+                "DeployRegistry": lambda *_: self.registry,
+                "node_connection_string": lambda _: "node" if self.current.has_node else "",
+                "TOKEN_FILE": _TokenFile(self),
+                "_LOCK_FILE": self.current.lock_file,
+                "time": SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep),
+            },
+            machine_tokens: {
+                "may_deploy": self.registry.may_deploy,
+                "obtain_token": self.registry.obtain_token,
+                "renewed": self.registry.renewed,
+            },
+        }
+        for owner, values in replacements.items():
+            for name, value in values.items():
+                self._monkeypatch.setattr(owner, name, value)
+
+    def _on_machine(self, path: Path) -> Path:
+        """Return the path on a real machine, where the test's folder would not be below /tmp."""
+        inside = str(path).removeprefix(str(self.folder))
+        return Path(f"/opt{path}" if inside == str(path) else inside)
+
+    def _unreachable_part(self, path: Path) -> Path | None:
+        return Path(self.unreadable) if str(path).startswith(self.unreadable) else None
+
+    def _require_systemd(self) -> None:
+        self.current.on_survey()
+        if not self.current.has_systemd:
+            raise Rejected("This machine does not run systemd.")
 
     def _comment_of(self, name: str) -> str | None:
-        return self.current.users.get(name)
+        user = self.current.users.get(name)
+        return user[0] if user else None
 
-    def _sleep(self, seconds: float) -> None:
-        self.now_s += seconds
+    def _ensure_user(self, name: str, comment: str, home: str | Path) -> None:
+        self.current.users.setdefault(name, (comment, str(home)))
 
-    def _before_operation(self) -> None:
+    def _journal_lines(self, unit: str, count: int) -> list[str]:
+        self.current.operations.append(self.plain(f"journalctl {unit}"))
+        if "journalctl" in self.current.failing:
+            raise Rejected("Cannot run journalctl.")
+        return self.journal[-count:]
+
+    def _before_operation(self, text: str) -> None:
+        self.current.operations.append(self.plain(text))
         self.counts["operations"] += 1
         if self.counts["operations"] == self.cut_at:
-            self.current.is_on, self.current.states = False, {}
+            self.current.cut_power()
             raise _PowerCut
 
-    def _run(
-        self, program: str, *words: str, check: bool = True
-    ) -> subprocess.CompletedProcess[str]:
-        if words[0] != "show":
-            self._before_operation()
-        text = self.current.systemctl(*words) if program == "systemctl" else ""
-        return subprocess.CompletedProcess(words, 0, text, "")
+    def _run(self, *command: str | Path, check: bool = True) -> subprocess.CompletedProcess[str]:
+        words = list(map(str, command))
+        if words[1] not in ("show", "calendar"):
+            self._before_operation(" ".join(words))
 
-    def _write_file(self, path: Path, text: str, *_: object) -> None:
-        self._before_operation()
+        code, output = self.current.run(*words)
+        if code and check:
+            raise Rejected(f"'{words[0]} {words[1]}' has failed.")
+        return subprocess.CompletedProcess(words, code, output, "")
+
+    def _write_file(
+        self, path: Path, text: str, mode: int = 0o644, group: str | None = None
+    ) -> None:
+        self._before_operation(f"write {path.name}")
         path.write_text(text)
+        self.current.permissions[self.plain(path.name)] = (mode, group)

@@ -1,0 +1,111 @@
+"""Tests for the way in which ``waypost deploy`` treats programs with data."""
+
+import pytest
+
+from tests.unit.cli.deploy.fleet import Fleet
+from tests.unit.cli.deploy.tables import database, service
+from waypost.errors import Invalid
+
+
+@pytest.mark.parametrize("mode", ["faulty", "crash"])
+def test_program_with_data_stops_first_and_is_restored(fleet: Fleet, mode: str) -> None:
+    fleet.install("r1", database())
+    fleet.release("r2", database(version="8"), db=mode)
+
+    assert not fleet.deploy("r2")
+
+    assert fleet.events[:2] == ["stop db 7 m1", "start db 8 m1"]
+    assert fleet.running["m1"] == ["db 7"]
+    assert fleet.output[-1].startswith("db 7 runs again.")
+    assert fleet.registry.requests["prepare"] == [[]]
+
+
+@pytest.mark.parametrize(
+    ("text", "change"),
+    [
+        (database("m2"), "run on m2"),
+        (service("db"), "no longer have it"),
+        (service("api"), "no longer have it"),
+    ],
+    ids=["moved", "dropped", "removed"],
+)
+def test_data_is_left_only_with_the_option(fleet: Fleet, text: str, change: str) -> None:
+    fleet.install("r1", database())
+    fleet.release("r2", text)
+
+    with pytest.raises(Invalid, match=f"db has data on m1, and would {change}.*--leave-data db"):
+        fleet.deploy("r2")
+
+    assert fleet.deploy("r2", leaves="db")
+
+
+def test_moving_data_leaves_before_it_starts(fleet: Fleet) -> None:
+    fleet.install("r1", database("m1"))
+    fleet.release("r2", database("m2"))
+
+    assert fleet.deploy("r2", leaves="db")
+
+    assert fleet.events == ["stop db 7 m1", "start db 7 m2", "apply"]
+    assert fleet.output[1] == "db: removed. From m1. Its data stays."
+    assert fleet.m1.booted == []
+
+
+def test_moving_data_returns_after_a_failure(fleet: Fleet) -> None:
+    fleet.install("r1", database("m1"))
+    fleet.release("r2", database("m2"), db="faulty")
+
+    assert not fleet.deploy("r2", leaves="db")
+
+    assert fleet.events == ["stop db 7 m1", "start db 7 m2", "stop db 7 m2", "start db 7 m1"]
+
+
+def test_moving_data_stays_stopped_while_its_trial_may_run(fleet: Fleet) -> None:
+    fleet.install("r1", database("m1"))
+    fleet.release("r2", database("m2"))
+    fleet.after["start db 7 m2"] = fleet.m2.disconnect
+
+    assert not fleet.deploy("r2", leaves="db")
+
+    assert fleet.running == {"m1": [], "m2": ["db 7"]}
+
+
+def test_data_is_not_accepted_until_its_old_machine_has_removed_it(fleet: Fleet) -> None:
+    fleet.install("r1", database("m2"))
+    fleet.release("r2", database("m1"))
+    fleet.after["start db 7 m1"] = fleet.m2.disconnect
+
+    assert not fleet.deploy("r2", leaves="db")
+
+    assert fleet.m1.booted == []
+
+
+def test_data_that_was_stopped_for_copying_is_not_started(fleet: Fleet) -> None:
+    fleet.install("r1", database("m1"))
+    fleet.m1.stop("shop-db.target")
+    fleet.release("r2", database("m2"))
+
+    assert fleet.deploy("r2", leaves="db")
+
+    assert fleet.events == ["start db 7 m2", "apply"]
+
+
+def test_data_on_a_missing_machine_is_not_replaced_silently(fleet: Fleet) -> None:
+    fleet.install("r1", database("m2"))
+    fleet.m2.cut_power()
+    fleet.release("r2", database("m1"))
+
+    with pytest.raises(Invalid, match="db has data on m2, and would run on m1"):
+        fleet.deploy("r2", "m1")
+
+    assert fleet.deploy("r2", "m1", leaves="db")
+
+
+def test_copied_data_is_adopted_only_with_the_option(fleet: Fleet) -> None:
+    fleet.release("r1", database())
+    (fleet.m1.root / "var/lib/shop-db").mkdir()
+
+    with pytest.raises(Invalid, match=r"/var/lib/shop-db exists.*--leave-data db"):
+        fleet.deploy("r1")
+
+    assert fleet.deploy("r1", leaves="db")
+    assert fleet.deploy("r1")

@@ -1,0 +1,164 @@
+"""Tests for the time that ``waypost deploy`` gives a program, and for its lines of progress."""
+
+import pytest
+
+from tests.unit.cli.deploy.fleet import Fleet
+from tests.unit.cli.deploy.host import LATE_S, SLOW_S
+from tests.unit.cli.deploy.tables import database, job, service, timer, worker
+
+
+def test_worker_must_stay_up_for_ten_seconds(fleet: Fleet) -> None:
+    fleet.install("r1", worker("mail"))
+
+    assert fleet.elapsed_s == 10
+    assert fleet.output[0] == "mail r1: running, not judged. It has stayed up for 10 s."
+    assert fleet.registry.requests.keys().isdisjoint(("forget", "verdict"))
+
+
+def test_worker_that_crashes_late_fails(fleet: Fleet) -> None:
+    fleet.release("r1", worker("mail"), mail="late crash")
+
+    assert not fleet.deploy("r1")
+
+    assert fleet.elapsed_s == LATE_S
+
+
+def test_time_of_a_worker_begins_when_it_runs(fleet: Fleet) -> None:
+    fleet.release("r1", worker("mail"), mail="queued")
+
+    assert fleet.deploy("r1")
+
+    assert fleet.elapsed_s == SLOW_S + 9.5
+    assert fleet.output[:2] == [
+        "[10 s] mail r1: It is starting on m1.",
+        "[20 s] mail r1: It is starting on m1.",
+    ]
+
+
+def test_timeout_excludes_the_wait_for_the_old_version(fleet: Fleet) -> None:
+    fleet.release("r1", service("api"), api="queued")
+    fleet.registry.healthy_s = SLOW_S + 2
+
+    assert fleet.deploy("r1")
+
+    assert fleet.elapsed_s == SLOW_S + 2
+
+
+def test_unhealthy_service_fails_after_the_timeout(fleet: Fleet) -> None:
+    fleet.release("r1", service("api"), api="unhealthy")
+
+    assert not fleet.deploy("r1", timeout_s=4)
+
+    assert fleet.elapsed_s == 4.5
+
+
+def test_job_has_no_timeout_and_shows_its_last_line(fleet: Fleet) -> None:
+    fleet.release("r1", job("migrate"), migrate="slow")
+
+    assert fleet.deploy("r1")
+
+    assert fleet.elapsed_s == SLOW_S
+    assert fleet.output[:3] == [
+        "[10 s] migrate r1: It is running on m1. Traceback",
+        "[20 s] migrate r1: It is running on m1. Traceback",
+        "migrate r1: done.",
+    ]
+    assert "systemctl start --no-block -- shop-migrate@r1-1.service" in fleet.m1.operations
+    assert fleet.m1.operations.count("journalctl shop-migrate@r1-1.service") == 2
+
+
+def test_canary_has_no_timeout_and_shows_each_step(fleet: Fleet) -> None:
+    fleet.install("r1", service("api"))
+    fleet.release("r2", service("api"), api="canary")
+
+    assert fleet.deploy("r2")
+
+    assert fleet.output[:3] == [
+        "[0 s] api r2: It is in step 1.",
+        "[6 s] api r2: It is in step 2.",
+        "api r2: accepted. It is as good.",
+    ]
+    assert fleet.times_s["stop api r1 m1"] == 12
+
+
+def test_timeout_begins_again_during_a_canary(fleet: Fleet) -> None:
+    fleet.release("r1", service("api"), api="canary")
+
+    def fall_ill() -> None:
+        if fleet.now_s == 5:
+            fleet.m1.modes["api r1"] = "unhealthy"
+
+    fleet.on_sleep = fall_ill
+
+    assert not fleet.deploy("r1")
+
+    assert fleet.elapsed_s == 8
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("", "unhealthy"), ("canary", "unhealthy"), ("unhealthy", "silent")]
+)
+def test_worst_machine_decides(fleet: Fleet, first: str, second: str) -> None:
+    fleet.release("r1", service("api", "all"), api=first)
+    fleet.m2.modes["api r1"] = second
+
+    assert not fleet.deploy("r1")
+
+    assert fleet.output[0].startswith("api r1: failed. It was not healthy on m2")
+
+
+def test_canary_waits_for_an_old_version_that_is_starting(fleet: Fleet) -> None:
+    fleet.install("r1", service("api"))
+    fleet.registry.healthy_s = 8
+
+    fleet.install("r2", service("api"))
+
+    assert fleet.times_s["start api r2 m1"] == 8
+    assert fleet.registry.requests["verdict"][0] == ("api", "r1", [])
+
+
+@pytest.mark.parametrize("mode", ["unhealthy", "silent"])
+def test_outage_of_the_old_version_does_not_block_a_fix(fleet: Fleet, mode: str) -> None:
+    fleet.install("r1", service("api"))
+    fleet.m1.modes["api r1"] = mode
+
+    fleet.install("r2", service("api"))
+
+    assert fleet.times_s["start api r2 m1"] == 30.5
+    assert fleet.output[-3].startswith("Warning: api r1 is not healthy. It")
+
+
+def test_version_without_a_canary_does_not_wait_for_the_old_one(fleet: Fleet) -> None:
+    text = service("api") + "services.api.rollout.automatic = false"
+    fleet.install("r1", text)
+
+    fleet.install("r2", text)
+
+    assert fleet.registry.requests["verdict"] == [("api", "r2", ["m1-r2-1"])]
+    assert fleet.registry.requests["forget"] == [("api", "r2", False)]
+
+
+def test_caller_waits_for_an_unchanged_callee(fleet: Fleet) -> None:
+    fleet.install("r1", database())
+    fleet.registry.healthy_s = 4
+
+    fleet.install("r2", database() + job("migrate", calls=["db"]))
+
+    assert fleet.times_s["start migrate r2 m1"] == 4
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (database(), database() + timer("report")),
+        (database() + timer("report", calls=["db"]),) * 2,
+        (job("migrate"), job("migrate") + timer("report", after=["migrate"])),
+    ],
+    ids=["no caller", "unchanged caller", "job"],
+)
+def test_nothing_else_waits_for_an_unchanged_program(fleet: Fleet, old: str, new: str) -> None:
+    fleet.install("r1", old)
+
+    fleet.install("r1", new)
+
+    assert "verdict" not in fleet.registry.requests
