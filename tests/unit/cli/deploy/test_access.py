@@ -140,7 +140,12 @@ def test_deploy_waits_for_another_one(fleet: Fleet, capsys: pytest.CaptureFixtur
 
     with fleet.m2.lock_file.open("wb") as lock:
         _lock(lock)
-        fleet.on_sleep = lambda: fleet.now_s >= 1.5 and lock.close()
+
+        def unlock_later() -> None:
+            if fleet.now_s >= 1.5:
+                lock.close()
+
+        fleet.on_sleep = unlock_later
         assert fleet.deploy("r1")
 
     assert fleet.times_s["start api r1 m1"] == 1.5

@@ -231,3 +231,13 @@ def test_program_without_its_token_can_be_removed(fleet: Fleet) -> None:
     fleet.install("r2", timer("mail"))
 
     assert fleet.running["m1"] == ["mail r2"]
+
+
+def test_units_of_a_removed_program_are_gone_before_the_file_is_applied(fleet: Fleet) -> None:
+    fleet.install("r1", timer("report"))
+    units = list[Path]()
+    fleet.after["apply"] = lambda: units.extend(fleet.m1.units.glob("shop-*"))
+
+    fleet.install("r2", timer("mail", "m2"))
+
+    assert units == []

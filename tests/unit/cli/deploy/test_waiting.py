@@ -162,3 +162,21 @@ def test_nothing_else_waits_for_an_unchanged_program(fleet: Fleet, old: str, new
     fleet.install("r1", new)
 
     assert "verdict" not in fleet.registry.requests
+
+
+def test_one_changing_caller_is_enough_to_wait_for_a_callee(fleet: Fleet) -> None:
+    fleet.install("r1", database())
+    fleet.registry.healthy_s = 4
+
+    fleet.install("r2", database() + job("migrate", calls=["db"]) + timer("report"))
+
+    assert fleet.times_s["start migrate r2 m1"] == 4
+
+
+def test_canary_waits_for_the_first_of_several_old_versions(fleet: Fleet) -> None:
+    fleet.install("r1", service("api", "all"))
+    fleet.install("r2", service("api", "all"), "m1")
+
+    fleet.install("r3", service("api", "all"))
+
+    assert fleet.registry.requests["verdict"][0] == ("api", "r1", [])
