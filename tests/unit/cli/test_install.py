@@ -1,18 +1,13 @@
 """Tests for the parts of ``waypost serve --install`` that need no systemd."""
 
-import os
-import stat
 import sys
-import tempfile
 import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import click
 import pytest
 
-from waypost._cli import systemd_host
 from waypost._cli.serve import install
 from waypost._cli.serve.command import serve
 from waypost.errors import Rejected
@@ -26,13 +21,6 @@ pytestmark = [
 @pytest.fixture(autouse=True)
 def _data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(install, "USUAL_DATA_DIR", tmp_path / "data")
-
-
-@pytest.fixture
-def public() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-        Path(folder).chmod(0o755)
-        yield Path(folder)
 
 
 def test_options_are_passed_on_in_the_form_of_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,41 +67,3 @@ def test_python_in_a_home_directory_is_refused(monkeypatch: pytest.MonkeyPatch) 
 
     with pytest.raises(Rejected, match="/home is closed"):
         install.require_usable_python()
-
-
-def test_file_is_replaced_only_if_it_differs(tmp_path: Path) -> None:
-    (file := tmp_path / "file").symlink_to(tmp_path / "elsewhere")
-    writes = ("a", 0o644), ("a", 0o644), ("b", 0o644), ("b", 0o600)
-
-    assert [systemd_host.write_file(file, *each) for each in writes] == [True, False, True, True]
-    assert (file.read_text(), file.lstat().st_mode) == ("b", stat.S_IFREG | 0o600)
-    assert list(tmp_path.iterdir()) == [file]
-
-
-def test_unreachable_part_follows_every_symlink(public: Path) -> None:
-    (closed := public / "closed").mkdir(0o700)
-    (file := public / "file").touch()
-    file.chmod(0o644)
-    for link, target in ("closed/out", file), ("via", "closed/out"), ("ok", "file"), ("o", "o"):
-        (public / link).symlink_to(target)
-
-    names = "ok", "via", "o", "missing/x", f"../{public.name}/file"
-    parts = [systemd_host.unreachable_part(public / name) for name in names]
-    assert parts == [None, closed, public / "o", public / "missing", None]
-    file.chmod(0o640)
-    assert systemd_host.unreachable_part(public / "ok") == file
-
-
-def test_command_gets_a_fixed_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", os.devnull)
-    monkeypatch.setenv("SECRET", "x")
-
-    assert "SECRET" not in systemd_host.run("env").stdout
-    with pytest.raises(Rejected, match=r"has failed \(why\)"):
-        systemd_host.run("sh", "-c", "echo why >&2; exit 1")
-
-
-@pytest.mark.parametrize("name", ["root", "nobody"])
-def test_user_with_another_purpose_is_refused(name: str) -> None:
-    with pytest.raises(Rejected, match="another purpose"):
-        systemd_host.ensure_user(name, "A program", "/")

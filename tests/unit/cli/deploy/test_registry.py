@@ -1,113 +1,545 @@
-"""Tests for the stages in which a deploy applies its file to a real registry."""
+"""Tests for the requests that a deploy sends to a real registry.
 
+The services have a namespace, so the name of a program, such as "eu.api", differs from the name of
+its service. Only the tests of mutual TLS use a secured node, which takes longer to start.
+"""
+
+import asyncio
+import hmac
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
+from waypost._cli import enforcement
 from waypost._cli.apply.files import read_configuration
+from waypost._cli.deploy import registry as registry_module
+from waypost._cli.deploy.messages import Outcome, Verdict
 from waypost._cli.deploy.registry import DeployRegistry
 from waypost._cli.deploy.survey import Release
 from waypost._cli.run.records import Recorder
 from waypost._client.admin import request_configuration
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost.errors import Rejected
+from waypost._protocol.native.commands import Apply, RecordRun
+from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._protocol.routing.rollouts import VersionFigures
+from waypost.errors import Rejected, Unavailable
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.virtual_time
 
 FIRST = """
-services.api = { min_instances = 2, run = { command = "a", calls = ["db"] } }
-services.db.run.command = "a"
-jobs.migrate.command = "a"
+services."eu/api" = { min_instances = 2, run = { command = "a", calls = ["eu/db"] } }
+services."eu/db".run.command = "a"
+jobs."eu/migrate".command = "a"
 """
 SECOND = """
-services.api = { min_instances = 3, mtls = "enforced", run = { command = "a", calls = ["ads"] } }
-services.ads.run.command = "a"
-jobs.migrate.command = "a"
+services."eu/api" = { min_instances = 3, run = { command = "a", calls = ["eu/ads"] } }
+services."eu/ads".run.command = "a"
+jobs."eu/migrate".command = "a"
 identities.ann.admin = true
 """
+ENFORCED = 'services."eu/api" = { min_instances = 3, mtls = "enforced", run.command = "a" }'
+
+
+def _registry(
+    address: str, folder: Path, text: str, source: str = "shop", **env_file: str
+) -> DeployRegistry:
+    """Return the deploy's view of the registry, for a release whose file has the text."""
+    file = folder / "services.toml"
+    file.write_text(f'source = "{source}"\n{text}')
+    configuration = read_configuration(file, "")
+    services = {name.replace("/", "."): name for name in configuration.programs}
+    return DeployRegistry(address, Release(folder, text, configuration, {}, services, {}, env_file))
+
+
+class _Shop:
+    """An application that is deployed to a node."""
+
+    def __init__(self, server: LocalServer, address: str, folder: Path) -> None:
+        self.server = server
+        self.address = address
+        self.folder = folder
+
+    def registry(self, text: str = FIRST, source: str = "shop", **env_file: str) -> DeployRegistry:
+        return _registry(self.address, self.folder, text, source, **env_file)
+
+    async def begin(self, text: str) -> DeployRegistry:
+        registry = self.registry(text)
+        await registry.check({}, [])
+        await registry.prepare(["eu.api"])
+        return registry
+
+    async def deploy(self, text: str, source: str = "shop") -> Outcome:
+        return await self.registry(text, source).finish({})
+
+    async def stored(self) -> Any:
+        request = ConfigurationRequest("export", Apply(""))
+        return (await request_configuration(self.address, request)).stored
+
+    async def run(self, instance_id: str, version: str, **fields: Any) -> None:
+        await self.server.register(
+            "eu/api", instance_id, host="127.0.0.1", version=version, **fields
+        )
+
+    async def end_job(self, version: str, failure: str) -> None:
+        exit_code = 1 if failure else 0
+        run = RecordRun("eu/migrate", version, "m1", version, "", exit_code, failure)
+        await self.server.registry.write_as_node([run])
 
 
 @pytest.fixture
-async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
-    """Return a registry that has the first release."""
-    async with running_server(secured_config(tmp_path / "node")) as server:
-        await (await _begun(server, tmp_path, FIRST)).finish({})
-        yield server
+async def shop(tmp_path: Path) -> AsyncIterator[_Shop]:
+    async with running_server(http_port=None) as server:
+        yield _Shop(server, server.native_address, tmp_path)
 
 
-async def _begun(server: LocalServer, folder: Path, text: str, plain: str = "") -> DeployRegistry:
-    (file := folder / "services.toml").write_text(f'source = "shop"\n{text}')
-    configuration = read_configuration(file, "")
-    names = {name: name for name in configuration.programs}
-    registry = DeployRegistry(
-        connection_string_for(server), Release(folder, text, configuration, {}, names, {}, {})
-    )
-    await registry.check({}, plain.split())
-    await registry.prepare(["api"])
-    return registry
+@pytest.fixture
+async def secured_shop(tmp_path: Path) -> AsyncIterator[_Shop]:
+    async with running_server(secured_config(tmp_path / "node"), http_port=None) as server:
+        yield _Shop(server, connection_string_for(server), tmp_path)
 
 
-async def _stored(server: LocalServer) -> Any:
-    request = ConfigurationRequest("export", Apply(""))
-    return (await request_configuration(connection_string_for(server), request)).stored
+@pytest.fixture
+async def client(shop: _Shop) -> AsyncIterator[waypost.Registry]:
+    async with waypost.connect(shop.address, cache_dir=None) as client:
+        yield client
 
 
-async def test_only_additions_precede_the_release(server: LocalServer, tmp_path: Path) -> None:
-    registry = await _begun(server, tmp_path, SECOND)
-
-    stored = await _stored(server)
-    api, ads = stored.services["api"], stored.services["ads"]
-    assert (api.min_instances, api.mtls, api.automatic, ads.min_instances) == (2, None, True, 0)
-    assert (stored.identities["api"].calls, "ann" in stored.identities) == (("ads", "db"), False)
-
-    assert not (await registry.finish({})).unenforced
-
-    stored = await _stored(server)
-    assert (stored.services.keys(), stored.services["api"].mtls) == ({"api", "ads"}, "enforced")
-    assert (stored.identities["api"].calls, "ann" in stored.identities) == (("ads",), True)
-    with pytest.raises(Rejected, match="waypost mtls api --back"):
-        await _begun(server, tmp_path, FIRST, plain="api")
+@pytest.fixture
+async def canary(shop: _Shop, client: waypost.Registry) -> None:
+    """Run version 2 as a canary beside version 1."""
+    await shop.run("old", "1")
+    await client.start_rollout("eu/api", "2")
+    await shop.run("new", "2")
 
 
-async def test_rejected_release_withdraws_its_entries(server: LocalServer, tmp_path: Path) -> None:
-    before = await _stored(server)
+def _keep_identity_in_use(monkeypatch: pytest.MonkeyPatch, name: str, duration_s: float) -> None:
+    """Refuse to remove an identity for some time, as a secured node does while a client uses it."""
+    ends_s = time.monotonic() + duration_s
 
-    await (await _begun(server, tmp_path, SECOND)).withdraw([])
-    assert await _stored(server) == before
+    async def send(address: str, request: ConfigurationRequest) -> ConfigurationResult:
+        is_removed = ("identities", name) not in request.configuration.entries()
+        if is_removed and time.monotonic() < ends_s:
+            raise Rejected("It is in use.")
+        return await request_configuration(address, request)
 
-    await (await _begun(server, tmp_path, SECOND)).withdraw(["ads"])
-    stored = await _stored(server)
-    assert (stored.services["ads"].min_instances, stored.identities["api"].calls) == (1, ("db",))
-
-
-async def test_enforcement_is_never_forced(server: LocalServer, tmp_path: Path) -> None:
-    async with (
-        waypost.connect(connection_string_for(server), cache_dir=None) as client,
-        client.register("api", host="127.0.0.1", port=9),
-    ):
-        outcome = await (await _begun(server, tmp_path, SECOND)).finish({})
-
-    api = (await _stored(server)).services["api"]
-    assert ("--mtls" in outcome.unenforced, api.mtls, api.min_instances) == (True, None, 3)
+    monkeypatch.setattr(registry_module, "request_configuration", send)
 
 
-@pytest.mark.parametrize(("failed", "remains"), [("r1", True), ("abandoned", False)])
-async def test_only_an_abandoned_failure_is_cleared(
-    server: LocalServer, tmp_path: Path, failed: str, remains: bool
+async def test_nodes_are_counted(shop: _Shop) -> None:
+    assert await shop.registry().count_nodes() == 1
+
+
+async def test_version_key_depends_only_on_the_token_and_the_source(tmp_path: Path) -> None:
+    token = "0123456789abcdef" * 4
+    registry = _registry(f"{token}@127.0.0.1:1", tmp_path, FIRST)
+
+    assert registry.version_key() == hmac.digest(token.encode(), b"deploy shop", "sha256").hex()
+
+
+async def test_check_describes_the_changes_without_making_them(shop: _Shop) -> None:
+    lines = await shop.registry("services.db = {}").check({}, [])
+
+    assert lines == ["+ [services.db]", "1 to add. 0 entries are unchanged. The source is 'shop'."]
+    assert not (await shop.stored()).services
+
+
+async def test_entry_of_another_source_is_not_taken_over(shop: _Shop) -> None:
+    await shop.deploy('identities."eu.api".viewer = true', "other")
+
+    with pytest.raises(Rejected, match=r"services\.toml.*That is an option of 'waypost apply'\.$"):
+        await shop.registry().check({}, [])
+
+
+async def test_refusal_names_its_place_in_the_file(shop: _Shop) -> None:
+    with pytest.raises(Rejected, match=r"services\.toml: .*needs a secured.*--enforce'\.$"):
+        await shop.registry(ENFORCED).check({}, [])
+
+
+@pytest.mark.usefixtures("canary")
+async def test_rejected_version_is_refused(shop: _Shop, client: waypost.Registry) -> None:
+    await client.abort_rollout("eu/api")
+
+    await shop.registry().check({"eu.api": ["1", "3"]}, ["eu.api"])
+    with pytest.raises(Rejected, match=r"eu\.api 2 was rejected.*rollout eu/api --to 2 "):
+        await shop.registry().check({"eu.api": ["1", "2"]}, [])
+
+
+async def test_only_additions_precede_the_release(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+
+    await shop.begin(SECOND)
+
+    stored = await shop.stored()
+    minimums = {name: service.min_instances for name, service in stored.services.items()}
+    assert minimums == {"eu/api": 2, "eu/db": 1, "eu/ads": 0}
+    assert [name for name, service in stored.services.items() if service.automatic] == ["eu/api"]
+    assert stored.identities["eu.api"].calls == ("eu/ads", "eu/db")
+    assert "ann" not in stored.identities
+
+
+async def test_withdrawal_leaves_another_source_alone(shop: _Shop) -> None:
+    await shop.deploy("services.blog = {}", "other")
+    registry = await shop.begin(FIRST)
+    await shop.deploy("services.wiki = {}", "other")
+
+    await registry.withdraw([])
+
+    assert (await shop.stored()).services.keys() == {"wiki"}
+
+
+async def test_webhook_comes_from_the_env_file(shop: _Shop) -> None:
+    text = 'services.api = { run.command = "a", rollout.notify_url_env = "HOOK" }'
+
+    await shop.registry(text, HOOK="http://127.0.0.1:9/hook").finish({})
+
+    service = shop.server.node.catalog.declarations.services["api"]
+    assert service.rollout
+    assert service.rollout.notify_url == "http://127.0.0.1:9/hook"
+
+
+async def test_finish_applies_the_exact_file(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    registry = await shop.begin(SECOND)
+
+    assert await registry.finish({}) == Outcome()
+
+    stored = await shop.stored()
+    minimums = {name: service.min_instances for name, service in stored.services.items()}
+    assert minimums == {"eu/api": 3, "eu/ads": 1}
+    assert stored.identities["eu.api"].calls == ("eu/ads",)
+    assert stored.identities["ann"].admin
+
+
+async def test_rejected_release_withdraws_its_entries(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    before = await shop.stored()
+    registry = await shop.begin(SECOND)
+
+    await registry.withdraw([])
+
+    assert await shop.stored() == before
+
+
+async def test_withdrawal_keeps_the_programs_that_are_already_new(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    registry = await shop.begin(SECOND)
+
+    await registry.withdraw(["eu.ads", "eu.db"])
+
+    stored = await shop.stored()
+    assert stored.services["eu/ads"].min_instances == 1
+    assert stored.identities["eu.api"].calls == ("eu/db",)
+
+
+@pytest.mark.parametrize(("in_use_s", "waited_s"), [(0, 0), (0.5, 1), (4.5, 5)])
+async def test_removal_waits_for_a_client_that_has_ended(
+    shop: _Shop, monkeypatch: pytest.MonkeyPatch, in_use_s: float, waited_s: float
 ) -> None:
-    options = {"server": connection_string_for(server), "namespace": None, "version": failed}
-    (recorder := Recorder("migrate", "job", options)).open()
-    await wait_until(lambda: server.node.catalog.declarations.runs, "the job runs")
-    await recorder.end(1, "has failed")
+    await shop.deploy(FIRST)
+    _keep_identity_in_use(monkeypatch, "eu.db", in_use_s)
+    began_s = time.monotonic()
 
-    await (await _begun(server, tmp_path, FIRST)).finish({"migrate": ["r1"]})
+    assert await shop.deploy(SECOND) == Outcome()
 
-    assert bool(server.node.catalog.declarations.runs.get("migrate")) == remains
-    assert "migrate" in (await _stored(server)).jobs
+    assert time.monotonic() - began_s == pytest.approx(waited_s, abs=0.4)
+    assert "eu.db" not in (await shop.stored()).identities
+
+
+async def test_access_that_stays_in_use_remains(
+    shop: _Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.deploy(FIRST)
+    registry = await shop.begin(SECOND)
+    _keep_identity_in_use(monkeypatch, "eu.db", 5.5)
+
+    outcome = await registry.finish({})
+
+    assert outcome == Outcome(("The grants that the file no longer has remain. It is in use.",))
+    stored = await shop.stored()
+    assert stored.services.keys() == {"eu/api", "eu/ads"}
+    assert stored.identities["eu.api"].calls == ("eu/ads", "eu/db")
+
+
+@pytest.mark.parametrize(
+    ("versions", "remains"),
+    [({"eu.migrate": ["2"]}, True), ({"eu.migrate": ["1"]}, False), ({}, True)],
+)
+async def test_only_an_abandoned_failure_is_cleared(
+    shop: _Shop, versions: dict[str, list[str]], remains: bool
+) -> None:
+    await shop.deploy(FIRST)
+    await shop.end_job("2", "has failed")
+
+    await shop.registry().finish(versions)
+
+    assert bool(shop.server.node.catalog.declarations.runs.get("eu/migrate")) == remains
+    assert "eu/migrate" in (await shop.stored()).jobs
+
+
+async def test_failure_of_an_accepted_version_remains_during_its_next_run(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    await shop.end_job("1", "has failed")
+    runs = shop.server.node.catalog.declarations.runs
+    options = {"server": shop.address, "namespace": None, "version": "1"}
+    recorder = Recorder("eu/migrate", "job", options)
+    recorder.open()
+    await wait_until(lambda: len(runs["eu/migrate"]) == 2, "the job runs again")
+
+    await shop.registry().finish({"eu.migrate": ["1"]})
+
+    assert len(runs["eu/migrate"]) == 2
+    await recorder.end(0, "")
+
+
+async def test_successful_job_keeps_its_records(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    await shop.end_job("1", "")
+
+    await shop.registry().finish({"eu.migrate": ["1"]})
+
+    assert shop.server.node.catalog.declarations.runs.get("eu/migrate")
+
+
+async def test_enforced_service_cannot_start_without_mtls(secured_shop: _Shop) -> None:
+    assert await secured_shop.deploy(ENFORCED) == Outcome()
+
+    with pytest.raises(Rejected, match="waypost mtls eu/api --back"):
+        await secured_shop.registry().check({}, ["eu.api"])
+
+
+async def test_enforcement_is_never_forced(secured_shop: _Shop) -> None:
+    async with (
+        waypost.connect(secured_shop.address, cache_dir=None) as client,
+        client.register("eu/api", host="127.0.0.1", port=9),
+    ):
+        outcome = await secured_shop.deploy(ENFORCED)
+
+    assert "runs without --mtls" in outcome.unenforced
+    api = (await secured_shop.stored()).services["eu/api"]
+    assert (api.mtls, api.min_instances) == (None, 3)
+
+
+async def test_file_is_applied_although_removal_and_enforcement_are_refused(
+    secured_shop: _Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await secured_shop.deploy(FIRST)
+    registry = await secured_shop.begin(ENFORCED)
+    _keep_identity_in_use(monkeypatch, "eu.db", 60)
+
+    async with (
+        waypost.connect(secured_shop.address, cache_dir=None) as client,
+        client.register("eu/api", host="127.0.0.1", port=9),
+    ):
+        outcome = await registry.finish({})
+
+    assert outcome.warnings
+    assert outcome.unenforced
+    assert (await secured_shop.stored()).services["eu/api"].min_instances == 3
+
+
+async def test_unconfirmed_enforcement_is_reported(
+    secured_shop: _Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outage = AsyncMock(side_effect=Unavailable("No leader."))
+    monkeypatch.setattr(enforcement, "request_protection", outage)
+    began_s = time.monotonic()
+
+    outcome = await secured_shop.deploy(ENFORCED)
+
+    assert outcome == Outcome((), "Some instances of eu/api have not confirmed it.")
+    assert time.monotonic() - began_s == pytest.approx(15, abs=0.5)
+
+
+async def test_version_without_a_rollout_is_accepted(shop: _Shop) -> None:
+    await shop.run("old", "1")
+
+    assert await shop.registry().verdict("eu.api", "1", []) == Verdict("accepted")
+
+
+async def test_verdict_names_a_loopback_host_of_the_given_instances(shop: _Shop) -> None:
+    await shop.run("a", "1")
+    await shop.server.register("eu/api", "b", host="127.0.0.2", version="1", health="critical")
+
+    assert (await shop.registry().verdict("eu.api", "1", ["b"])).loopback == "127.0.0.2"
+
+
+@pytest.mark.parametrize(("ids", "subject"), [([], "It"), (["new"], "new")])
+async def test_unregistered_instance_is_unhealthy(
+    shop: _Shop, ids: list[str], subject: str
+) -> None:
+    verdict = await shop.registry().verdict("eu.api", "1", ids)
+
+    why = f"{subject} does not accept connections, or has not registered."
+    assert verdict == Verdict("unhealthy", why)
+
+
+@pytest.mark.parametrize(
+    ("version", "ids", "why"),
+    [
+        ("1", ["good", "slow"], "The check of slow fails: no result yet"),
+        ("2", [], "The check of bad fails: HTTP 500"),
+    ],
+)
+async def test_unhealthy_verdict_quotes_the_failing_check(
+    shop: _Shop, monkeypatch: pytest.MonkeyPatch, version: str, ids: list[str], why: str
+) -> None:
+    await shop.run("good", "1")
+    checks = [
+        SimpleNamespace(id="good", status="passing", output="HTTP 200"),
+        SimpleNamespace(id="bad", status="critical", output="HTTP 500\n"),
+        SimpleNamespace(id="slow", status="critical", output=""),
+    ]
+    monkeypatch.setattr(
+        waypost.Registry, "checks", AsyncMock(return_value=SimpleNamespace(checks=checks))
+    )
+
+    verdict = await shop.registry().verdict("eu.api", version, ids)
+
+    assert (verdict.state, verdict.why) == ("unhealthy", why)
+
+
+@pytest.mark.usefixtures("canary")
+@pytest.mark.parametrize(
+    ("changes", "why", "phase"),
+    [
+        ({}, "step 1 of 3.", "running step 1 of 3"),
+        ({"step": 1, "hold_left_ms": 600_000}, "step 2 of 3, 600 s left.", "running step 2 of 3"),
+        ({"new": VersionFigures(10, 1)}, "step 1 of 3.", "running step 1 of 3"),
+        (
+            {"new": VersionFigures(10, 1), "old": VersionFigures(90, 2)},
+            "step 1 of 3. 1 of its 10 calls failed, against 2 of 90.",
+            "running step 1 of 3",
+        ),
+        (
+            {"state": "paused", "why": "Ann paused it.", "warning": "Resume it."},
+            "paused in step 1 of 3. Ann paused it. Resume it.",
+            "paused step 1 of 3",
+        ),
+        ({"version": "3"}, "", ""),
+    ],
+)
+async def test_verdict_on_a_canary_describes_its_progress(
+    shop: _Shop,
+    client: waypost.Registry,
+    monkeypatch: pytest.MonkeyPatch,
+    changes: dict[str, Any],
+    why: str,
+    phase: str,
+) -> None:
+    rollout = replace(await client.rollout("eu/api"), hold_left_ms=0, new=None, old=None)
+    monkeypatch.setattr(
+        waypost.Registry, "rollout", AsyncMock(return_value=replace(rollout, **changes))
+    )
+
+    assert await shop.registry().verdict("eu.api", "2", []) == Verdict("canary", why, phase)
+
+
+@pytest.mark.usefixtures("canary")
+async def test_accepted_canary_has_the_label_of_its_rollout(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    rollout = await client.promote_rollout("eu/api")
+
+    verdict = await shop.registry().verdict("eu.api", "2", [])
+
+    assert verdict == Verdict("accepted", rollout.why, "promoted")
+
+
+@pytest.mark.usefixtures("canary")
+async def test_aborted_canary_is_rejected(shop: _Shop, client: waypost.Registry) -> None:
+    registry = shop.registry()
+
+    await registry.abort("eu.api", "2")
+
+    rollout = await client.rollout("eu/api")
+    assert await registry.verdict("eu.api", "2", []) == Verdict("rejected", rollout.why)
+
+
+@pytest.mark.usefixtures("canary")
+async def test_abort_spares_other_and_completed_rollouts(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    await shop.registry().abort("eu.api", "3")
+    assert (await client.rollout("eu/api")).state == "running"
+
+    await client.promote_rollout("eu/api")
+    await shop.registry().abort("eu.api", "2")
+    assert (await client.rollout("eu/api")).state == "completed"
+
+
+async def test_verdict_is_unknown_during_an_outage(shop: _Shop) -> None:
+    await shop.server.stop()
+
+    verdict = await shop.registry().verdict("eu.api", "1", [])
+
+    assert verdict.state == "unknown"
+    assert verdict.why.startswith("The registry is unavailable. ")
+
+
+@pytest.mark.usefixtures("canary")
+async def test_accepted_version_has_no_attempt_to_forget(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    await client.promote_rollout("eu/api")
+    began_s = time.monotonic()
+
+    await shop.registry().forget_attempt("eu.api", "2", is_canary=True)
+
+    assert time.monotonic() - began_s < 1
+    assert (await client.rollout("eu/api")).state == "completed"
+
+
+@pytest.mark.parametrize(("is_canary", "state"), [(True, "running"), (False, "completed")])
+async def test_rejection_is_forgotten_after_the_last_reports(
+    shop: _Shop, client: waypost.Registry, is_canary: bool, state: str
+) -> None:
+    await shop.run("old", "1")
+    await client.start_rollout("eu/api", "2")
+    await client.abort_rollout("eu/api")
+    began_s = time.monotonic()
+
+    await shop.registry().forget_attempt("eu.api", "2", is_canary=is_canary)
+
+    assert time.monotonic() - began_s == pytest.approx(6, abs=0.5)
+    rollout = await client.rollout("eu/api")
+    assert (rollout.version, rollout.state) == ("2", state)
+
+
+@pytest.mark.usefixtures("canary")
+async def test_interrupted_rollout_restarts_even_if_its_instances_remain(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    began_s = time.monotonic()
+
+    forgetting = asyncio.create_task(shop.registry().forget_attempt("eu.api", "2", is_canary=True))
+    await asyncio.sleep(1)
+    assert (await client.rollout("eu/api")).state == "aborted"
+
+    await forgetting
+    assert time.monotonic() - began_s == pytest.approx(36, abs=0.9)
+    assert (await client.rollout("eu/api")).state == "running"
+
+
+async def test_interrupted_rollout_restarts_when_its_instances_are_gone(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    await shop.run("old", "1")
+    await client.start_rollout("eu/api", "2")
+    await shop.run("new", "2", health="critical")
+    began_s = time.monotonic()
+
+    forgetting = asyncio.create_task(shop.registry().forget_attempt("eu.api", "2", is_canary=True))
+    await asyncio.sleep(2.5)
+    await shop.server.registry.deregister("eu/api", "new")
+    await forgetting
+
+    assert time.monotonic() - began_s == pytest.approx(9, abs=0.5)
