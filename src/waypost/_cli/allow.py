@@ -25,10 +25,11 @@ from waypost._cli.options import (
     server_option,
     with_options,
 )
+from waypost._cli.output import echo
 from waypost._cli.secret_output import deliver, output_option
-from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
 from waypost._client.settings.variables import NO_NAMESPACE
+from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import connection_text, parse_connection_string
 from waypost._protocol.access.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
 from waypost._protocol.access.identities import (

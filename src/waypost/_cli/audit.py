@@ -10,8 +10,8 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.client_calls import run
 from waypost._cli.options import duration, json_option, server_option
-from waypost._cli.terminal import visible_json
 from waypost._client.admin import read_audit, request_access, request_cluster
+from waypost._os.terminal import visible_json
 from waypost._protocol.access.connection_string import connection_text, parse_connection_string
 from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.native import admin_wire, wire

@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from waypost._cli import output
-from waypost._cli.terminal import sentence, warn
 from waypost._client.admin import CONNECT_S
 from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._os.terminal import sentence, warn
 from waypost._protocol.access.addresses import Address, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.exact_version import exact_version

@@ -14,8 +14,8 @@ import msgspec
 import waypost
 from waypost._cli.exits import PIPE_CLOSED, exit_code_of
 from waypost._cli.options import is_json_chosen, json_option, namespace_option, server_option
-from waypost._cli.terminal import visible_json, warn
 from waypost._client.registry import core_of
+from waypost._os.terminal import visible_json, warn
 from waypost._protocol.access.connection_string import parse_connection_string, without_token
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.native.programs import ProgramHealth, ProgramList, not_a_service

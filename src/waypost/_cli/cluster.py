@@ -24,11 +24,12 @@ from waypost._cli.options import (
     server_option,
     with_options,
 )
+from waypost._cli.output import echo
 from waypost._cli.recover import recover
 from waypost._cli.secret_output import deliver, output_option
-from waypost._cli.terminal import echo, warn
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._client.settings.extras import require_server
+from waypost._os.terminal import warn
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.native.admin_wire import (

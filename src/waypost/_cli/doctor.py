@@ -21,12 +21,12 @@ from waypost._cli import exits, output
 from waypost._cli.bundle import write_bundle
 from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
 from waypost._cli.secret_output import require_writable
-from waypost._cli.terminal import sentence
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.settings.extras import require_server
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._consensus.storage.files import open_file, sync_file, write_at
 from waypost._net.host_names import server_names, try_each
+from waypost._os.terminal import sentence
 from waypost._protocol.access.addresses import Address, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.access.credentials import WARN_OF_END_MS

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from waypost._cli.terminal import warn
 from waypost._client.admin import request_protection
+from waypost._os.terminal import warn
 from waypost._protocol.access.call_grants import caller_text
 from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest
 from waypost.errors import Unavailable

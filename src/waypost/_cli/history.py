@@ -12,9 +12,9 @@ from waypost._cli import output
 from waypost._cli.apply.files import calls_text
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import parse_local_time
-from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._net.host_port import join_host_port
+from waypost._os.terminal import warn
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.native.diagnostics import (
     LIMIT_MAX,

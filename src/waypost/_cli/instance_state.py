@@ -11,8 +11,8 @@ from waypost._cli.client_calls import client_command, in_namespace, namespace_no
 from waypost._cli.describe import details_of
 from waypost._cli.options import duration
 from waypost._cli.overrides import UNDO_DRAIN, instance_command
-from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
+from waypost._os.terminal import warn
 from waypost._protocol.native.commands import Deregister
 from waypost.errors import Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey, is_pickable

@@ -18,10 +18,10 @@ from typing import Final
 import click
 
 from waypost._cli import exits
-from waypost._cli.terminal import sentence, warn
 from waypost._cli.unknown_variables import warn_of_misspelled_variables
 from waypost._client.settings.extras import require_server, server_problem
 from waypost._extensions import Command, absolute, extensions
+from waypost._os.terminal import sentence, warn
 from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
 from waypost.errors import WaypostError, did_you_mean, redacted

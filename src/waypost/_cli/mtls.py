@@ -14,9 +14,9 @@ from waypost._cli.enforcement import (
     report_confirmation,
 )
 from waypost._cli.options import json_option, namespace_option, server_option
-from waypost._cli.terminal import warn
 from waypost._client.admin import request_protection
 from waypost._client.registry import core_of
+from waypost._os.terminal import warn
 from waypost._protocol.access.mutual_tls import ProtectionRequest
 
 

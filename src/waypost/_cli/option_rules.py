@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import click
 from click.core import ParameterSource
 
-from waypost._cli.terminal import warn
+from waypost._os.terminal import warn
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 
 

@@ -14,8 +14,8 @@ import click
 import msgspec
 
 from waypost._cli.options import is_json_chosen
-from waypost._cli.terminal import echo, visible, visible_json
 from waypost._net.host_port import join_host_port
+from waypost._os.terminal import visible, visible_json
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.health_checks import CheckState, CheckStatus
 from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
@@ -67,6 +67,12 @@ _GAP_CHARS: Final = 3
 def is_for_people() -> bool:
     """Return True if stdout is a terminal and ``--json`` was not passed."""
     return not is_json_chosen() and sys.stdout.isatty()
+
+
+def echo(*lines: str) -> None:
+    """Print lines to stdout with control characters escaped."""
+    for line in lines:
+        click.echo(visible(line))
 
 
 def print_json(value: object) -> None:

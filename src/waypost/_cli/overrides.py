@@ -10,8 +10,8 @@ import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.options import distinct_keys, pair
-from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
+from waypost._os.terminal import warn
 from waypost._protocol.overrides import InstanceOverride
 from waypost.model._names import command_argument
 

@@ -19,9 +19,9 @@ from waypost._cli.apply.programs import FileProgram
 from waypost._cli.option_rules import enforce_rules
 from waypost._cli.run.command import run
 from waypost._cli.run.register import settings_of
-from waypost._cli.terminal import sentence
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import VARIABLES
+from waypost._os.terminal import sentence
 from waypost.errors import Invalid
 
 _PROBE_S: Final = 0.2

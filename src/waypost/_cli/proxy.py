@@ -15,13 +15,13 @@ from waypost._cli.options import (
     namespace_option,
     with_options,
 )
-from waypost._cli.terminal import warn
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     ACCESS_LOG_VARIABLE,
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
 )
+from waypost._os.terminal import warn
 from waypost._proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
 
 if TYPE_CHECKING:
@@ -112,9 +112,9 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
 
     from waypost._cli.client_log import log_events, log_warnings
     from waypost._cli.output import print_event
-    from waypost._cli.systemd import notify_systemd
     from waypost._client.settings.options import connect_options
     from waypost._os import signals
+    from waypost._os.systemd import notify_systemd
 
     async def wait_for_stop(server: "Proxy") -> None:
         signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())

@@ -8,7 +8,7 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.options import json_option
-from waypost._cli.terminal import echo
+from waypost._cli.output import echo
 from waypost._client.settings.extras import require_server
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from waypost._balance.refusal import why_none
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import Word, distinct_keys, pair
-from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._os.rng import random
+from waypost._os.terminal import warn
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing.rules import RoutingRule

@@ -14,8 +14,8 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.options import duration, is_json_chosen, with_options
 from waypost._cli.output import styled
-from waypost._cli.terminal import warn
 from waypost._client.rollouts import follow
+from waypost._os.terminal import warn
 from waypost._protocol.durations import format_duration
 from waypost._protocol.reports.traffic import sources_text
 from waypost._protocol.routing.rollout_plan import RolloutPlan

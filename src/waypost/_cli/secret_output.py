@@ -13,7 +13,8 @@ import click
 import msgspec
 
 from waypost._cli.options import is_json_chosen
-from waypost._cli.terminal import echo, warn
+from waypost._cli.output import echo
+from waypost._os.terminal import warn
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 

@@ -9,7 +9,7 @@ from waypost._cli.allow import MODES
 from waypost._cli.client_calls import run
 from waypost._cli.mtls import mtls
 from waypost._cli.options import anyway_option, is_given, json_option, server_option
-from waypost._cli.terminal import echo
+from waypost._cli.output import echo
 from waypost._client.admin import request_access
 from waypost._protocol.native.admin_wire import AccessRequest
 

@@ -6,8 +6,8 @@ import msgspec
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
-from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
+from waypost._os.terminal import warn
 from waypost._protocol.native.diagnostics import (
     ServiceHealth,
     ServiceState,

@@ -11,8 +11,9 @@ import msgspec
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace
-from waypost._cli.terminal import echo, warn
+from waypost._cli.output import echo
 from waypost._client.registry import core_of
+from waypost._os.terminal import warn
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing.offers import Offers
 from waypost._protocol.routing.rules import (

@@ -10,8 +10,9 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, shown_server
-from waypost._cli.terminal import echo, visible
+from waypost._cli.output import echo
 from waypost._client.registry import core_of
+from waypost._os.terminal import visible
 from waypost._protocol.native.diagnostics import FailingRoute
 from waypost._protocol.native.wire import Inspect, NodeStatus, SiteStatus
 from waypost.errors import WaypostError

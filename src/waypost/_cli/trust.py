@@ -7,8 +7,9 @@ from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for, grant_options, require_namespace_option
 from waypost._cli.client_calls import run
 from waypost._cli.options import anyway_option, duration, json_option, pair, server_option
-from waypost._cli.terminal import echo, warn
+from waypost._cli.output import echo
 from waypost._client.admin import request_access
+from waypost._os.terminal import warn
 from waypost._protocol.access.claims import NAME
 from waypost._protocol.access.identities import Grants, grants_text
 from waypost._protocol.access.trust_rules import LIFETIME_MS, TrustRule

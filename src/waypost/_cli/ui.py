@@ -25,9 +25,10 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.options import server_option
-from waypost._cli.terminal import echo, sentence
+from waypost._cli.output import echo
 from waypost._client.admin import read_certificate, read_status
 from waypost._net.ip import is_loopback
+from waypost._os.terminal import sentence
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost.errors import Unavailable, WaypostError
 

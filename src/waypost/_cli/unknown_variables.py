@@ -4,8 +4,8 @@ import os
 from collections.abc import Collection
 from typing import Final
 
-from waypost._cli.terminal import warn
 from waypost._client.settings.variables import VARIABLES
+from waypost._os.terminal import warn
 from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_"

@@ -1,4 +1,4 @@
-"""Helpers for the operating system: forks, threads, signals, tasks, files and safe logging.
+"""Helpers for the operating system: forks, threads, signals, tasks, files, logs and terminals.
 
 The client runs inside applications, so these modules also work under gevent and uWSGI.
 """

@@ -14,9 +14,9 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
-from waypost._cli.run.load import open_requests
 from waypost._lifecycle.connections import Connections, SocketStatistics
 from waypost._lifecycle.sockets import Listening
+from waypost._supervisor.load import open_requests
 
 PROGRAM = """
 import os, pathlib, sys

@@ -8,11 +8,11 @@ import pytest
 
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Program
-from waypost._cli.run.records import PATIENCE_S, Recorder
 from waypost._client.admin import request_configuration
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
+from waypost._supervisor.records import PATIENCE_S, Recorder
 
 pytestmark = pytest.mark.virtual_time
 

@@ -18,11 +18,11 @@ from tests.support.paths import ROOT
 from tests.support.secured import connection_string_for
 from waypost._cli.main import run
 from waypost._cli.serve.log import OneLine
-from waypost._cli.terminal import warn
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.login import _read_jwt
 from waypost._client.settings.options import connect_options
 from waypost._os.concealed import conceal, reveal
+from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import parse_connection_string, without_token
 from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._protocol.access.identities import token_of

@@ -23,8 +23,9 @@ from waypost._cli.options import (
     server_option,
     with_options,
 )
-from waypost._cli.terminal import echo, visible, warn
+from waypost._cli.output import echo
 from waypost._client.admin import request_configuration
+from waypost._os.terminal import visible, warn
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, validate_header

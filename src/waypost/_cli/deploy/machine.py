@@ -14,8 +14,8 @@ from waypost._cli.deploy.messages import Outcome, Survey, Trial, Verdict
 from waypost._cli.deploy.registry import DeployRegistry
 from waypost._cli.deploy.survey import Release, local_of, read_release, short_name
 from waypost._cli.options import node_connection_string
-from waypost._cli.terminal import warn
 from waypost._client import machine_tokens
+from waypost._os.terminal import warn
 from waypost.errors import Denied, Rejected, Unauthenticated
 
 TOKEN_FILE: Final = Path("/etc/waypost.token")

@@ -1,1 +1,1 @@
-"""The ``waypost register`` and ``waypost run`` commands, and process supervision."""
+"""The ``waypost register`` and ``waypost run`` commands."""

@@ -23,9 +23,7 @@ from msgspec.structs import replace
 from waypost._cli.options import SERVER_DEFAULT, GroupedCommand, is_given
 from waypost._cli.proxy import access_log_variables, announcement, serving
 from waypost._cli.run.register import settings_of
-from waypost._cli.run.supervisor import die_of, fork_supervisor
 from waypost._cli.run_options import HELP_GROUPS, run_options
-from waypost._cli.terminal import warn
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     NAMESPACE_VARIABLE,
@@ -39,6 +37,7 @@ from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._lifecycle import channel
 from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
 from waypost._lifecycle.sockets import open_ready_port
+from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import may_have_token
 from waypost._proxy.outbound.upstreams import (
     Upstream,
@@ -47,6 +46,7 @@ from waypost._proxy.outbound.upstreams import (
     open_in_pair,
     open_in_variable,
 )
+from waypost._supervisor.supervisor import die_of, fork_supervisor
 from waypost.errors import Invalid
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from waypost._cli.apply.local_programs import LocalProgram
     from waypost._cli.apply.programs import FileProgram
-    from waypost._cli.run.child import Program, Start
+    from waypost._supervisor.child import Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]
     """Returns the program after it has ended, or the error if it cannot be run."""
@@ -214,7 +214,7 @@ def run(
     import asyncio
 
     from waypost._cli.client_log import log_warnings
-    from waypost._cli.run.child import report_failed_start
+    from waypost._supervisor.child import report_failed_start
 
     log_warnings()
     with serving(upstreams, caller, for_proxy) if upstreams else nullcontext() as proxy:
@@ -229,7 +229,7 @@ def run(
 def _record_error(program: "FileProgram", options: Mapping[str, Any]) -> None:
     """Record that a worker or a job has failed before its start."""
     if program.kind != "service":
-        from waypost._cli.run.records import Recorder
+        from waypost._supervisor.records import Recorder
 
         Recorder(program.name, program.kind, options).record_error()
 
@@ -314,13 +314,13 @@ def _start_caller(
     start = _start(launch, sockets)
 
     from waypost._cli.client_log import log_events
-    from waypost._cli.run.child import follow_unregistered
+    from waypost._supervisor.child import follow_unregistered
 
     log_events()
     if program is None:
         return follow_unregistered(start, stop_signal)
 
-    from waypost._cli.run.records import Recorder
+    from waypost._supervisor.records import Recorder
 
     return Recorder(program.name, program.kind, options).follow(start, stop_signal)
 
@@ -343,13 +343,13 @@ def _start_provider(
     launch.env.update(channel.variable_for(hook_key(settings.name), address))
     start = _start(launch, filter(None, (*sockets, listener, ready_socket)))
 
-    from waypost._cli.run.program_server import ProgramServer
     from waypost._cli.run.provider import RunCommand
+    from waypost._supervisor.program_server import ProgramServer
 
     if inbound is None:
         server = ProgramServer(settings, listener, address.secret, load_from)
     else:
-        from waypost._cli.run.mtls import ProtectedServer
+        from waypost._supervisor.mtls import ProtectedServer
 
         server = ProtectedServer(settings, listener, address.secret, load_from, *inbound)
     return RunCommand(server, ready_socket, stop_signal).run(start)
@@ -358,12 +358,12 @@ def _start_provider(
 def _start(launch: _Launch, sockets: _Sockets) -> "Start":
     """Start the program as a child that does not hold the ``sockets`` of this process."""
     if sys.platform == "win32":
-        from waypost._cli.run.windows import start_program
+        from waypost._supervisor.windows import start_program
 
         return lambda _: start_program(*launch)
     supervisor = fork_supervisor(*launch, sockets)
 
-    from waypost._cli.run.child import follow_program
+    from waypost._supervisor.child import follow_program
 
     return partial(follow_program, supervisor)
 
@@ -393,13 +393,13 @@ def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:
     """Replace this process with the program. Return an exit code on Windows or after an error."""
     try:
         if sys.platform == "win32":
-            from waypost._cli.run.windows import run_in_foreground
+            from waypost._supervisor.windows import run_in_foreground
 
             return run_in_foreground(command, env)
         for number in signal.SIGPIPE, signal.SIGXFSZ:  # Python ignores them, which is inherited.
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], list(command), {**os.environ, **env})
     except OSError as error:
-        from waypost._cli.run.child import report_failed_start
+        from waypost._supervisor.child import report_failed_start
 
         return report_failed_start(command[0], error)

@@ -18,16 +18,16 @@ import msgspec
 from waypost._cli import output
 from waypost._cli.client_log import log_events
 from waypost._cli.options import is_json_chosen
-from waypost._cli.run import child
-from waypost._cli.run.program_server import ProgramServer, accepts
-from waypost._cli.systemd import notify_systemd
-from waypost._cli.terminal import visible, warn
 from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Events, Lifecycle, Server, announcement
 from waypost._lifecycle.settings import LOOK_S, WARN_S, InstanceSettings
 from waypost._lifecycle.sockets import Listening
 from waypost._net.host_port import join_host_port
 from waypost._os import signals
+from waypost._os.systemd import notify_systemd
+from waypost._os.terminal import visible, warn
 from waypost._protocol.native.provider_wire import Drained
+from waypost._supervisor import child
+from waypost._supervisor.program_server import ProgramServer, accepts
 from waypost.errors import WaypostError
 from waypost.model import Instance
 

@@ -38,13 +38,13 @@ from waypost._cli.serve.options import (
     read_address,
     with_extensions,
 )
-from waypost._cli.systemd import notify_systemd
-from waypost._cli.terminal import warn
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_port import join_host_port
 from waypost._net.ip import is_loopback
 from waypost._os import signals
 from waypost._os.open_files import raise_files_max
+from waypost._os.systemd import notify_systemd
+from waypost._os.terminal import warn
 from waypost._protocol.member_names import is_member_name
 from waypost._server.app import Server
 from waypost._server.cluster.data_files import check_data_files

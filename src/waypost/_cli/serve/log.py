@@ -14,8 +14,8 @@ from contextlib import suppress
 from traceback import walk_tb
 from typing import Final
 
-from waypost._cli.terminal import is_writable, visible
 from waypost._os.log_limit import LogLimit
+from waypost._os.terminal import is_writable, visible
 from waypost.errors import redacted
 
 _STDERR: Final = 2

@@ -20,8 +20,8 @@ from waypost._cli import exits, output
 from waypost._cli.apply.files import DEFAULT_FILE, read_configuration
 from waypost._cli.apply.local_programs import outside_addresses, replaceable_variables
 from waypost._cli.options import json_option
+from waypost._cli.output import echo
 from waypost._cli.program_checks import is_in_use
-from waypost._cli.terminal import echo, visible, warn
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
@@ -34,6 +34,7 @@ from waypost._net.free_ports import free_ports
 from waypost._net.host_port import join_host_port
 from waypost._os import signals
 from waypost._os.supervision import END_S_MAX
+from waypost._os.terminal import visible, warn
 from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance

@@ -8,8 +8,8 @@ from waypost._cli.apply.local_programs import (
 )
 from waypost._cli.apply.order import called_by
 from waypost._cli.apply.programs import FileProgram
-from waypost._cli.terminal import warn
 from waypost._cli.up.selection import Selection
+from waypost._os.terminal import warn
 from waypost._protocol.native.declarations import key_text
 from waypost.errors import did_you_mean
 from waypost.model import qualified

@@ -24,7 +24,7 @@ class Workspace:
     def __enter__(self) -> Self:
         self.folder = Path(tempfile.mkdtemp(prefix="waypost-up-"))
         if sys.platform == "win32":
-            from waypost._cli.run.windows import end_descendants_at_exit
+            from waypost._supervisor.windows import end_descendants_at_exit
 
             end_descendants_at_exit()
             return self

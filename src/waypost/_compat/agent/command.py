@@ -20,12 +20,12 @@ from waypost._cli.options import PORT, address_option
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.secret_output import warn_if_exposed
 from waypost._cli.serve.log import log_to_stderr
-from waypost._cli.systemd import notify_systemd
-from waypost._cli.terminal import warn
 from waypost._compat.agent.app import Agent, AgentConfig
 from waypost._net.event_loop import new_event_loop
 from waypost._os import signals
 from waypost._os.open_files import raise_files_max
+from waypost._os.systemd import notify_systemd
+from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.transport.allowed_addresses import Network
 

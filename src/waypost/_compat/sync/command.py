@@ -13,8 +13,8 @@ from waypost._cli import exits
 from waypost._cli.option_rules import Excludes, with_rules
 from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_list
-from waypost._cli.terminal import is_writable
 from waypost._os import signals
+from waypost._os.terminal import is_writable
 
 if TYPE_CHECKING:
     from waypost._compat.sync.backend import Backend

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.cli.deploy.fleet import Fleet
 from tests.unit.cli.deploy.tables import service, timer
-from waypost._cli.apply.variables import read_env_file
+from waypost._application.variables import read_env_file
 from waypost.errors import Denied, Rejected
 
 

@@ -20,13 +20,12 @@ import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
+from waypost._application.files import read_configuration
 from waypost._cli import enforcement
-from waypost._cli.apply.files import read_configuration
 from waypost._cli.deploy import registry as registry_module
 from waypost._cli.deploy.messages import Outcome, Verdict
 from waypost._cli.deploy.registry import DeployRegistry
 from waypost._cli.deploy.survey import Release
-from waypost._cli.run.records import Recorder
 from waypost._client.admin import request_configuration
 from waypost._protocol.native.commands import Apply, RecordRun
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
@@ -55,7 +54,7 @@ def _registry(
     """Return the deploy's view of the registry, for a release whose file has the text."""
     file = folder / "services.toml"
     file.write_text(f'source = "{source}"\n{text}')
-    configuration = read_configuration(file, "")
+    configuration = read_configuration(file, "", {})
     services = {name.replace("/", "."): name for name in configuration.programs}
     return DeployRegistry(address, Release(folder, text, configuration, {}, services, {}, env_file))
 

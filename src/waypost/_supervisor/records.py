@@ -19,22 +19,22 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._cli.options import SERVER_DEFAULT
-from waypost._cli.run.child import (
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import NodeConnection
+from waypost._client.link.write_sender import WriteSender
+from waypost._client.settings.options import TIMEOUT_S, ConnectOptions, connect_options
+from waypost._os.terminal import warn
+from waypost._protocol.access.addresses import ADDRESS_DEFAULT
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import Outcome, RecordRun, Refused
+from waypost._protocol.native.programs import REPLICAS_MAX, ProgramList
+from waypost._supervisor.child import (
     NOT_EXECUTABLE,
     NOT_FOUND,
     Program,
     Start,
     follow_unregistered,
 )
-from waypost._cli.terminal import warn
-from waypost._client.link.channel import Channel
-from waypost._client.link.connection import NodeConnection
-from waypost._client.link.write_sender import WriteSender
-from waypost._client.settings.options import TIMEOUT_S, ConnectOptions, connect_options
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Outcome, RecordRun, Refused
-from waypost._protocol.native.programs import REPLICAS_MAX, ProgramList
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
@@ -130,7 +130,7 @@ class Recorder:
                 run = replace(self._run, exit_code=exit_code, failure=_text(failure))
                 _require((await writes.write(run, TIMEOUT_S)).outcome)
         except (TimeoutError, WaypostError) as error:
-            if channel.has_connected or self._server != SERVER_DEFAULT:
+            if channel.has_connected or self._server != ADDRESS_DEFAULT:
                 slow = Unavailable("The registry did not respond in time.")
                 self._warn(error if isinstance(error, WaypostError) else slow)
             self._reconnect()  # An orderly close would wait for the registry again.

@@ -17,8 +17,8 @@ from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from waypost._cli.terminal import warn
 from waypost._os.signals import is_ended_by
+from waypost._os.terminal import warn
 
 assert sys.platform == "win32"
 

@@ -3,8 +3,7 @@ r"""Safe printing of untrusted text to terminals and logs.
 Names, tags, errors and check output can come from any client of the registry. Characters that could
 move the cursor, change colors, start a new line or reverse the text direction (see
 https://trojansource.codes) are replaced with Python escapes such as ``\\x1b``. All messages must go
-through ``echo`` or ``warn``, all tables through ``output``, and all node logs through
-``serve.log``.
+through ``warn`` or ``_cli/output.py``, and all node logs through ``_cli/serve/log.py``.
 """
 
 import contextlib
@@ -12,8 +11,6 @@ import re
 import select
 import sys
 from typing import Final
-
-import click
 
 from waypost.errors import redacted
 
@@ -41,16 +38,11 @@ def sentence(text: str) -> str:
     return text if text.endswith((".", "?", "?)")) else f"{text}."
 
 
-def echo(*lines: str) -> None:
-    """Print lines to stdout with control characters escaped."""
-    for line in lines:
-        click.echo(visible(line))
-
-
 def warn(message: str) -> None:
     """Print a message to stderr as one line, without secrets. Write errors are ignored."""
     with contextlib.suppress(OSError):
-        click.echo(f"waypost: {visible(redacted(message))}", err=True)
+        sys.stderr.write(f"waypost: {visible(redacted(message))}\n")
+        sys.stderr.flush()
 
 
 def is_writable(descriptor: int) -> bool:

@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._cli.terminal import warn
 from waypost._client.provider.check import Check, CheckDefinition, complete_checks
+from waypost._os.terminal import warn
 from waypost._proxy.inbound.program import CHECKS_PATH, Probe
 from waypost._server.features.checks.probe import Probes
 from waypost._server.transport.dialer import Dialer

@@ -13,8 +13,6 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from waypost._cli.run.load import SCRAPE_S, ModelMetrics
-from waypost._cli.terminal import warn
 from waypost._client.core import ClientCore
 from waypost._client.provider.own_host import may_be_local
 from waypost._client.provider.registration import Registration
@@ -34,7 +32,9 @@ from waypost._lifecycle.sockets import (
 from waypost._net.host_names import server_names, try_each
 from waypost._net.host_port import join_host_port
 from waypost._os.tasks import cancel_and_wait, start_task
+from waypost._os.terminal import warn
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._supervisor.load import SCRAPE_S, ModelMetrics
 from waypost.errors import WaypostError
 from waypost.model import LoadReport
 

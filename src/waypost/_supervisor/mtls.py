@@ -12,8 +12,6 @@ import threading
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
-from waypost._cli.run.program_server import ProgramServer
-from waypost._cli.terminal import warn
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
 from waypost._client.provider.own_host import address_towards, may_be_local, own_addresses
@@ -30,11 +28,13 @@ from waypost._net.host_port import join_host_port
 from waypost._net.ip import is_loopback
 from waypost._os.open_files import raise_files_max
 from waypost._os.tasks import cancel_and_wait, start_task, wait_for_event
+from waypost._os.terminal import warn
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.inbound.program import LocalRoute, Probe, Program, find_route
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._proxy.loop_errors import LoopErrors
+from waypost._supervisor.program_server import ProgramServer
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
 
@@ -184,7 +184,7 @@ class ProtectedServer(ProgramServer):
         if served != self._served:
             self._public, self._probes = {}, {}
             if checks := settings.get("checks"):
-                from waypost._cli.run.local_checks import LocalChecks
+                from waypost._supervisor.local_checks import LocalChecks
 
                 relayed = LocalChecks(checks, Instance(service, "", route.host, route.port))
                 self._public, self._probes = {"checks": relayed.for_nodes}, relayed.probes

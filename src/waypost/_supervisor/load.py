@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import waypost
-from waypost._cli.terminal import warn
 from waypost._lifecycle.connections import Connections
 from waypost._lifecycle.sockets import Listening
 from waypost._net.host_port import join_host_port
+from waypost._os.terminal import warn
 from waypost.model import LoadReport
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ The program runs in its own process group, so Ctrl-C reaches it only when the wr
 signal after draining the instance. Once the program reads from the terminal, as a debugger does,
 its group becomes the foreground group and receives Ctrl-C directly.
 
-The program's parent is the supervisor (``waypost._cli.run.supervisor``), which terminates the
+The program's parent is the supervisor (``waypost._supervisor.supervisor``), which terminates the
 program if the wrapper is killed.
 """
 
@@ -16,12 +16,12 @@ import socket
 from collections.abc import Awaitable, Callable, Container
 from typing import Final, Protocol
 
-from waypost._cli.run.supervisor import adopt_orphans, kill_children
-from waypost._cli.systemd import notify_systemd
-from waypost._cli.terminal import warn
 from waypost._lifecycle.processes import descendants
 from waypost._lifecycle.sockets import listeners_of
 from waypost._os import signals
+from waypost._os.systemd import notify_systemd
+from waypost._os.terminal import warn
+from waypost._supervisor.supervisor import adopt_orphans, kill_children
 
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126

@@ -1,0 +1,9 @@
+"""Runs one program as a child of ``waypost run``, and follows it until it has ended.
+
+``supervisor`` forks the process that starts the program, and ``child`` controls the program through
+it. ``windows`` takes the place of both on Windows.
+
+For a service, ``program_server`` finds the program's address, ``load`` reads the queue of a model
+server, and ``mtls`` and ``local_checks`` put the inbound proxy in front. For a worker or a job,
+``records`` reports the start and the end to the registry.
+"""
