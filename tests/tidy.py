@@ -38,6 +38,16 @@ def client_problems(module: ast.Module, path: str) -> Iterator[str]:
                 yield f"Line {node.lineno} uses {node.attr}. Use {replacement}."
 
 
+def variable_problems(module: ast.Module, path: str) -> Iterator[str]:
+    """Yield the places where ``_application`` reads the variables of its own process."""
+    if not path.startswith("_application/"):
+        return
+
+    for node in ast.walk(module):
+        if isinstance(node, ast.Attribute) and node.attr in ("environ", "getenv"):
+            yield f"Line {node.lineno} uses {node.attr}. Take the variables as an argument."
+
+
 def module_problems(module: ast.Module, name: str) -> Iterator[str]:
     """Yield the problems with a module's docstring, name, function lengths and comparisons."""
     docstring = ast.get_docstring(module)
@@ -105,6 +115,7 @@ def main() -> int:
         problems += (f"{where}: {problem}" for problem in module_problems(module, path.stem))
         inner = path.relative_to(PACKAGE).as_posix()
         problems += (f"{where}: {problem}" for problem in client_problems(module, inner))
+        problems += (f"{where}: {problem}" for problem in variable_problems(module, inner))
     for path in sorted({*(ROOT / "tests").rglob("*.py"), *(ROOT / "simulator").rglob("*.py")}):
         module = ast.parse(path.read_bytes())
         for name in names_of_tests(module):

@@ -6,8 +6,8 @@ import msgspec
 from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
-from waypost._cli.apply.files import value_text
-from waypost._cli.apply.tables import (
+from waypost._application.files import value_text
+from waypost._application.tables import (
     CALLER_TABLES,
     INNER_TABLES,
     TABLES,

@@ -8,8 +8,8 @@ import click
 import msgspec
 
 import waypost
+from waypost._application.files import calls_text
 from waypost._cli import output
-from waypost._cli.apply.files import calls_text
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import parse_local_time
 from waypost._client.registry import core_of

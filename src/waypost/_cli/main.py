@@ -65,9 +65,9 @@ GROUPS: Final = {
         "report": Command("report.command:report", "Report the traffic in a gateway's access log."),
     },
     "Keep the configuration in files": {
-        "diff": Command("apply.command:diff", "Show what 'apply' would change."),
-        "apply": Command("apply.command:apply", "Apply a configuration from TOML files."),
-        "export": Command("apply.command:export", "Print the configuration as TOML."),
+        "diff": Command("apply:diff", "Show what 'apply' would change."),
+        "apply": Command("apply:apply", "Apply a configuration from TOML files."),
+        "export": Command("apply:export", "Print the configuration as TOML."),
     },
     "Control access": {
         "whoami": Command("whoami:whoami", "Show your identity, permissions and namespace."),

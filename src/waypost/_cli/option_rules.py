@@ -3,6 +3,8 @@
 Every command is checked here after its arguments are parsed. In a rule, a *term* is an option, an
 argument's name in capitals, or either with ``=VALUE``. A term holds if the user has set it.
 ``tests/system/cli/test_option_rules.py`` fails for a new option until someone has reviewed it.
+
+The options of a program are also keys of a file, so ``_application/options.py`` has their rules.
 """
 
 from collections import Counter
@@ -60,18 +62,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
     "mtls": (Excludes("--back", "--enforce"), Needs("--anyway", "--enforce")),
     "override": (Excludes("--remove", "--weight --meta"),),
-    "register": (
-        Needs("--check-interval --check-timeout", "--check"),
-        Excludes("--ttl=0", "--ready-port"),
-    ),
-    "run": (
-        Needs("--check-interval --check-timeout", "--check"),
-        Needs("--port --host --id --weight --tag --meta --ttl --check", "NAME"),
-        Needs("--drain --linger --stop-signal --load-from --ready-port", "NAME"),
-        Needs("--allow-host --upstream-ca", "--upstream"),
-        Needs("--mtls", "NAME"),
-        Needs("--mtls-port --open", "--mtls"),
-    ),
+    "register": (Excludes("--ttl=0", "--ready-port"),),
     "secure": (Excludes("--back", "--enforce"),),
     "serve": (
         # A member may have etcd credentials, because its cluster can switch to etcd later.
@@ -188,6 +179,7 @@ def _warn_of_repeats(context: click.Context, arguments: list[str]) -> None:
     _, _, order = context.command.make_parser(context).parse_args(list(arguments))
     for option, count in Counter(order).items():
         takes_one = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
-        if takes_one and count > 1 and not isinstance(option.type, click.IntRange):
+        is_range = isinstance(option.type, click.IntRange) or option.type.name == "port"
+        if takes_one and count > 1 and not is_range:
             fix = " Separate the values with commas." if "[," in (option.metavar or "") else ""
             warn(f"{option.opts[0]} is given {count} times, so only its last value is used.{fix}")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from waypost._application.value_types import parse_pair
 from waypost._protocol.durations import parse_duration
 from waypost._protocol.timestamps import parse_time
 from waypost.errors import Invalid, Unavailable, none_of
@@ -82,10 +83,10 @@ def parse_local_time(text: str) -> int:
 
 def pair(value: str) -> tuple[str, str]:
     """Split ``KEY=VALUE`` at the first equals sign."""
-    key, equals, rest = value.partition("=")
-    if not (key and equals):
-        raise click.BadParameter(f"Expected KEY=VALUE, but got {value!r}.")
-    return key, rest
+    try:
+        return parse_pair(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def distinct_keys(

@@ -1,10 +1,9 @@
 """The ``waypost proxy`` command, and the parts that it shares with ``waypost run --upstream``."""
 
 import os
-import re
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,8 +12,8 @@ from waypost._cli.options import (
     is_json_chosen,
     json_option,
     namespace_option,
-    with_options,
 )
+from waypost._cli.run_options import program_options
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     ACCESS_LOG_VARIABLE,
@@ -25,58 +24,7 @@ from waypost._os.terminal import warn
 from waypost._proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
 
 if TYPE_CHECKING:
-    import ssl
-
     from waypost._proxy.server import Proxy
-
-
-def _host_pattern(text: str) -> str:
-    if not re.fullmatch(r"\*|(\*\.)?[a-z0-9._-]+|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]+", text.lower()):
-        raise click.BadParameter(
-            f"{text!r} is not a host name. Write shop.example.com or '*.example.com', without a "
-            "scheme or a port."
-        )
-    return text.lower().removesuffix(".")
-
-
-def _trusting(path: str) -> "ssl.SSLContext":
-    import ssl
-
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The CA may be an intermediate one.
-    try:
-        context.load_verify_locations(path)
-    except OSError as error:
-        why = "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
-        raise click.BadParameter(
-            f"Cannot use the file ({why}). Pass a file with CA certificates in PEM format."
-        ) from None
-    return context
-
-
-proxy_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
-    click.option(
-        "--allow-host",
-        type=_host_pattern,
-        multiple=True,
-        metavar="NAME",
-        help="Also forward requests whose Host or Origin has this name, as those from a gateway "
-        "do. '*.example.com' and '*' match many names. Can be repeated.",
-    ),
-    click.option(
-        "--upstream-ca",
-        type=_trusting,
-        metavar="FILE",
-        help="The CA certificates that verify instances with TLS. [default: those of the system]",
-    ),
-    click.option(
-        "--access-log",
-        is_flag=True,
-        help="Write one line for each call to stderr, with its path, status, duration and "
-        "attempts. With --mtls, also write one for each incoming connection. With --json, "
-        "the lines are JSON.",
-    ),
-)
 
 
 @click.command()
@@ -94,7 +42,7 @@ proxy_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
     default="proxy",
     help="The caller's name in the dependency graph. [env: WAYPOST_SERVICE; default: proxy]",
 )
-@proxy_options
+@program_options("proxy")
 @namespace_option
 @address_option
 @json_option
@@ -146,7 +94,7 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
 def access_log_variables(options: Mapping[str, Any]) -> dict[str, str]:
     """Return the variables with which a process writes the access log, if it is wanted."""
     form = "json" if is_json_chosen() else "text"
-    return {ACCESS_LOG_VARIABLE: form} if options["access_log"] else {}
+    return {ACCESS_LOG_VARIABLE: form} if options.get("access_log") else {}
 
 
 def announcement(upstream: Upstream) -> str:
@@ -169,8 +117,9 @@ def serving(
     if options["namespace"] is not None:
         os.environ[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
     balancer = Balancer(options["server"], near=options.get("zone") or None)
+    allowed_hosts = options.get("allow_host", ())
     try:
-        with Proxy(upstreams, balancer, options["allow_host"], options["upstream_ca"]) as server:
+        with Proxy(upstreams, balancer, allowed_hosts, options.get("upstream_ca")) as server:
             yield server
     finally:  # The last traffic report must leave, although a signal may end this process next.
         close_shared_clients()

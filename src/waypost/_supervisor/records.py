@@ -59,7 +59,7 @@ class Recorder:
         """Prepare the record of a worker or a job, with the options of ``waypost run``."""
         self._name, self._kind = name, kind
         self._server, self._namespace = options["server"], options["namespace"]
-        host, version = _text(socket.gethostname()), _text(options["version"])
+        host, version = _text(socket.gethostname()), _text(options.get("version", ""))
         self._run = RecordRun(name, secrets.token_hex(8), host, version)
         self._session = secrets.token_urlsafe(16)
         self._has_warned = self._is_stopping = self._has_ended = False

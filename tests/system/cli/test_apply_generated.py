@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import secrets
 import tomllib
 from contextlib import suppress
@@ -21,7 +22,7 @@ from tests.support.nodes import secured_config, server_in_thread
 from tests.support.paths import ROOT
 from tests.support.processes import Cli, NodeProcess
 from tests.support.secured import connection_string_for
-from waypost._cli.apply.files import read_configuration
+from waypost._application.files import read_configuration
 from waypost._client.admin import request_configuration
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
@@ -64,7 +65,8 @@ def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
 
             file = exported(cli, server)
             entries = {
-                key: each.entry for key, each in read_configuration(file, "").entries.items()
+                key: each.entry
+                for key, each in read_configuration(file, "", os.environ).entries.items()
             }
             assert entries == shown(configuration)
             validator.validate(tomllib.loads(file.read_text("utf-8")))
@@ -111,7 +113,8 @@ def test_killed_node_has_the_old_or_the_new_configuration(cli: Cli, examples: in
 
             file = exported(cli, operator_connection_string(directory))
             entries = {
-                key: each.entry for key, each in read_configuration(file, "").entries.items()
+                key: each.entry
+                for key, each in read_configuration(file, "", os.environ).entries.items()
             }
             assert entries in [shown(each) for each in allowed]
 

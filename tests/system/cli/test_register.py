@@ -402,7 +402,7 @@ def test_check_options_add_health_checks(cli: Cli, server: str, registry: Blocki
     ("arguments", "option", "remedy"),
     [
         (("--check", "htp=/x"), "--check", "Use http=/PATH, tcp or grpc=SERVICE"),
-        (("--check", "http="), "--check", "as in --check http=/health"),
+        (("--check", "http="), "--check", "as in http=/health"),
         (("--check", "http=health"), "--check", "Use a URL that starts with http://"),
         (
             ("--check", "tcp", "--check-interval", "200ms"),

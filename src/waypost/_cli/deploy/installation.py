@@ -13,10 +13,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._cli import program_checks
+from waypost._application import program_checks, variables
+from waypost._application.files import DEFAULT_FILE
 from waypost._cli import systemd_host as host
-from waypost._cli.apply import variables
-from waypost._cli.apply.files import DEFAULT_FILE
 from waypost._cli.deploy import units
 from waypost._cli.deploy.messages import Accepted, Trial
 from waypost._cli.deploy.survey import Release, local_of, variables_of

@@ -4,7 +4,7 @@ from typing import Literal
 
 import msgspec
 
-from waypost._cli.apply.programs import ProgramKind
+from waypost._application.programs import ProgramKind
 
 
 class Accepted(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ import hmac
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from waypost._cli.apply.programs import ProgramKind
+from waypost._application.programs import ProgramKind
 from waypost._cli.deploy.messages import Accepted, Local, Survey, Wanted
 from waypost.errors import Invalid, did_you_mean
 

@@ -10,8 +10,8 @@ from typing import Final
 from msgspec.structs import replace
 
 import waypost
-from waypost._cli.apply import differences
-from waypost._cli.apply.command import with_file
+from waypost._application import differences
+from waypost._application.files import with_file
 from waypost._cli.client_calls import programs_of
 from waypost._cli.deploy import stages
 from waypost._cli.deploy.messages import Outcome, Verdict

@@ -5,23 +5,20 @@ program. Variables come only from ``.env``, because a unit does not have those o
 """
 
 import hashlib
-import os
 import re
-import shutil
 import stat
 import sys
-from collections.abc import Generator, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._cli import program_checks, systemd_host
-from waypost._cli.apply import order, variables
-from waypost._cli.apply.files import DEFAULT_FILE, Configuration, read_configuration
-from waypost._cli.apply.local_programs import LocalProgram
-from waypost._cli.apply.programs import FileProgram
+from waypost._application import order, program_checks, variables
+from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
+from waypost._application.local_programs import LocalProgram
+from waypost._application.programs import FileProgram
+from waypost._cli import systemd_host
 from waypost._cli.deploy import units
 from waypost._cli.deploy.messages import Local, Wanted
 from waypost.errors import Invalid, Rejected
@@ -74,16 +71,15 @@ def read_release(path: str, machine: str) -> Release:
     """Read and check a release folder, or raise ``Invalid`` or ``Rejected``."""
     file = (folder := Path(path).resolve()) / DEFAULT_FILE
     _check_folder(folder)
-    with _environment({}):
-        text = file.read_text("utf-8-sig", "replace")
-        configuration = read_configuration(file, "")
-        if configuration.source == str(file.resolve()):
-            raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
-        names = {full: each.identity("")[0] for full, each in configuration.programs.items()}
-        if not names:
-            raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
-        env_file = variables.read_env_file(folder / variables.ENV_FILE)
-        before = order.prerequisites(configuration.programs)
+    text = file.read_text("utf-8-sig", "replace")
+    configuration = read_configuration(file, "", {})
+    if configuration.source == str(file.resolve()):
+        raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
+    names = {full: each.identity("")[0] for full, each in configuration.programs.items()}
+    if not names:
+        raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
+    env_file = variables.read_env_file(folder / variables.ENV_FILE, {})
+    before = order.prerequisites(configuration.programs, {})
     wanted, programs, ports = dict[str, Wanted](), dict[str, LocalProgram](), dict[int, str]()
     for full, written in configuration.programs.items():
         name, table = names[full], written.table
@@ -97,8 +93,8 @@ def read_release(path: str, machine: str) -> Release:
             prerequisites=tuple(sorted(names[each] for each in before[full])),
         )
         if not isinstance(placed := wanted[name].machines, tuple) or machine in placed:
-            with _environment(variables_of(folder, configuration.source, name, written)):
-                programs[name] = _checked(written, configuration, ports)
+            environment = variables_of(folder, configuration.source, name, written)
+            programs[name] = _checked(written, configuration, environment, ports)
     services = {name: full for full, name in names.items()}
     return Release(folder, text, configuration, wanted, services, programs, env_file)
 
@@ -123,7 +119,7 @@ def local_of(release: Release, name: str) -> Local:
     table = msgspec.structs.asdict(program.table)
     definition = (
         pinned or str(release.folder),
-        {k: v for k, v in table.items() if k not in _NOT_HASHED and v is not msgspec.UNSET},
+        {k: v for k, v in sorted(table.items()) if k not in _NOT_HASHED and v is not msgspec.UNSET},
         bool(program.options.get("mtls")),
         sorted(program.from_env_file.items()),
         [hashlib.sha256(each).hexdigest() for each in _named_files(program, release.folder)],
@@ -139,19 +135,6 @@ def local_of(release: Release, name: str) -> Local:
         has_mtls=bool(program.options.get("mtls")),
         has_host="host" in program.options,
     )
-
-
-@contextmanager
-def _environment(values: Mapping[str, str]) -> Generator[None]:
-    """Replace the environment. No process may start meanwhile, because of the release's PATH."""
-    own = dict(os.environ)
-    os.environ.clear()
-    os.environ.update(values)
-    try:
-        yield
-    finally:
-        os.environ.clear()
-        os.environ.update(own)
 
 
 def _check_folder(folder: Path) -> None:
@@ -200,21 +183,22 @@ def _check_table(program: FileProgram, account: str) -> None:
 
 
 def _checked(
-    written: FileProgram, configuration: Configuration, ports: dict[int, str]
+    written: FileProgram,
+    configuration: Configuration,
+    environment: variables.Environment,
+    ports: dict[int, str],
 ) -> LocalProgram:
-    for service, key in order.called_by(written).items():
+    for service, key in order.called_by(written, environment).items():
         if service in configuration.excluded and key != "calls":
             raise written.invalid(
                 key,
                 f'The address leads to {service}, which has only = "up". Let a variable in '
                 f"{variables.ENV_FILE} replace it with the address for production.",
             )
-    program = program_checks.checked_program(written, ports)
+    program = program_checks.checked_program(written, environment, ports)
     _require_readable(program.directory)
-    if (executable := program_checks.executable_of(program)) and (
-        found := shutil.which(executable)
-    ):
-        _require_readable(Path(found))
+    if executable := program_checks.find_executable(program, environment):
+        _require_readable(executable)
     return program
 
 

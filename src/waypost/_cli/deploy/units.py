@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._cli.apply.programs import ProgramKind
+from waypost._application.programs import ProgramKind
 from waypost._cli.deploy.messages import Accepted
 
 _MARK: Final = "X-Waypost="

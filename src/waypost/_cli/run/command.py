@@ -11,19 +11,25 @@ import signal
 import socket
 import sys
 from collections.abc import Awaitable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
-from click.core import ParameterSource
 from msgspec.structs import replace
 
-from waypost._cli.options import SERVER_DEFAULT, GroupedCommand, is_given
+from waypost._application.options import OptionValues, value_of
+from waypost._cli.options import (
+    GroupedCommand,
+    address_option,
+    is_given,
+    json_option,
+    namespace_option,
+)
 from waypost._cli.proxy import access_log_variables, announcement, serving
 from waypost._cli.run.register import settings_of
-from waypost._cli.run_options import HELP_GROUPS, run_options
+from waypost._cli.run_options import HELP_GROUPS, given_flags, program_options, validated_flags
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     NAMESPACE_VARIABLE,
@@ -47,14 +53,13 @@ from waypost._proxy.outbound.upstreams import (
     open_in_variable,
 )
 from waypost._supervisor.supervisor import die_of, fork_supervisor
-from waypost.errors import Invalid
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from waypost._cli.apply.local_programs import LocalProgram
-    from waypost._cli.apply.programs import FileProgram
+    from waypost._application.local_programs import LocalProgram
+    from waypost._application.programs import FileProgram
     from waypost._supervisor.child import Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]
@@ -75,14 +80,6 @@ class _Launch(NamedTuple):
     directory: Path | None
 
 
-class _Inbound(NamedTuple):
-    """The options of the inbound proxy."""
-
-    port: int | None
-    open_paths: Sequence[str]
-    expects_enforcement: bool
-
-
 class _RunCommand(GroupedCommand):
     """Splits the arguments at ``--``. Click alone would take the program for the optional NAME."""
 
@@ -90,44 +87,14 @@ class _RunCommand(GroupedCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
-        program = None if ctx.resilient_parsing else self._read_file(ctx, args[:end])
         rest = super().parse_args(ctx, args[:end])
         command = tuple(args[end + 1 :])
-        ctx.params |= {"command": command, "program": program}
-        if (rest or not (program or any(command[:1]))) and not ctx.resilient_parsing:
+        ctx.params["command"] = command
+
+        has_program = any(command[:1]) or ctx.params.get("file") is not None
+        if (rest or not has_program) and not ctx.resilient_parsing:
             ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
         return rest
-
-    def _read_file(self, ctx: click.Context, args: list[str]) -> "LocalProgram | None":
-        """Return the program of ``--file``, and make its options the defaults."""
-        given = self.make_parser(ctx).parse_args(args)[0]
-        if not isinstance(file := given.get("file"), str) or "help" in given:
-            return None
-        from waypost._cli.apply.files import read_program
-        from waypost._cli.apply.local_programs import fixed_port, on_this_machine
-
-        texts = {key: value for key, value in given.items() if isinstance(value, str)}
-        written, port = read_program(Path(file), texts.get("name", "")), dict[str, str]()
-        if written.kind == "service":
-            port["PORT"] = texts.get("port") or fixed_port(written) or _offered_port()
-        overridden = [key for key, value in given.items() if isinstance(value, str | list)]
-        try:
-            program = on_this_machine(written, port, overridden)
-        except Invalid:
-            server = texts.get("server") or os.environ.get(ADDRESS_VARIABLE) or SERVER_DEFAULT
-            options = {"server": server, "namespace": texts.get("namespace"), "version": ""}
-            _record_error(written, options)
-            raise
-        ctx.default_map = program.options
-        return program
-
-    def invoke(self, ctx: click.Context) -> Any:
-        try:
-            return super().invoke(ctx)
-        except Exception:
-            if (program := ctx.params["program"]) is not None:
-                _record_error(program, ctx.params)
-            raise
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return [*super().collect_usage_pieces(ctx), "-- CMD..."]
@@ -142,23 +109,20 @@ class _RunCommand(GroupedCommand):
     "--file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    expose_value=False,
     help="Take the program and its options from NAME's table in this file, such as services.toml. "
     "Other options, and a program after --, override the file.",
 )
-@run_options
+@program_options("run")
+@namespace_option
+@address_option
+@json_option
 def run(
     name: str | None,
     command: tuple[str, ...],
-    program: "LocalProgram | None",
-    stop_signal: str | None,
-    load_from: str,
-    no_patch: tuple[str, ...],
-    upstream: tuple[str, ...],
-    mtls: bool,
-    mtls_port: int | None,
-    open_paths: tuple[str, ...],
-    **options: Any,
+    file: Path | None,
+    server: str,
+    namespace: str | None,
+    **flags: Any,
 ) -> int | None:
     """Run the program CMD, and register it as an instance of the service NAME.
 
@@ -171,45 +135,61 @@ def run(
     If signal N kills the program, it also ends this command.
     As PID 1, the code is then 128 + N, or 0 if this command sent N to stop the program.
     """
-    if stop_signal not in (None, "TERM") and sys.platform == "win32":
-        raise click.UsageError(
-            "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
-            "--stop-signal."
-        )
+    connection = {"server": server, "namespace": namespace}
+    if file is None:
+        options = validated_flags(flags, has_name=bool(name))
+        return _run(name, command, None, {**options, **connection})
+
+    from waypost._application.files import read_program
+
+    written = read_program(file, name or "")
+    known = {**given_flags(flags), **connection}
+    try:
+        program = _on_this_machine(written, given_flags(flags))
+        if command:
+            program = replace(program, command=command)
+
+        known = {**program.options, **connection}
+        return _run(name if program.kind == "service" else None, command, program, known)
+    except Exception:
+        _record_error(written, known)
+        raise
+
+
+def _run(
+    service: str | None,
+    command: Sequence[str],
+    program: "LocalProgram | None",
+    options: Mapping[str, Any],
+) -> int:
+    """Run a program to its end, and return its exit code.
+
+    Args:
+        service: The name to register, if any.
+        command: The command after ``--``.
+        program: The program of ``--file``, if any.
+        options: The program's options, with the values of ``--server`` and ``--namespace``.
+    """
+    stop_signal = _stop_signal_of(options)
     os.environ |= access_log_variables(options)  # This covers the proxy and the program.
-    env = _environment(options, no_patch)
-    if program is not None:
-        program = replace(program, command=command or program.command)
-        upstream = *program.options["upstream"], *upstream
-        env |= _variables_of(program, options)
-        name = name if program.kind == "service" else None
-    elif name is None and not upstream:
+    env = _environment(options)
+    if program is None and service is None and "upstream" not in options:
         return _replace(command, env)
-    for_proxy = {
-        key: options.pop(key) for key in ("allow_host", "upstream_ca", "access_log")
-    } | options
-    settings = None if name is None else settings_of(name, options)
-    if mtls:
-        require_proxy()
-        if options["ttl"] == 0:
-            raise click.UsageError("A permanent instance would outlive --mtls. Remove --ttl 0.")
-    upstreams = _open_upstreams(upstream, env)
-    sockets = [each for opened in upstreams for each in opened.sockets]
+
     if program is not None:
-        env |= program.expanded_env(os.environ | env)
-        env["PYTHONPATH"] = python_path(env["PYTHONPATH"])
-        command = program.expanded_command(os.environ | env)
-    if upstreams:
-        env |= loopback_exemptions(os.environ | env)
-    launch = _Launch(command, env, program.directory if program else None)
-    number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
+        env |= _variables_of(program)
+    settings = None if service is None else settings_of(service, options)
+    if "mtls" in options:
+        require_proxy()
+
+    upstreams = _open_upstreams(value_of(options, "upstream"), env)
+    sockets = [listener for upstream in upstreams for listener in upstream.sockets]
+    launch = _launch_of(command, program, env, has_upstreams=bool(upstreams))
+
     if settings is None:
-        follow = _start_caller(launch, sockets, number, program, options)
+        follow = _start_caller(launch, sockets, stop_signal, program, options)
     else:
-        expects = program is not None and program.mtls == "enforced"
-        inbound = _Inbound(mtls_port, open_paths, expects) if mtls else None
-        follow = _start_provider(launch, sockets, settings, number, load_from, inbound)
-    caller = name or (os.environ | env).get("WAYPOST_SERVICE") or Path(command[0]).stem
+        follow = _start_provider(launch, sockets, settings, stop_signal, program, options)
 
     import asyncio
 
@@ -217,13 +197,42 @@ def run(
     from waypost._supervisor.child import report_failed_start
 
     log_warnings()
-    with serving(upstreams, caller, for_proxy) if upstreams else nullcontext() as proxy:
-        result = asyncio.run(follow if proxy is None else _follow_beside(proxy.ended, follow))
+    if upstreams:
+        caller = service or (os.environ | env).get("WAYPOST_SERVICE")
+        with serving(upstreams, caller or Path(launch.command[0]).stem, options) as proxy:
+            result = asyncio.run(_follow_beside(proxy.ended, follow))
+    else:
+        result = asyncio.run(follow)
+
     if isinstance(result, OSError):
-        return report_failed_start(command[0], result)
-    if sys.platform != "win32" and (status := result.ended.result()) < 0:
+        return report_failed_start(launch.command[0], result)
+
+    status = result.ended.result()
+    if sys.platform != "win32" and status < 0:
         die_of(-status)  # Shells and systemd treat an exit code differently.
     return result.exit_code
+
+
+def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgram":
+    """Fill in a program's variables. A service also gets its ``$PORT``."""
+    from waypost._application.local_programs import fixed_port, on_this_machine
+
+    if written.kind != "service":
+        return on_this_machine(written, os.environ, flags)
+
+    port = str(flags.get("port") or fixed_port(written, os.environ) or _offered_port())
+    os.environ["PORT"] = port  # The search for the port reads it too.
+
+    program = on_this_machine(written, os.environ, flags)
+    if program.uses_port and port.isdecimal():
+        program = replace(program, options={**program.options, "port": int(port)})
+    return program
+
+
+def _offered_port() -> str:
+    from waypost._net.free_ports import free_ports
+
+    return os.environ.get("PORT") or str(free_ports(1)[0])
 
 
 def _record_error(program: "FileProgram", options: Mapping[str, Any]) -> None:
@@ -234,29 +243,51 @@ def _record_error(program: "FileProgram", options: Mapping[str, Any]) -> None:
         Recorder(program.name, program.kind, options).record_error()
 
 
-def _offered_port() -> str:
-    from waypost._net.free_ports import free_ports
+def _stop_signal_of(options: OptionValues) -> int:
+    """Return the number of ``--stop-signal``, or 0."""
+    name = options.get("stop_signal")
+    if name not in (None, "TERM") and sys.platform == "win32":
+        raise click.UsageError(
+            "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
+            "--stop-signal."
+        )
+    return signal.Signals[f"SIG{name}"] if name else 0
 
-    return os.environ.get("PORT") or str(free_ports(1)[0])
 
-
-def _variables_of(program: "LocalProgram", options: dict[str, Any]) -> dict[str, str]:
-    """Return the variables for a program of a file, and add its port to ``options``."""
+def _variables_of(program: "LocalProgram") -> dict[str, str]:
+    """Return the variables for a program of a file, and create its data folder."""
     env = {"PWD": str(program.directory)}
     if program.kind != "service":
         env["WAYPOST_SERVICE"] = program.name
-    else:
-        port = os.environ["PORT"] = program.given["PORT"]  # The search for the port reads it too.
-        if program.uses_port and port.isdecimal():
-            options["port"] = int(port)
-            click.get_current_context().set_parameter_source("port", ParameterSource.DEFAULT_MAP)
+
     if program.table.data:
-        env["STATE_DIRECTORY"] = str(folder := program.data_folder)
-        folder.mkdir(0o700, parents=True, exist_ok=True)
+        env["STATE_DIRECTORY"] = str(program.data_folder)
+        program.data_folder.mkdir(0o700, parents=True, exist_ok=True)
+
     for key, address in program.outside.items():
         with suppress(OSError):
             click.echo(f"{key} leads to {address.host}, outside Waypost.", err=True)
     return env | program.upstreams
+
+
+def _launch_of(
+    command: Sequence[str],
+    program: "LocalProgram | None",
+    env: dict[str, str],
+    *,
+    has_upstreams: bool,
+) -> _Launch:
+    """Complete the command and ``env``, which may use the addresses of the proxy's ports."""
+    directory = None
+    if program is not None:
+        env |= program.expanded_env(os.environ | env)
+        env["PYTHONPATH"] = python_path(env["PYTHONPATH"])
+        command = program.expanded_command(os.environ | env)
+        directory = program.directory
+
+    if has_upstreams:
+        env |= loopback_exemptions(os.environ | env)
+    return _Launch(command, env, directory)
 
 
 async def _follow_beside(proxy_ended: "Future[None]", follow: Awaitable[_T]) -> _T:
@@ -330,14 +361,18 @@ def _start_provider(
     sockets: _Sockets,
     settings: InstanceSettings,
     stop_signal: int,
-    load_from: str,
-    inbound: _Inbound | None,
+    program: "LocalProgram | None",
+    options: OptionValues,
 ) -> "_Follow":
     """Start a program, which the returned coroutine keeps registered."""
+    load_from = options.get("load_from", "")
     if load_from:  # The streams of a model server end, so they get the whole drain.
         settings.options.setdefault("drain", DRAIN_S)
-    ready_socket = open_ready_port(port) if (port := settings.ready_port()) else None
+
+    ready_port = settings.ready_port()
+    ready_socket = open_ready_port(ready_port) if ready_port else None
     os.environ.pop(READY_PORT_VARIABLE, None)
+
     listener, address = channel.listen()
     launch.env.update({"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name})
     launch.env.update(channel.variable_for(hook_key(settings.name), address))
@@ -346,12 +381,20 @@ def _start_provider(
     from waypost._cli.run.provider import RunCommand
     from waypost._supervisor.program_server import ProgramServer
 
-    if inbound is None:
+    if "mtls" not in options:
         server = ProgramServer(settings, listener, address.secret, load_from)
     else:
         from waypost._supervisor.mtls import ProtectedServer
 
-        server = ProtectedServer(settings, listener, address.secret, load_from, *inbound)
+        server = ProtectedServer(
+            settings,
+            listener,
+            address.secret,
+            load_from,
+            port=options.get("mtls_port"),
+            open_paths=value_of(options, "open"),
+            expects_enforcement=program is not None and program.mtls == "enforced",
+        )
     return RunCommand(server, ready_socket, stop_signal).run(start)
 
 
@@ -368,15 +411,16 @@ def _start(launch: _Launch, sockets: _Sockets) -> "Start":
     return partial(follow_program, supervisor)
 
 
-def _environment(options: Mapping[str, Any], no_patch: Sequence[str]) -> dict[str, str]:
+def _environment(options: Mapping[str, Any]) -> dict[str, str]:
     """Return the variables to add to the program's environment."""
-    env = {variable: options[key] for key, variable in _VARIABLES.items() if options[key]}
+    env = {variable: options[key] for key, variable in _VARIABLES.items() if key in options}
     if options["namespace"] is not None:  # The program finds any other source by itself.
         env[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
     if is_given("server"):  # The default would take precedence over the program's .env file.
         env[ADDRESS_VARIABLE] = _without_secret(options["server"].strip())
-    if no_patch:
-        env[NO_PATCH_VARIABLE] = ",".join(no_patch)
+    if "no_patch" in options:
+        env[NO_PATCH_VARIABLE] = ",".join(options["no_patch"])
+
     # An enclosing 'waypost run' may have set these variables.
     env |= {RUN_VARIABLE: " ", channel.CHANNEL_VARIABLE: ""}
     return env | {"PYTHONPATH": python_path(os.environ.get("PYTHONPATH", ""))}

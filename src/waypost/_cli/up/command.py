@@ -16,12 +16,12 @@ from typing import Final
 
 import click
 
+from waypost._application.files import DEFAULT_FILE, read_configuration
+from waypost._application.local_programs import outside_addresses, replaceable_variables
+from waypost._application.program_checks import is_in_use
 from waypost._cli import exits, output
-from waypost._cli.apply.files import DEFAULT_FILE, read_configuration
-from waypost._cli.apply.local_programs import outside_addresses, replaceable_variables
 from waypost._cli.options import json_option
 from waypost._cli.output import echo
-from waypost._cli.program_checks import is_in_use
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
@@ -114,7 +114,7 @@ def up(
         raise Invalid(f"{file} does not exist. Name a file, or write one as in docs/how-to/up.md.")
     for name in _IGNORED_VARIABLES:
         os.environ.pop(name, None)
-    configuration = read_configuration(file, "", "up")
+    configuration = read_configuration(file, "", os.environ, "up")
     selection = select(file, configuration, names, without)
     # A command gets the variables of all programs.
     guarded = configuration.programs if command else selection.started | selection.left_out
@@ -231,7 +231,7 @@ class _Application:
     def _command_of(self, name: str) -> str:
         program = self._left_out[name]
         values = {"WAYPOST": self._registry.login_of(program.identity("")[0])}
-        if not outside_addresses(program):  # The other shell, or .env, might have one.
+        if not outside_addresses(program, os.environ):  # The other shell, or .env, might have one.
             values |= dict.fromkeys(replaceable_variables(program), "")
         words = "waypost", "run", "--file", str(self._file), program.name
         if sys.platform == "win32":

@@ -16,11 +16,11 @@ from typing import Any
 
 import msgspec
 
-from waypost._cli.apply import variables
-from waypost._cli.apply.files import line_text
-from waypost._cli.apply.local_programs import on_this_machine
-from waypost._cli.apply.programs import FileProgram, program_of
-from waypost._cli.apply.tables import JobTable
+from waypost._application import variables
+from waypost._application.files import line_text
+from waypost._application.local_programs import on_this_machine
+from waypost._application.programs import FileProgram, program_of
+from waypost._application.tables import JobTable
 from waypost._cli.up.registry import DEVELOPER
 from waypost._cli.up.workspace import Workspace
 from waypost.errors import Invalid
@@ -91,7 +91,8 @@ class Foreground:
         """Return a variable that needs an unset one, such as a program's ``$PORT``, or ""."""
         table = msgspec.convert(self._table(), JobTable)
         try:
-            job = on_this_machine(program_of(self._file, DEVELOPER, "CMD", table, "job", None), {})
+            written = program_of(self._file, DEVELOPER, "CMD", table, "job", None)
+            job = on_this_machine(written, os.environ)
             job.expanded_env({**os.environ, **job.upstreams})
         except Invalid as error:
             if not error.field.startswith(("env.", "upstreams.")):

@@ -1,13 +1,15 @@
 """Finds the mistakes in an application's file before anything starts."""
 
-from waypost._cli import program_checks
-from waypost._cli.apply.files import Configuration
-from waypost._cli.apply.local_programs import (
+import os
+
+from waypost._application import program_checks
+from waypost._application.files import Configuration
+from waypost._application.local_programs import (
     LocalProgram,
     outside_addresses,
 )
-from waypost._cli.apply.order import called_by
-from waypost._cli.apply.programs import FileProgram
+from waypost._application.order import called_by
+from waypost._application.programs import FileProgram
 from waypost._cli.up.selection import Selection
 from waypost._os.terminal import warn
 from waypost._protocol.native.declarations import key_text
@@ -21,7 +23,7 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
         _check_dependencies(written, configuration)
     programs, owners = dict[str, LocalProgram](), dict[int, str]()
     for name, written in selection.started.items():
-        programs[name] = program = program_checks.checked_program(written, owners)
+        programs[name] = program = program_checks.checked_program(written, os.environ, owners)
         for key, port in program_checks.fixed_ports(program, is_local=True):
             program_checks.require_free(program, key, port)
     return programs
@@ -29,7 +31,7 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
 
 def _check_dependencies(program: FileProgram, configuration: Configuration) -> None:
     declared = [name for kind, name in configuration.entries if kind == "services"]
-    for service, key in called_by(program).items():
+    for service, key in called_by(program, os.environ).items():
         full = qualified(service, "")
         if full in configuration.excluded:
             warn(f"{program.name} calls {service}, which runs only in production.")
@@ -42,7 +44,7 @@ def _check_dependencies(program: FileProgram, configuration: Configuration) -> N
 
 def refuse_outside(program: FileProgram) -> None:
     """Raise ``Invalid`` if a variable gives the program an outside address."""
-    for key, (variable, origin, host) in outside_addresses(program).items():
+    for key, (variable, origin, host) in outside_addresses(program, os.environ).items():
         raise program.invalid(
             f"upstreams.{key}",
             f"${variable} from {origin} leads to {host}, outside Waypost. To use that address, add "

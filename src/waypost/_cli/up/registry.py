@@ -8,8 +8,7 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
-from waypost._cli.apply.command import with_file
-from waypost._cli.apply.files import Configuration
+from waypost._application.files import Configuration, with_file
 from waypost._client.admin import request_access, request_configuration
 from waypost._os.cache_files import directory_beside
 from waypost._protocol.access.connection_string import connection_text

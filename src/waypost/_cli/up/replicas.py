@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from waypost._cli.apply.local_programs import LocalProgram
+from waypost._application.local_programs import LocalProgram
 from waypost._cli.up.program_output import ProgramOutput
 from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace

@@ -1,12 +1,13 @@
 """Chooses the programs that ``waypost up`` starts."""
 
+import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from waypost._cli.apply import order
-from waypost._cli.apply.files import Configuration
-from waypost._cli.apply.programs import FileProgram
+from waypost._application import order
+from waypost._application.files import Configuration
+from waypost._application.programs import FileProgram
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 
@@ -31,11 +32,11 @@ def select(
     left_out = {_full_name(file, configuration, each) for each in without}
     chosen = {_full_name(file, configuration, each) for each in names}
     chosen = chosen or {name for name, each in programs.items() if not each.schedule}
-    chosen = order.with_dependencies(programs, chosen | left_out) - left_out
+    chosen = order.with_dependencies(programs, chosen | left_out, os.environ) - left_out
     return Selection(
         {name: each for name, each in programs.items() if name in chosen},
         {name: each for name, each in programs.items() if name in left_out},
-        order.prerequisites(programs),
+        order.prerequisites(programs, os.environ),
     )
 
 

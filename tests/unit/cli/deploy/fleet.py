@@ -18,7 +18,8 @@ from typing import Any, cast
 import pytest
 
 from tests.unit.cli.deploy.host import Host
-from waypost._cli import program_checks, systemd_host
+from waypost._application import program_checks
+from waypost._cli import systemd_host
 from waypost._cli.deploy import machine, survey
 from waypost._cli.deploy.connection import Lost
 from waypost._cli.deploy.machine import Machine

@@ -124,12 +124,12 @@ def test_private_files_have_narrow_permissions(fleet: Fleet) -> None:
 def test_secrets_reach_only_their_program(fleet: Fleet) -> None:
     text = service("api", "m2", **{"env.A": "$A"}) + service("web", "m2")
     folder = fleet.release("r1", text, env="A=\"hunter2 'a' \\\\ $b\\n#\\\\\"\nOTHER=1")
-    secret = read_env_file(folder / ".env")["A"]
+    secret = read_env_file(folder / ".env", {})["A"]
     assert secret.startswith("hunter2")
 
     assert fleet.deploy("r1")
 
-    saved = {path.name[:3]: read_env_file(path) for path in fleet.m2.private.glob("*.env")}
+    saved = {path.name[:3]: read_env_file(path, {}) for path in fleet.m2.private.glob("*.env")}
     assert saved == {"api": {"A": secret}, "web": {}}
     assert "hunter2" not in "".join(fleet.m2.loaded.values())
     assert "key" not in fleet.m2.files

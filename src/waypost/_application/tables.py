@@ -3,17 +3,15 @@
 The JSON Schema and the reference page are generated from these structs.
 """
 
-import os
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias, cast
 
-import click
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict, replace
 
-from waypost._cli.run_options import options_by_key
-from waypost._lifecycle.settings import DRAIN_S
+from waypost._application import value_types
+from waypost._application.options import OPTIONS, Option
+from waypost._application.variables import Environment
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
 from waypost._protocol.calls.call_settings import (
@@ -46,37 +44,21 @@ from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 _PLAN: Final = RolloutPlan()
 _PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
 _CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
-OPTIONS: Final = options_by_key()
-_CALLER_OPTIONS: Final = (
-    "version",
-    "zone",
-    "allow_host",
-    "upstream_ca",
-    "access_log",
-    "no_patch",
-    "stop_signal",
-    "drain",
-)
-_CALLER_DRAIN: Final = (
-    "How long the program may take to stop, after which 'waypost up' or 'waypost deploy' kills "
-    f"it. The default is {DRAIN_S:g}s."
-)
-"""The description of ``drain`` for a worker or a job, whose work Waypost cannot see."""
-_RUN_DURATIONS: Final = [key for key, option in OPTIONS.items() if option.type.name == "duration"]
+PROGRAM_OPTIONS: Final = [option for option in OPTIONS.values() if option.is_key]
+"""The options of ``waypost run`` that are keys of a service's ``run`` table."""
+_WORKER_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if "worker" in option.also_for]
+_RUN_DURATIONS: Final = [
+    option.key for option in PROGRAM_OPTIONS if option.type is value_types.DURATION
+]
 DURATIONS: Final = (*_PLAN_DURATIONS, *_CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
 """The keys whose values are durations."""
 REPLICAS_MAX: Final = 50
 """The number of replicas above which a value is probably a mistake, because each needs 30 MB."""
-_TYPED_OPTIONS: Final[dict[str, tuple[type, str]]] = {
-    "boolean": (bool, "a boolean"),
-    "float": (float, "a number"),
-    "integer": (int, "an integer"),
-}
-"""The type in a file for each type of click, apart from strings."""
+_TYPE_NAMES: Final[dict[type, str]] = {bool: "a boolean", float: "a number", int: "an integer"}
 TYPED_KEYS: Final = {"replicas": "an integer"} | {
-    key: typed[1]
-    for key, option in OPTIONS.items()
-    if (typed := _TYPED_OPTIONS.get(option.type.name.split()[0]))
+    option.key: _TYPE_NAMES[option.type.in_file]
+    for option in PROGRAM_OPTIONS
+    if option.type.in_file in _TYPE_NAMES
 }
 """The keys of a program that accept a string only if it has a variable, with their types."""
 NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
@@ -321,31 +303,43 @@ class _ScheduleTable(_Table, frozen=True, kw_only=True):
     ] = ""
 
 
-def _with_options(
-    name: str, doc: str, keys: Iterable[str], extra: type[_Table] = _Table
-) -> type[_ProgramTable]:
-    """Return a table that also has some options of ``waypost run``, and the keys of ``extra``."""
+def _option_field(option: Option, *, is_service: bool) -> tuple[str, Any, UnsetType]:
+    """Return the name, the type and the default of an option's key."""
+    written: Any
+    if option.key in TYPED_KEYS:
+        written = option.type.in_file | str
+    elif option.type.in_file is dict:
+        written = dict[str, str | int]
+    elif option.is_repeated:
+        written = str | _Names
+    else:
+        written = str
 
-    def type_of(option: click.Option) -> Any:
-        if typed := _TYPED_OPTIONS.get(option.type.name.split()[0]):
-            return typed[0] | str
-        if option.type.name == "pair":
-            return dict[str, str | int]
-        return str | _Names if option.multiple else str
+    text = f"As {option.flag}. {option.help}"
+    if option.worker_help and not is_service:
+        text = option.worker_help
 
-    def about(key: str) -> Meta:
-        option = OPTIONS[key]
-        text = f"As {option.opts[0]}. {str(option.help).replace(' Can be repeated.', '')}"
-        if key == "drain" and keys is _CALLER_OPTIONS:
-            text = _CALLER_DRAIN
-        if key in _RUN_DURATIONS:
-            return _about(text, pattern=f"{DURATION_PATTERN}|{_HAS_VARIABLE}")
-        return _about(text, pattern=_HAS_VARIABLE) if key in TYPED_KEYS else _about(text)
+    if option.type is value_types.DURATION:
+        about = _about(text, pattern=f"{DURATION_PATTERN}|{_HAS_VARIABLE}")
+    elif option.key in TYPED_KEYS:
+        about = _about(text, pattern=_HAS_VARIABLE)
+    else:
+        about = _about(text)
 
-    fields = [
-        (key, Annotated[type_of(OPTIONS[key]) | UnsetType, about(key)], UNSET) for key in keys
-    ]
-    fields += [(each.name, each.type, each.default) for each in msgspec.structs.fields(extra)]
+    annotation: Any = Annotated[written | UnsetType, about]
+    return option.key, annotation, UNSET
+
+
+def _program_table(name: str, doc: str, extra: type[_Table] | None = None) -> type[_ProgramTable]:
+    """Return the table of a service's program, or with ``extra``, that of a worker or a job."""
+    fields = list[tuple[str, Any, Any]]()
+    if extra is None:
+        fields += (_option_field(option, is_service=True) for option in PROGRAM_OPTIONS)
+    else:
+        fields += (_option_field(option, is_service=False) for option in _WORKER_OPTIONS)
+        for field in msgspec.structs.fields(extra):
+            fields.append((field.name, field.type, field.default))
+
     table = msgspec.defstruct(
         name, fields, bases=(_ProgramTable,), namespace={"__doc__": doc}, frozen=True, kw_only=True
     )
@@ -357,20 +351,16 @@ if TYPE_CHECKING:
     WorkerTable: TypeAlias = _ProgramTable
     JobTable: TypeAlias = _ProgramTable
 else:
-    RunTable = _with_options(
-        "RunTable", "The program of a service, for 'waypost up' and 'waypost run --file'.", OPTIONS
+    RunTable = _program_table(
+        "RunTable", "The program of a service, for 'waypost up' and 'waypost run --file'."
     )
-    WorkerTable = _with_options(
+    WorkerTable = _program_table(
         "WorkerTable",
         "A program that runs all the time without a port, such as the consumer of a queue.",
-        _CALLER_OPTIONS,
         DeclaredWorkerTable,
     )
-    JobTable = _with_options(
-        "JobTable",
-        "A program that runs to its end, such as a migration.",
-        _CALLER_OPTIONS,
-        _ScheduleTable,
+    JobTable = _program_table(
+        "JobTable", "A program that runs to its end, such as a migration.", _ScheduleTable
     )
 
 
@@ -389,7 +379,8 @@ class ServiceTable(_Table, frozen=True, kw_only=True):
     mtls: Annotated[
         MtlsMode | UnsetType,
         _about(
-            "Whether the instances refuse callers without a certificate and the calls grant. "
+            "Whether the instances refuse callers without a certificate and the calls grant. With "
+            "either value, the program runs with --mtls. "
             "Omitting the key, or pruning the service, leaves the setting as it is."
         ),
     ] = UNSET
@@ -492,11 +483,11 @@ CALLER_TABLES: Final[dict[str, type[RunTable]]] = {"workers": WorkerTable, "jobs
 """The type of the programs that serve nothing, by the name of their section."""
 
 
-def entry_of(name: str, table: Table) -> Entry:
+def entry_of(name: str, table: Table, environment: Environment) -> Entry:
     """Convert a table to an entry, or raise ``Invalid``. Secret URLs come from the environment."""
     match table:
         case ServiceTable():
-            return _service_of(table)
+            return _service_of(table, environment)
         case DeclaredWorkerTable():
             return DeclaredWorker(**asdict(table))
         case DeclaredJobTable():
@@ -521,7 +512,7 @@ def entry_of(name: str, table: Table) -> Entry:
             )
 
 
-def _service_of(table: ServiceTable) -> DeclaredService:
+def _service_of(table: ServiceTable, environment: Environment) -> DeclaredService:
     calls = None if table.calls is UNSET else _calls_of(table.calls)
     mtls = None if table.mtls is UNSET else table.mtls
     service = DeclaredService(min_instances=table.min_instances, calls=calls, mtls=mtls)
@@ -534,7 +525,7 @@ def _service_of(table: ServiceTable) -> DeclaredService:
         if (variable := getattr(rollout, f"{field}_env")) is not UNSET:
             if plan[field]:
                 raise Invalid(f"The table also has {field}_env. Remove one of them.", field=field)
-            variables[field], plan[field] = variable, os.environ.get(variable, "").strip()
+            variables[field], plan[field] = variable, environment.get(variable, "").strip()
     return replace(
         service, rollout=RolloutPlan(**plan), automatic=bool(rollout.automatic), variables=variables
     )

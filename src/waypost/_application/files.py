@@ -10,13 +10,13 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from waypost._cli.apply.programs import FileProgram, ProgramKind, program_of
-from waypost._cli.apply.tables import (
+from waypost._application.options import OPTIONS
+from waypost._application.programs import FileProgram, ProgramKind, program_of
+from waypost._application.tables import (
     CALLER_TABLES,
     DURATIONS,
     INNER_TABLES,
     NO_VARIABLES,
-    OPTIONS,
     TABLES,
     RolloutTable,
     RunTable,
@@ -28,6 +28,7 @@ from waypost._cli.apply.tables import (
     table_of,
     values_of,
 )
+from waypost._application.variables import Environment
 from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.configuration import validate_entry, validate_source
@@ -39,7 +40,7 @@ from waypost._protocol.native.declarations import (
     key_text,
     quoted,
 )
-from waypost.errors import Invalid, did_you_mean
+from waypost.errors import Denied, Invalid, Rejected, did_you_mean
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
 
@@ -82,8 +83,20 @@ class Configuration(NamedTuple):
     """The further programs, which ``only`` reserves for the other stage. They have no entries."""
 
 
-def read_configuration(path: Path, namespace: str, stage: Stage = "production") -> Configuration:
-    """Return the source and the canonical entries at a path, or raise ``Invalid``."""
+def read_configuration(
+    path: Path, namespace: str, environment: Environment, stage: Stage = "production"
+) -> Configuration:
+    """Return the source and the canonical entries at a path.
+
+    Args:
+        path: A file, or a directory with files.
+        namespace: The namespace of the names that have none, or "".
+        environment: The variables, of which only the secret URLs of webhooks are used.
+        stage: The programs that are only for another stage are excluded.
+
+    Raises:
+        Invalid: A file is invalid.
+    """
     files = list(_files_below(path)) if path.is_dir() else [path]
     if not files:
         raise Invalid(f"{path} has no .toml files. Check the path.")
@@ -95,7 +108,7 @@ def read_configuration(path: Path, namespace: str, stage: Stage = "production") 
             source = _source_of(file, document.pop("source"), source)
         if not document:
             empty_files.append(file)
-        for key, written in _entries_of(file, document, namespace):
+        for key, written in _entries_of(file, document, namespace, environment):
             _add_once(entries, key, written)
         for program in _programs_of(file, document):
             _add_once(programs, qualified(program.name, namespace).lower(), program)
@@ -124,6 +137,14 @@ def read_program(file: Path, name: str) -> FileProgram:
         fix = f" Choose from {', '.join(programs)}." if programs else " Add [services.NAME.run]."
         raise Invalid(problem + (did_you_mean(name, programs) or fix))
     return programs[name]
+
+
+def with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Written]) -> Exception:
+    """Replace the key at the start of a node's error with its place in the files."""
+    for key, (_, place) in written.items():
+        if error.message.startswith(prefix := f"{key_text(key)}: "):
+            return type(error)(f"{place}: {error.message.removeprefix(prefix)}")
+    return error
 
 
 def _add_once(found: dict[_K, _V], key: _K, value: _V) -> None:
@@ -256,7 +277,7 @@ def _parse(file: Path) -> dict[str, Any]:
 
 
 def _entries_of(
-    file: Path, document: dict[str, Any], namespace: str
+    file: Path, document: dict[str, Any], namespace: str, environment: Environment
 ) -> Iterator[tuple[EntryKey, Written]]:
     for written_kind, tables in document.items():
         kind: EntryKind | None = next((each for each in TABLES if each == written_kind), None)
@@ -267,7 +288,7 @@ def _entries_of(
             table = _convert(file, (kind, name), _declaration_in(kind, values), TABLES[kind])
             full = qualified(name, namespace) if kind in NAMED_KINDS else name
             try:
-                full, entry = validate_entry(full, entry_of(full, table))
+                full, entry = validate_entry(full, entry_of(full, table, environment))
             except Invalid as error:
                 raise _invalid(file, (kind, name, *_key_of(error, table)), error.message) from None
             yield (kind, full), Written(entry, f"{file}: {key_text((kind, name))}")
@@ -290,6 +311,10 @@ def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[_T]) -
         raise _invalid(file, (*key, *inner, missing[1]), "The key is missing. Add it.")
     if inner[-1:] == ("machines",):
         raise _invalid(file, (*key, *inner), 'The value is invalid. Write ["HOST"] or "all".')
+    if inner == ("mtls",):
+        raise _invalid(
+            file, (*key, *inner), 'The value is invalid. Write "enforced" or "optional".'
+        )
     if inner[-1:] == ("only",):
         fix = 'The value is invalid. Write "up" or "production".'
         raise _invalid(file, (*key, *inner), NO_VARIABLES if "$" in problem else fix)
@@ -311,6 +336,8 @@ def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> 
     if key[0] in CALLER_TABLES and unknown in OPTIONS:
         table = key_text(("services", key[1], "run"))
         return f" A {key[0].removesuffix('s')} serves nothing, so move the program to [{table}]."
+    if kind is RunTable and unknown == "mtls":
+        return f' Write mtls = "enforced" or "optional" in [{key_text(key[:-1])}].'
     homes = [
         f"[{key_text((*key[:2], name))}]"
         for name, inner in INNER_TABLES.items()

@@ -10,8 +10,8 @@ import pytest
 
 from docgen.reference.apply import schema_text
 from tests.support.paths import ROOT
-from waypost._cli.apply.files import read_configuration
-from waypost._cli.apply.tables import IdentityTable, RolloutTable
+from waypost._application.files import read_configuration
+from waypost._application.tables import IdentityTable, RolloutTable
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost.errors import Invalid
@@ -103,7 +103,7 @@ def test_error_names_the_file_and_the_key(text: str, tmp_path: Path) -> None:
     (file := tmp_path / "a.toml").write_text(text)
 
     with pytest.raises(Invalid) as caught:
-        read_configuration(tmp_path, "")
+        read_configuration(tmp_path, "", {})
 
     expected = (FOUND_BY_THE_SCHEMA | FOUND_BY_THE_COMMAND)[text]
     assert caught.value.message.startswith(f"{file}: {expected}")
@@ -116,24 +116,24 @@ def test_duplicate_names_both_files(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).write_text(f'[services."{service}"]')
 
-    assert len(read_configuration(tmp_path, "").entries) == 2
+    assert len(read_configuration(tmp_path, "", {}).entries) == 2
     with pytest.raises(Invalid, match=r"y\.toml: services.* declared in .*x\.toml: services"):
-        read_configuration(tmp_path, "staging")
+        read_configuration(tmp_path, "staging", {})
 
 
 def test_directory_has_one_source(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text('source = "shop"')
     (tmp_path / "b.toml").write_text("[services.b]")
-    assert read_configuration(tmp_path, "").source == "shop"
+    assert read_configuration(tmp_path, "", {}).source == "shop"
 
     (tmp_path / "c.toml").write_text('source = "ads"')
     with pytest.raises(Invalid, match=r"c\.toml: source: Another file names the source 'shop'"):
-        read_configuration(tmp_path, "")
+        read_configuration(tmp_path, "", {})
 
 
 def test_directory_without_files_is_refused(tmp_path: Path) -> None:
     with pytest.raises(Invalid, match=r"no \.toml files"):
-        read_configuration(tmp_path, "")
+        read_configuration(tmp_path, "", {})
 
 
 def test_every_grant_and_option_of_a_plan_has_a_key() -> None:
@@ -153,7 +153,9 @@ def test_grants_follow_from_the_dependencies(tmp_path: Path) -> None:
         calls = ["prices"]
     """)
 
-    entries = {key: each.entry for key, each in read_configuration(tmp_path, "").entries.items()}
+    entries = {
+        key: each.entry for key, each in read_configuration(tmp_path, "", {}).entries.items()
+    }
 
     web, report = entries.pop(("identities", "web")), entries.pop(("identities", "report"))
     assert web == Grants(register=("web",), calls=("ads", "cart", "db", "prices"), keys=("web/*",))
@@ -170,5 +172,13 @@ def test_examples_in_the_guide_are_valid(page: str, tmp_path: Path) -> None:
     VALIDATOR.check_schema(VALIDATOR.schema)
     for text in examples:
         (tmp_path / "a.toml").write_text(text)
-        read_configuration(tmp_path, "")
+        read_configuration(tmp_path, "", {})
         VALIDATOR.validate(tomllib.loads(text))
+
+
+@pytest.mark.parametrize("text", ["mtls = true", 'mtls = "enforced"'])
+def test_mutual_tls_has_only_the_key_of_the_service(text: str, tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text(f'[services.a.run]\ncommand = "a"\n{text}')
+
+    with pytest.raises(Invalid, match=r'run.mtls: .*"enforced" or "optional" in \[services.a\]'):
+        read_configuration(tmp_path, "", {})

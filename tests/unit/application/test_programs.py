@@ -1,12 +1,14 @@
 """Tests for the programs of a file: their commands, their variables and their order."""
 
+import re
 import tomllib
 from pathlib import Path
 
 import pytest
 
-from waypost._cli.apply.files import read_configuration, read_program
-from waypost._cli.apply.local_programs import LocalProgram, on_this_machine, outside_addresses
+from waypost._application.files import read_configuration, read_program
+from waypost._application.local_programs import LocalProgram, on_this_machine, outside_addresses
+from waypost._application.programs import FileProgram
 from waypost._cli.up.foreground import Foreground
 from waypost._cli.up.selection import Selection, select
 from waypost.errors import Invalid
@@ -18,14 +20,19 @@ PAIR = 'upstreams = { HOST = "${SERVER:-db.waypost}", DB_PORT = "${NUMBER:-5432}
 @pytest.fixture(autouse=True)
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for name in "URL", "PASSWORD", "SERVER", "NUMBER", "UNSET", "A", "B":
+    for name in "URL", "PASSWORD", "SERVER", "NUMBER", "A", "B":  # 'waypost up' reads them.
         monkeypatch.delenv(name, raising=False)
 
 
-def _local(table: str, **given: str) -> LocalProgram:
+def _written(table: str) -> FileProgram:
     command = "" if "command" in tomllib.loads(table) else "command = 'a'"
-    (file := Path("a.toml")).write_text(f"[services.a.run]\n{command}\n{table}")
-    return on_this_machine(read_program(file, "a"), given)
+    file = Path("a.toml")
+    file.write_text(f"[services.a.run]\n{command}\n{table}")
+    return read_program(file, "a")
+
+
+def _local(table: str, **environment: str) -> LocalProgram:
+    return on_this_machine(_written(table), environment)
 
 
 @pytest.mark.parametrize(
@@ -85,21 +92,66 @@ def test_every_kind_of_value_takes_variables(tmp_path: Path) -> None:
 
     assert (program.directory, program.replicas) == (tmp_path.parent, 2)
     assert program.options == {
-        "weight": "2",
-        "drain": "2s",
-        "access_log": "true",
-        "tags": ["v2"],
-        "meta": ["build=2"],
-        "upstream": ["orders:9000"],
+        "weight": 2.0,
+        "drain": 2.0,
+        "access_log": True,
+        "tag": ("v2",),
+        "meta": (("build", "2"),),
+        "upstream": ("orders:9000",),
     }
 
 
-@pytest.mark.slow
-def test_environment_wins_over_the_env_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    Path(".env").write_text("A=file\nexport B='${A} and file' # A comment.\nUNSET=unnamed\n")
-    monkeypatch.setenv("A", "shell")
+@pytest.mark.parametrize(
+    ("table", "value", "error"),
+    [
+        ('drain = "$A"', "ten", "run.drain: 'ten' is not a duration."),
+        ('drain = "${B:-ten}"', "", "run.drain: 'ten' is not a duration."),
+        ('port = "$A"', "99999", "run.port: The port must be between 1 and 65535"),
+        ('access_log = "$A"', "maybe", "run.access_log: 'maybe' is not a boolean."),
+        ('check = ["tcp", "$A"]', "/health", "run.check: '/health' is not a valid health check."),
+        ('check = "$A"\ncheck_interval = "1s"', "", "run.check_interval: check_interval requires"),
+        ('port = 80\nready_port = "$A"', "80", "run.ready_port: The readiness port cannot be 80."),
+        (
+            'upstream_ca = "ca.pem"\nupstreams.9000 = "b"',
+            "",
+            "run.upstream_ca: Cannot use the file",
+        ),
+    ],
+)
+def test_value_is_checked_once_it_is_known(table: str, value: str, error: str) -> None:
+    program = _written(table)
 
-    program = _local('version = "$A, $B"')
+    with pytest.raises(Invalid, match=re.escape(f"a.toml: services.a.{error}")):
+        on_this_machine(program, {"A": value})
+
+
+def test_flag_replaces_its_key_and_the_variables_in_it() -> None:
+    program = _written('drain = "$UNSET"\ntag = ["a"]\nzone = "a"\nupstreams.9000 = "b"')
+    flags = {"drain": 3.0, "tag": ("b",), "zone": "", "upstream": ("c:9001",)}
+
+    options = on_this_machine(program, {}, flags).options
+
+    assert options == {"drain": 3.0, "tag": ("b",), "upstream": ("b:9000", "c:9001")}
+
+
+def test_invalid_flag_is_not_blamed_on_the_file() -> None:
+    with pytest.raises(Invalid, match=r"^--weight: The weight must be"):
+        on_this_machine(_written(""), {}, {"weight": -1.0})
+
+
+@pytest.mark.slow
+def test_variables_of_this_process_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path(".env").write_text("B=${A:-file}\n")
+    monkeypatch.setenv("A", "process")
+
+    assert _local('version = "${A:-default} $B"').options["version"] == "default file"
+
+
+@pytest.mark.slow
+def test_environment_wins_over_the_env_file() -> None:
+    Path(".env").write_text("A=file\nexport B='${A} and file' # A comment.\nUNSET=unnamed\n")
+
+    program = _local('version = "$A, $B"', A="shell")
 
     assert program.options["version"] == "shell, shell and file"
     assert program.from_env_file == {"B": "shell and file"}
@@ -116,11 +168,12 @@ def test_invalid_line_of_the_env_file_is_not_skipped() -> None:
 
 
 @pytest.mark.parametrize("table", [DATABASE, PAIR, 'upstreams.A = "${URL:-db.waypost:$NUMBER}"'])
-def test_grants_follow_from_the_defaults(table: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("URL", "postgresql://other.waypost")
+def test_grants_follow_from_the_defaults(table: str) -> None:
     Path("a.toml").write_text(f'[jobs.a]\ncommand = "$UNSET"\nversion = "$UNSET"\n{table}')
 
-    assert read_configuration(Path("a.toml"), "").programs["a"].identity("")[1].calls == ("db",)
+    configuration = read_configuration(Path("a.toml"), "", {"URL": "postgresql://other.waypost"})
+
+    assert configuration.programs["a"].identity("")[1].calls == ("db",)
 
 
 @pytest.mark.parametrize(
@@ -137,7 +190,7 @@ def test_grants_follow_from_the_defaults(table: str, monkeypatch: pytest.MonkeyP
 def test_outside_address_bypasses_the_proxy(url: str, host: str) -> None:
     program = _local(DATABASE, URL=url)
 
-    assert (program.upstreams, program.options["upstream"]) == ({"DB": url}, [])
+    assert (program.upstreams, program.options) == ({"DB": url}, {})
     assert program.outside["DB"].host == host
 
 
@@ -156,22 +209,22 @@ def test_one_outside_host_makes_an_outside_address(url: str, is_outside: bool) -
     assert hosts == ["pg.example.com"] * is_outside
 
 
-def test_outside_address_is_seen_through_env(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SERVER", "pg.example.com")
+def test_outside_address_is_seen_through_env() -> None:
+    environment = {"SERVER": "pg.example.com"}
 
-    program = _local('env.A = "$SERVER"\nupstreams.DB = "pg://${A:-db.waypost}"')
+    program = _local('env.A = "$SERVER"\nupstreams.DB = "pg://${A:-db.waypost}"', **environment)
 
     assert program.upstreams == {"DB": "pg://pg.example.com"}
-    assert outside_addresses(program)["DB"].host == "pg.example.com"
+    assert outside_addresses(program, environment)["DB"].host == "pg.example.com"
 
 
 def test_port_follows_its_host_out_of_the_proxy() -> None:
-    assert _local(PAIR).options["upstream"] == ["HOST", "DB_PORT"]
+    assert _local(PAIR).options["upstream"] == ("HOST", "DB_PORT")
 
     program = _local(PAIR, SERVER="pg.example.com")
 
     assert program.upstreams == {"HOST": "pg.example.com", "DB_PORT": "5432"}
-    assert program.options["upstream"] == []
+    assert "upstream" not in program.options
 
 
 def test_password_that_breaks_the_url_is_no_outside_address() -> None:
@@ -206,13 +259,13 @@ jobs.backup = { command = "a", only = "production" }
 
 def _select(*names: str, without: tuple[str, ...] = ()) -> Selection:
     (file := Path("a.toml")).write_text(APPLICATION)
-    return select(file, read_configuration(file, "", "up"), names, without)
+    return select(file, read_configuration(file, "", {}, "up"), names, without)
 
 
 def test_program_for_up_has_no_entry_in_production() -> None:
     assert "backup" not in _select().started
 
-    names = {name for _, name in read_configuration(Path("a.toml"), "").entries}
+    names = {name for _, name in read_configuration(Path("a.toml"), "", {}).entries}
 
     assert ("db" in names, "backup" in names) == (False, True)
 

@@ -4,9 +4,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
-from waypost._cli.apply.files import line_text
-from waypost._cli.apply.tables import table_of, values_of
-from waypost._cli.output import count_text
+from waypost._application.files import line_text
+from waypost._application.tables import table_of, values_of
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationResult
 from waypost._protocol.native.declarations import Entry, EntryChange, key_text
@@ -60,7 +59,7 @@ def as_lines(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> It
     counts = Counter[str](change.action for change in result.changes)
     parts = [f"{counts[each]} {verbs[is_done]}" for each, verbs in _VERBS.items() if counts[each]]
     summary = ", ".join(parts) or "No changes"
-    unchanged = count_text(counts["keep"], "entry is", "entries are")
+    unchanged = "1 entry is" if counts["keep"] == 1 else f"{counts['keep']} entries are"
     scope = wanted.namespace and f" in the namespace {wanted.namespace}"
     yield f"{summary}. {unchanged} unchanged. The source is {wanted.source!r}{scope}."
 

@@ -1,18 +1,23 @@
 """The commands ``waypost apply``, ``diff`` and ``export``.
 
-They print text even in a pipe, because their output is read in the logs of CI jobs and in files.
+The node compares a file's entries with its catalog (``plan`` in ``catalog/declarations.py``), which
+gives the output of ``diff``. ``apply`` writes one command, for which the catalog plans again and
+makes all changes or none.
+
+The commands print text even in a pipe, because CI jobs log it.
 """
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Literal
 
 import click
 
+from waypost._application import differences
+from waypost._application.files import entry_text, line_text, read_configuration, with_file
+from waypost._application.tables import TABLES, table_of, values_of
 from waypost._cli import exits, output
-from waypost._cli.apply import differences
-from waypost._cli.apply.files import Written, entry_text, line_text, read_configuration
-from waypost._cli.apply.tables import TABLES, table_of, values_of
 from waypost._cli.client_calls import default_namespace, run
 from waypost._cli.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._cli.options import (
@@ -29,7 +34,7 @@ from waypost._os.terminal import visible, warn
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, validate_header
-from waypost._protocol.native.declarations import NAMED_KINDS, EntryKey, key_text
+from waypost._protocol.native.declarations import NAMED_KINDS
 from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
@@ -108,9 +113,10 @@ async def _send(
     try:
         namespace = await default_namespace(server, namespace)
     except Unavailable:
-        read_configuration(path, "any")  # An invalid file is reported even without a registry.
+        # An invalid file is reported even without a registry.
+        read_configuration(path, "any", os.environ)
         raise
-    source, written, empty_files, *_ = read_configuration(path, namespace)
+    source, written, empty_files, *_ = read_configuration(path, namespace, os.environ)
     if prune and empty_files:
         raise Invalid(
             f"{empty_files[0]} declares no entries, as if its template had failed. Repair or "
@@ -147,14 +153,6 @@ async def _send(
         if not all(results):
             return exits.NOT_AS_WANTED
     return exits.NOT_AS_WANTED if has_changes and action == "diff" else exits.OK
-
-
-def with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Written]) -> Exception:
-    """Replace the key at the start of a node's error with its place in the files."""
-    for key, (_, place) in written.items():
-        if error.message.startswith(prefix := f"{key_text(key)}: "):
-            return type(error)(f"{place}: {error.message.removeprefix(prefix)}")
-    return error
 
 
 async def _export(server: str, namespace: str | None) -> int:

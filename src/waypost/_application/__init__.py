@@ -1,0 +1,16 @@
+"""An application as its ``services.toml`` describes it, for all commands that read the file.
+
+A program's table takes three forms:
+
+1. ``files`` reads the TOML into the structs of ``tables``, and checks every constant value.
+2. ``programs`` turns a table into a ``FileProgram``, which is the same on every machine.
+3. ``local_programs`` fills in the ``variables`` of one machine, which gives a ``LocalProgram``.
+
+``options`` declares the options that a table shares with ``waypost run``, and validates them.
+``value_types`` and ``upstreams`` have the syntax of the values.
+``program_checks`` tests whether a program can start here, and ``order`` sorts the programs.
+``differences`` describes how the file differs from the registry.
+
+Invariant: No module reads ``os.environ``. A deploy runs in root's shell, and must instead see the
+variables of each program's unit.
+"""

@@ -1,0 +1,125 @@
+"""Finds the mistakes that would keep a program of a file from starting on this machine."""
+
+import os
+import shutil
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from waypost._application.local_programs import LocalProgram, fixed_port, on_this_machine
+from waypost._application.options import value_of
+from waypost._application.programs import FileProgram
+from waypost._application.variables import Environment
+from waypost._client.settings.extras import require_proxy
+from waypost._client.settings.variables import VARIABLES
+
+_PROBE_S: Final = 0.2
+"""The timeout for a connection on loopback. Windows would take 2 s to refuse one."""
+_ANY_PORT: Final = "1"
+"""Stands for ``$PORT`` until a replica has its own."""
+_SET_AT_START: Final = "PORT", "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARIABLES
+"""The variables that a program may get from Waypost, whose values are not known in advance."""
+_FIXES_OF_SHARED_PORTS: Final = {
+    "port": "Remove the key, and let the program listen on $PORT.",
+    "ready_port": "Pass it to 'waypost run' instead.",
+}
+
+
+def checked_program(
+    written: FileProgram, environment: Environment, port_owners: dict[int, str]
+) -> LocalProgram:
+    """Fill in a program's variables, and check that its replicas can start.
+
+    Args:
+        written: The program as it is written.
+        environment: The variables of its processes.
+        port_owners: The place of each fixed port of the other programs. It gets those of this one.
+
+    Raises:
+        Invalid: The program cannot start.
+    """
+    if written.kind == "service":
+        environment = {**environment, "PORT": fixed_port(written, environment) or _ANY_PORT}
+    program = on_this_machine(written, environment)
+
+    if "upstream" in program.options or "mtls" in program.options:
+        require_proxy()
+    find_executable(program, environment)
+
+    if program.replicas > 1 and "id" in program.options:
+        raise program.invalid("id", "Each replica needs its own id. Remove the key.")
+    if program.replicas > 1 and program.table.data:
+        raise program.invalid("data", "Several replicas cannot share the folder. Remove replicas.")
+
+    for key, port in fixed_ports(program, is_local=True):
+        _check_port(program, key, port, port_owners)
+    return program
+
+
+def find_executable(program: LocalProgram, environment: Environment) -> Path | None:
+    """Return the file that a program's command runs, or None if the table has its own PATH.
+
+    Raises:
+        Invalid: The file does not exist, or a variable of the command is not set.
+    """
+    known = {**dict.fromkeys(_SET_AT_START, ""), **environment, "PWD": str(program.directory)}
+    if program.table.data:
+        known["STATE_DIRECTORY"] = str(program.data_folder)
+    known |= program.upstreams
+    known |= program.expanded_env(known)
+    name = program.expanded_command(known)[0]
+
+    if Path(name).name != name:
+        name = str(program.directory / name)
+        fix = "Build it, or correct the path."
+    elif name and "PATH" not in program.table.env:
+        fix = "Install it, or check $PATH."
+    else:
+        return None
+
+    path = shutil.which(name, path=environment.get("PATH", os.defpath))
+    if path is None:
+        raise program.invalid("command", f"Cannot find the program {name!r}. {fix}")
+    return Path(path)
+
+
+def fixed_ports(program: LocalProgram, *, is_local: bool = False) -> Iterator[tuple[str, int]]:
+    """Yield each fixed port with its key. Only other machines need a fixed ``mtls_port``."""
+    keys = ["port", "ready_port"]
+    if not is_local:
+        keys.append("mtls_port")
+
+    for key in keys:
+        if port := program.options.get(key):
+            yield key, port
+
+    for upstream in value_of(program.options, "upstream"):
+        if ":" in upstream:
+            number = upstream.rpartition(":")[2]
+            yield f"upstreams.{number}", int(number)
+
+
+def _check_port(program: LocalProgram, key: str, port: int, owners: dict[int, str]) -> None:
+    if program.replicas > 1:
+        fix = _FIXES_OF_SHARED_PORTS.get(key, "Give the program the address in a variable instead.")
+        raise program.invalid(key, f"Several replicas cannot share the port {port}. {fix}")
+
+    place = f"{program.place}.{key}"
+    owner = owners.setdefault(port, place)
+    if owner != place:
+        raise program.invalid(key, f"The port {port} is also in {owner}. Choose another one.")
+
+
+def require_free(program: LocalProgram, key: str, port: int) -> None:
+    """Raise ``Invalid`` if another program listens on a fixed port."""
+    if is_in_use(port):
+        message = f"The port {port} is in use. Stop the other program, or choose another port."
+        raise program.invalid(key, message)
+
+
+def is_in_use(port: int) -> bool:
+    """Return True if a program listens on a port of loopback."""
+    with socket.socket() as probe:
+        probe.settimeout(_PROBE_S)
+        return probe.connect_ex(("127.0.0.1", port)) == 0

@@ -1,0 +1,333 @@
+"""The programs of a file, which are its ``run`` tables, its workers and its jobs.
+
+This module reads no variable, so a program's identity and grants are the same on every machine.
+It checks the constant values. ``local_programs`` adds and checks the values of one machine.
+"""
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import UNSET
+
+from waypost._application import variables
+from waypost._application.options import Option, validate_options
+from waypost._application.tables import (
+    NO_VARIABLES,
+    PROGRAM_OPTIONS,
+    TYPED_KEYS,
+    RunTable,
+    ServiceTable,
+)
+from waypost._application.upstreams import services_of_upstreams
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.identities import Grants, validate_identity
+from waypost.errors import Invalid
+from waypost.model import qualified, validate_service
+
+_COMMAND_PART: Final = re.compile(
+    rf"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|{variables.REFERENCE.pattern}|(?P<shell>[;&|<>`]|\$\()""",
+    re.ASCII | re.DOTALL,
+)
+"""Matches quoted text, a variable, or the shell's syntax outside both."""
+_UNKNOWN: Final = "00000"
+"""Stands for a variable without a default. It is valid as a password, a path and a port."""
+_SCHEDULE: Final = re.compile(r"[\w *:,./~+-]*", re.ASCII)
+"""Matches the characters of systemd's calendar events. Only systemd knows their whole syntax."""
+INVALID_SCHEDULE: Final = (
+    'The schedule is invalid. Write a time such as "03:00" or "Mon *:00", as in systemd.time(7).'
+)
+_SPELLINGS: Final = {"upstream": "upstreams", "mtls": "mtls in the service's own table"}
+"""The file's way to set each option that is not a key."""
+
+ProgramKind = Literal["service", "worker", "job"]
+
+
+class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
+    """A program as a file describes it."""
+
+    name: str
+    """The name as it is written in the file."""
+    kind: ProgramKind
+    file: Path
+    place: str
+    """The file and the key of the table."""
+    table: RunTable
+    mtls: str
+    """The value of ``mtls`` in the service's table, or ""."""
+    is_canary: bool
+    """Whether ``waypost deploy`` starts a new version as a canary."""
+    command: tuple[str, ...]
+    """The words of the command, with their variables."""
+    upstream_services: dict[str, list[str]]
+    """The services that each key of ``upstreams`` names, by the defaults of its variables."""
+
+    @property
+    def dependencies(self) -> dict[str, str]:
+        """The services that the program may call, each with the key that names it."""
+        keys = dict[str, str]()
+        for key, services in self.upstream_services.items():
+            for service in services:
+                keys[service] = f"upstreams.{key}"
+
+        for service in self.table.calls:
+            keys[validate_service(service)] = "calls"
+        return keys
+
+    @property
+    def schedule(self) -> str:
+        """The times at which a job runs, with their variables, or ""."""
+        return getattr(self.table, "schedule", "")
+
+    @property
+    def uses_port(self) -> bool:
+        """Whether the program is told to listen on ``$PORT``."""
+        return "PORT" in variables_in([self.command, self.table.env])
+
+    @property
+    def variable_names(self) -> set[str]:
+        """The variables that the table's values use."""
+        return variables_in(msgspec.structs.astuple(self.table))
+
+    def invalid(self, key: str, message: str) -> Invalid:
+        """Return the error for a key of the table, or for the whole table if ``key`` is empty."""
+        place = f"{self.place}.{key}" if key else self.place
+        return Invalid(f"{place}: {message}", field=key)
+
+    def identity(self, namespace: str) -> tuple[str, Grants]:
+        """Return the name and the grants of the program's identity, or raise ``Invalid``."""
+        name = qualified(self.name, namespace).lower().replace("/", ".")
+        if name in WITHOUT_TOKEN:
+            raise Invalid(f"The identity {name!r} is that of clients without a token. Rename it.")
+
+        grants = Grants(register=(self.name,), calls=tuple(self.dependencies), namespace=namespace)
+        return name, validate_identity(name, grants)
+
+
+def program_of(
+    file: Path,
+    name: str,
+    place: str,
+    table: RunTable,
+    kind: ProgramKind,
+    service: ServiceTable | None,
+) -> FileProgram:
+    """Convert a table, and check its constant values.
+
+    Raises:
+        Invalid: A value is invalid. The error's ``field`` is its key inside the table.
+    """
+    _check_variables(table)
+    _check_env(table, kind)
+    _check_calls(table)
+
+    mtls = ""
+    is_canary = False
+    if service is not None:
+        mtls = service.mtls or ""
+        is_canary = service.rollout is UNSET or service.rollout.automatic is not False
+
+    program = FileProgram(
+        name=name,
+        kind=kind,
+        file=file,
+        place=place,
+        table=table,
+        mtls=mtls,
+        is_canary=is_canary,
+        command=_words_of(table.command),
+        upstream_services=_default_services(table),
+    )
+
+    _check_constant_options(program)
+    if not variables_in(program.schedule):
+        check_schedule(program.schedule)
+    return program
+
+
+def option_texts(table: RunTable) -> Iterator[tuple[Option, list[str]]]:
+    """Yield each option of a table, with its values as a command line would have them."""
+    for option in PROGRAM_OPTIONS:
+        written: Any = getattr(table, option.key, UNSET)
+        if written is UNSET:
+            continue
+
+        if option.type.in_file is dict:
+            # Only the value of a pair can have variables.
+            texts = [f"{name.replace('$', '$$')}={text}" for name, text in written.items()]
+        elif isinstance(written, int | float):
+            texts = [str(written)]
+        else:
+            texts = list(_texts_in(written))
+        yield option, texts
+
+
+def parse_texts(option: Option, texts: Sequence[str]) -> dict[str, Any]:
+    """Return an option's value under its key, or nothing if it is empty or switched off.
+
+    Raises:
+        Invalid: A text is invalid. The error's ``field`` is the option's key.
+    """
+    try:
+        values = tuple(option.type.parse(text) for text in texts if text)
+    except ValueError as error:
+        raise Invalid(str(error), field=option.key) from None
+
+    if not values or values[0] is False:
+        return {}
+    return {option.key: values if option.is_repeated else values[0]}
+
+
+def spell_key(key: str) -> str:
+    """Return the words with which an error names an option of a file."""
+    return _SPELLINGS.get(key, key)
+
+
+def check_schedule(schedule: str) -> None:
+    """Raise ``Invalid`` if a schedule has a character that does not belong into a timer."""
+    if not _SCHEDULE.fullmatch(schedule):
+        raise Invalid(INVALID_SCHEDULE, field="schedule")
+
+
+def variables_in(value: object) -> set[str]:
+    """Return the variables that any value of a table uses."""
+    names = set[str]()
+    for text in _texts_in(value):
+        names |= variables.names_in(text)
+    return names
+
+
+def _texts_in(value: Any) -> Iterator[str]:
+    """Yield the strings in a value of a table, at any depth."""
+    if isinstance(value, str):
+        yield value
+    elif value is not UNSET and not isinstance(value, int | float):
+        items = value.values() if hasattr(value, "values") else value
+        for item in items:
+            yield from _texts_in(item)
+
+
+def _check_variables(table: RunTable) -> None:
+    for key in "calls", "after", "machines":
+        if variables_in(getattr(table, key)):
+            raise Invalid(NO_VARIABLES, field=key)
+
+    for key, expected in TYPED_KEYS.items():
+        value = getattr(table, key, UNSET)
+        if isinstance(value, str) and not variables_in(value):
+            raise Invalid(f"Expected {expected}, got a string. Remove the quotes.", field=key)
+
+    for key, value in _keys_and_values(table):
+        for text in _texts_in(value):
+            _check_text(key, text)
+
+
+def _keys_and_values(table: RunTable) -> Iterator[tuple[str, object]]:
+    for key, value in msgspec.structs.asdict(table).items():
+        if key in ("env", "upstreams"):
+            for name, text in value.items():
+                yield f"{key}.{name}", text
+        else:
+            yield key, value
+
+
+def _check_text(key: str, text: str) -> None:
+    if "\0" in text:
+        raise Invalid("The value has a null character. Remove it.", field=key)
+
+    try:
+        variables.check_syntax(text)
+    except Invalid as error:
+        raise Invalid(error.message, field=key) from None
+
+
+def _check_env(table: RunTable, kind: ProgramKind) -> None:
+    for key in "env", "upstreams":
+        names: Mapping[str, object] = getattr(table, key)
+        for name in names:
+            if not re.fullmatch(r"[^=\0]+", name):
+                message = "A variable cannot have this name. Use letters, digits and underscores."
+                raise Invalid(message, field=f"{key}.{name}")
+
+    if shared := table.env.keys() & table.upstreams.keys():
+        raise Invalid("The variable is also in upstreams. Remove one.", field=f"env.{min(shared)}")
+
+    port = str(table.env.get("PORT", ""))
+    if kind == "service" and port.isdecimal():
+        message = f"Waypost sets this variable. Write port = {port} beside the command."
+        raise Invalid(message, field="env.PORT")
+
+
+def _check_calls(table: RunTable) -> None:
+    try:
+        for service in table.calls:
+            validate_service(service)
+    except Invalid as error:
+        raise Invalid(error.message, field="calls") from None
+
+
+def _check_constant_options(program: FileProgram) -> None:
+    values = dict[str, Any]()
+    if program.mtls:
+        values["mtls"] = True
+
+    unknown = set[str]()
+    if program.table.upstreams:
+        unknown.add("upstream")
+
+    for option, texts in option_texts(program.table):
+        constants = [variables.expanded(text, {}) for text in texts if not variables_in(text)]
+        if len(constants) < len(texts):
+            unknown.add(option.key)
+
+        if not option.type.is_path:
+            values |= parse_texts(option, constants)
+        elif any(constants):
+            values[option.key] = None  # It is set, but only the program's machine has the file.
+
+    validate_options(values, has_name=True, spell=spell_key, unknown=unknown)
+
+
+def _default_services(table: RunTable) -> dict[str, list[str]]:
+    """Return the services that each upstream names if its variables have their defaults."""
+    defaults = {
+        key: variables.with_defaults(str(value), _UNKNOWN) for key, value in table.upstreams.items()
+    }
+    services_by_key = services_of_upstreams(defaults)
+
+    for key, services in services_by_key.items():
+        has_placeholder = any(_UNKNOWN in service for service in services)
+        if has_placeholder and _UNKNOWN not in str(table.upstreams[key]):
+            message = "The grants follow from the file alone. Give the service's name a default."
+            raise Invalid(message, field=f"upstreams.{key}")
+    return services_by_key
+
+
+def _words_of(command: str | tuple[str, ...]) -> tuple[str, ...]:
+    words = _split(command) if isinstance(command, str) else command
+    if not words or not words[0]:
+        raise Invalid("The command is empty. Name a program.", field="command")
+
+    name, equals, _ = words[0].partition("=")
+    if equals and variables.NAME.fullmatch(name):
+        raise Invalid("The command begins with a variable. Move that to env.", field="command")
+    return words
+
+
+def _split(command: str) -> tuple[str, ...]:
+    def protect(part: re.Match[str]) -> str:
+        if part["shell"]:
+            raise Invalid(
+                "No shell runs the command. Write \"sh -c '...'\", or quote the argument with "
+                f"{part[0]!r}.",
+                field="command",
+            )
+        return shlex.quote(part[0]) if part["name"] else part[0]  # A default may have spaces.
+
+    try:
+        return tuple(shlex.split(_COMMAND_PART.sub(protect, command)))
+    except ValueError as error:
+        raise Invalid(f"{error}. Correct the quotes, or write a list.", field="command") from None
