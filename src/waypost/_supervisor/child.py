@@ -80,34 +80,38 @@ class _SupervisedProgram:
         self._reader = reader
         self._writer = writer
         self._goes_on = goes_on
-        self._stop_signals = 0
-        self._forwarded, self._stop_requests = set[int](), set[int]()
+        self._stop_signal = 0
+        """The latest signal that ``end`` has sent."""
+        self._stop_requests = set[int]()
+        self._forwarded = set[int]()
         self.ended = asyncio.create_task(self._follow())
         """Its result is the exit status, or the negated number of the signal that killed it."""
 
     @property
     def exit_code(self) -> int:
         status = self.ended.result()
+
         # Servers such as uvicorn raise the stop signal again after a clean shutdown. As PID 1, they
         # would survive that and exit with 0.
-        has_obeyed = status == -self._stop_signals and status != -signal.SIGKILL
+        has_obeyed = status == -self._stop_signal and status != -signal.SIGKILL
         if has_obeyed and os.getpid() == 1:
             return 0
-        return 128 - status if status < 0 else status
+        return shell_exit_code(status)
 
     @property
     def crash(self) -> str:
         status = self.ended.result()
+
         # A closed terminal and Ctrl-\ request a stop, although some servers survive these signals.
-        requests = self._forwarded & {signal.SIGHUP, signal.SIGQUIT} | self._stop_requests
+        from_terminal = self._forwarded & {signal.SIGHUP, signal.SIGQUIT}
+        requests = from_terminal | self._stop_requests
         if os.isatty(0):  # The program may have received Ctrl-C.
             requests.add(signal.SIGINT)
-        if signals.is_ended_by(status, requests - {signal.SIGKILL}):
+
+        has_obeyed = signals.is_ended_by(status, requests - {signal.SIGKILL})
+        if has_obeyed or status == 0:
             return ""
-        if status >= 0:
-            return f"the program exited with code {status}" if status else ""
-        name = next((f" ({each.name})" for each in signal.Signals if each == -status), "")
-        return f"the program was killed by signal {-status}{name}"
+        return f"the program {status_text(status)}"
 
     def send(self, number: int) -> None:
         """Send a signal to the program's main process, but not to its worker processes."""
@@ -124,13 +128,14 @@ class _SupervisedProgram:
             *(signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),
             *(signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP),
         }
+
         for number in signal.valid_signals() - own_signals:
             if number not in but:
                 loop.add_signal_handler(number, self._pass_on, number)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
     def end(self, number: int) -> None:
-        self._stop_signals = number
+        self._stop_signal = number
         self._stop_requests.add(number)
         self.send(number)
 
@@ -141,27 +146,35 @@ class _SupervisedProgram:
         with contextlib.suppress(OSError):
             self._writer.write_eof()
             await self._reader.read()
+
         _ignore_supervisor()
         self._writer.close()
 
     def _pass_on(self, number: int) -> None:
+        """Forward a signal that this process has received."""
         self._forwarded.add(number)
         self.send(number)
+
         # Ctrl-Z must suspend the wrapper too, so that the shell can resume the job.
         if number == signal.SIGTSTP:
             os.kill(os.getpid(), signal.SIGSTOP)
 
     async def _follow(self) -> int:
-        ended = await self._reader.readline()
-        if not ended:  # End of file means that the supervisor was killed.
+        """Return the program's status, after waiting for any descendants that take its place."""
+        line = await self._reader.readline()
+        if not line:  # End of file means that the supervisor was killed.
             kill_children()
             return -signal.SIGKILL
-        status, are_others_left = map(int, ended.split()[1:])
-        if are_others_left and self._stop_signals:
+
+        _, status_field, left_field = line.split()
+        status = int(status_field)
+        are_others_left = bool(int(left_field))
+
+        if are_others_left and self._stop_signal:
             # The program may be a shell script that exited without forwarding the stop signal to
             # its children. Send the signal again, so that the supervisor delivers it to those
             # children.
-            self.send(self._stop_signals)
+            self.send(self._stop_signal)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(DESCENDANTS_S):
                     await self._reader.read()
@@ -189,13 +202,14 @@ async def follow_program(
     # automatically.
     adopt_orphans()
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
+
     reader, writer = await asyncio.open_connection(sock=supervisor)
     event, *numbers = (await reader.readline()).split()
     if event == b"failed":
         _ignore_supervisor()
         writer.close()
-        number = int(numbers[0])
-        raise OSError(number, os.strerror(number))
+        errno = int(numbers[0])
+        raise OSError(errno, os.strerror(errno))
     return _SupervisedProgram(reader, writer, goes_on)
 
 
@@ -212,16 +226,19 @@ async def follow_unregistered(
         program.end(stop_signal or number)
 
     async def has_daemon() -> bool:
-        return bool(await asyncio.to_thread(lambda: listeners_of(descendants())))
+        addresses = await asyncio.to_thread(lambda: listeners_of(descendants()))
+        return bool(addresses)
 
     try:
         program = await start(has_daemon)
     except OSError as error:
         return error
+
     ends = {*signals.STOP, stop_signal or signal.SIGTERM}
     signals.on_signals(ends, stop)
     program.pass_signals_on(but=ends)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
+
     await program.ended
     await program.close()
     return program
@@ -232,8 +249,28 @@ def report_failed_start(program: str, error: OSError) -> int:
     if isinstance(error, FileNotFoundError):
         warn(f"Cannot run {program!r} (command not found). Check the name and $PATH.")
         return NOT_FOUND
-    warn(f"Cannot run {program!r} ({(error.strerror or str(error)).lower()}).")
+
+    reason = error.strerror or str(error)
+    warn(f"Cannot run {program!r} ({reason.lower()}).")
     return NOT_EXECUTABLE
+
+
+def shell_exit_code(status: int) -> int:
+    """Convert the result of ``Program.ended`` to the exit code that a shell would report."""
+    return 128 - status if status < 0 else status
+
+
+def status_text(status: int) -> str:
+    """Describe the result of ``Program.ended``, as a sentence without its subject."""
+    if status >= 0:
+        return f"exited with code {status}"
+
+    number = -status
+    try:
+        name = signal.Signals(number).name
+    except ValueError:  # Most real-time signals have no name.
+        return f"was killed by signal {number}"
+    return f"was killed by signal {number} ({name})"
 
 
 def _ignore_supervisor() -> None:

@@ -41,8 +41,10 @@ _OPEN: Final = re.compile(
 
 def open_requests(metrics: str) -> float | None:
     """Return the total of running and queued requests, or None if these metrics are missing."""
-    found = _OPEN.findall(metrics)
-    return sum(map(float, found)) if found else None
+    values = _OPEN.findall(metrics)
+    if not values:
+        return None
+    return sum(float(value) for value in values)
 
 
 class ModelMetrics:
@@ -54,15 +56,22 @@ class ModelMetrics:
 
     def __init__(self, url: str, address: Callable[[], Listening]) -> None:
         """Store the URL, which may be a path at the server's address."""
-        self._metrics, self._address = url, address
+        self._url = url
+        self._address = address
         self.last_count: float | None = None
         self._status = 0
+        """The HTTP status of the latest reading, or 0 if it had no response."""
         self._problem = ""
+        """The latest problem that was printed."""
 
     async def wait_until_loaded(self) -> None:
         """Wait while the metrics have status 503, which llama.cpp sends until it has its model."""
         async with _client() as client:
-            while await self._scrape(client, is_starting=True) is None and self._status == 503:  # noqa: ASYNC110  (there is no event to wait for)
+            while True:
+                count = await self._scrape(client, is_starting=True)
+                is_loading = count is None and self._status == 503
+                if not is_loading:
+                    return
                 await asyncio.sleep(SCRAPE_S)
 
     async def report(self, registry: waypost.Registry, registration: waypost.Registration) -> None:
@@ -71,9 +80,11 @@ class ModelMetrics:
         async with asyncio.TaskGroup() as tasks, _client() as client:
             tasks.create_task(registry.report_load(lambda: latest))
             while True:
-                if (count := await self._scrape(client)) is None:
+                count = await self._scrape(client)
+                if count is None:
                     busy = Connections().requests(self._address()) or ()
                     count = max(self.last_count or 0, len(busy))
+
                 instance = registration.instance
                 latest = LoadReport(instance.service, instance.id, open=count)
                 await asyncio.sleep(SCRAPE_S)
@@ -89,38 +100,60 @@ class ModelMetrics:
         """Return the count from the metrics, or print the problem once and return None."""
         import httpx2
 
-        url, self._status = self._metrics, 0
-        if url.startswith("/"):
-            host, port, *_ = self._address()
-            url = f"http://{join_host_port(host or 'localhost', port)}{url}"
+        self._status = 0
+        url = self._full_url()
         try:
             response = await client.get(url)
         except (httpx2.HTTPError, httpx2.InvalidURL) as error:
-            problem = f"Cannot read the load from {url} ({error!r})."
-        else:
-            self._status = response.status_code
-            if response.is_success and (count := open_requests(response.text)) is not None:
-                self.last_count = count
-                return count
-            problem = f"Cannot read the load from {url} (status {self._status}). " + (
-                f"Set ${KEY_VARIABLE} to the server's API key."
-                if self._status in (401, 403)
-                else "Check the path, and start llama.cpp with --metrics or SGLang with "
-                "--enable-metrics."
-            )
-            if self._status == 503:
-                problem = f"The server is not ready ({url} has status 503)."
-                problem += " It will be registered once it has loaded its model." * is_starting
-        if problem != self._problem and (self._status == 503 or not is_starting):
+            self._warn_once(f"Cannot read the load from {url} ({error!r}).", is_starting)
+            return None
+
+        self._status = response.status_code
+        count = open_requests(response.text) if response.is_success else None
+        if count is None:
+            self._warn_once(_response_problem(url, self._status, is_starting), is_starting)
+            return None
+
+        self.last_count = count
+        return count
+
+    def _full_url(self) -> str:
+        """Return the URL of the metrics, with the server's address in front of a mere path."""
+        if not self._url.startswith("/"):
+            return self._url
+
+        address = self._address()
+        return f"http://{join_host_port(address.host or 'localhost', address.port)}{self._url}"
+
+    def _warn_once(self, problem: str, is_starting: bool) -> None:
+        """Print a new problem. During the start, print only that the model is loading."""
+        is_relevant = self._status == 503 or not is_starting
+        if is_relevant and problem != self._problem:
             warn(problem)
             self._problem = problem
-        return None
+
+
+def _response_problem(url: str, status: int, is_starting: bool) -> str:
+    """Describe a response that contains no count."""
+    if status == 503:
+        problem = f"The server is not ready ({url} has status 503)."
+        if is_starting:
+            problem += " It will be registered once it has loaded its model."
+        return problem
+
+    if status in (401, 403):
+        fix = f"Set ${KEY_VARIABLE} to the server's API key."
+    else:
+        fix = "Check the path, and start llama.cpp with --metrics or SGLang with --enable-metrics."
+    return f"Cannot read the load from {url} (status {status}). {fix}"
 
 
 def _client() -> "httpx2.AsyncClient":
+    """Create an HTTP client that sends the first of the server's API keys, if there are any."""
     import httpx2  # The import is slow, and most programs have no metrics.
 
-    key = os.environ.get(KEY_VARIABLE, "").partition(",")[0].strip()
+    keys = os.environ.get(KEY_VARIABLE, "").split(",")
+    key = keys[0].strip()
     return httpx2.AsyncClient(
         headers={"Authorization": f"Bearer {key}"} if key else None,
         timeout=SCRAPE_TIMEOUT_S,

@@ -16,6 +16,7 @@ from waypost._client.provider.check import Check, CheckDefinition, complete_chec
 from waypost._os.terminal import warn
 from waypost._proxy.inbound.program import CHECKS_PATH, Probe
 from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance
 
@@ -38,31 +39,60 @@ class LocalChecks:
 
     def __init__(self, checks: Sequence[Check], program: Instance) -> None:
         """``program`` is the instance with the address on which the program listens."""
-        self._prober, self._statuses = Probes(Dialer()), dict[str, str]()
-        self.for_nodes, self.probes = list[Check](), dict[bytes, Probe]()
+        self._prober = Probes(Dialer())
+        self._statuses = dict[str, str]()
+        self.for_nodes = list[Check]()
+        self.probes = dict[bytes, Probe]()
+
         for check, local in zip(checks, complete_checks(checks, program), strict=True):
-            target = check.http or check.tcp or check.grpc
-            if isinstance(target, str) and not target.startswith(("/", ":")):
+            if _has_own_host(check):
                 self.for_nodes.append(replace(check, id=local.id))
-                continue
-            path = CHECKS_PATH + secrets.token_urlsafe(12)
-            patient = replace(local, timeout_ms=local.probe_timeout_ms + _MARGIN_MS)
-            self.probes[path.encode()] = partial(self._probe, patient)
-            kept = "interval", "timeout", "up_after", "down_after", "deregister_after"
-            self.for_nodes.append(
-                Check(http=path, id=local.id, **{key: getattr(check, key) for key in kept})
-            )
+            else:
+                self._relay(check, local)
+
+    def _relay(self, check: Check, local: CheckDefinition) -> None:
+        """Add a secret path that runs ``local``, and a check of that path for the nodes."""
+        path = CHECKS_PATH + secrets.token_urlsafe(12)
+        patient = replace(local, timeout_ms=local.probe_timeout_ms + _MARGIN_MS)
+        self.probes[path.encode()] = partial(self._probe, patient)
+
+        relayed = Check(
+            http=path,
+            id=local.id,
+            interval=check.interval,
+            timeout=check.timeout,
+            up_after=check.up_after,
+            down_after=check.down_after,
+            deregister_after=check.deregister_after,
+        )
+        self.for_nodes.append(relayed)
 
     async def _probe(self, check: CheckDefinition) -> bytes:
+        """Probe the program, and return the response for the node, which may be empty."""
         result = await self._prober.probe(check)
-        if self._statuses.get(check.id, "passing") != result.status != "passing":
+
+        has_changed = result.status != self._statuses.get(check.id, "passing")
+        if has_changed and result.status != "passing":
             warn(f"The check {check.id!r} is {result.status}. {result.output[:500]}")
         self._statuses[check.id] = result.status
+
         if result.status == "critical" and not result.is_answered:
             return b""
-        # The response is not encrypted, so it must not contain the program's.
-        text = result.output
-        if result.http_status:
-            text = f"The program responded with {result.http_status}."
-        head = b"HTTP/1.1 %s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
-        return head % (_STATUS_LINES[result.status], len(body := text.encode())) + body
+        return _http_response(result)
+
+
+def _has_own_host(check: Check) -> bool:
+    """Return True if the check's target is not relative to the instance."""
+    target = check.http or check.tcp or check.grpc
+    return isinstance(target, str) and not target.startswith(("/", ":"))
+
+
+def _http_response(result: ProbeResult) -> bytes:
+    # The response is not encrypted, so it must not contain the program's.
+    text = result.output
+    if result.http_status:
+        text = f"The program responded with {result.http_status}."
+
+    body = text.encode()
+    head = b"HTTP/1.1 %s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
+    return head % (_STATUS_LINES[result.status], len(body)) + body

@@ -10,18 +10,18 @@ import os
 import socket
 import threading
 from collections.abc import Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
+from waypost._client.provider.check import Check
 from waypost._client.provider.own_host import address_towards, may_be_local, own_addresses
 from waypost._client.provider.registration import Registration
 from waypost._client.settings.arguments import InboundMeta
 from waypost._client.settings.options import connect_options
 from waypost._lifecycle.connections import is_closed
-from waypost._lifecycle.processes import descendants
 from waypost._lifecycle.settings import InstanceSettings
-from waypost._lifecycle.sockets import Listening, listeners_of
+from waypost._lifecycle.sockets import Listening
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_names import address_family, is_ip_address
 from waypost._net.host_port import join_host_port
@@ -34,7 +34,7 @@ from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.inbound.program import LocalRoute, Probe, Program, find_route
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._proxy.loop_errors import LoopErrors
-from waypost._supervisor.program_server import ProgramServer
+from waypost._supervisor.program_server import ProgramServer, ports_text, program_addresses
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
 
@@ -45,6 +45,13 @@ _SCAN_S: Final = 60.0
 """The longest time between two searches for further ports, each of which reads all processes."""
 _BYPASSES_MAX: Final = 100
 """The number of ports that are reported, which keeps a report small."""
+
+
+class _Inbound(NamedTuple):
+    """The objects that run on the proxy's thread."""
+
+    core: ConsumerCore
+    proxy: InboundProxy
 
 
 class ProtectedServer(ProgramServer):
@@ -62,11 +69,17 @@ class ProtectedServer(ProgramServer):
     ) -> None:
         """``port`` is that of ``--mtls-port``, or None for the number of the program's port."""
         super().__init__(settings, listener, secret, load_from)
-        self._port, self._open_paths, self._is_due = port, open_paths, asyncio.Event()
-        self._may_be_bypassed, self._expects_enforcement = port is not None, expects_enforcement
+        self._port = port
+        self._open_paths = open_paths
+        self._may_be_bypassed = port is not None
+        self._expects_enforcement = expects_enforcement
+
         self._loop = new_event_loop()
         self._loop.set_exception_handler(LoopErrors())
-        self._running: tuple[ConsumerCore, InboundProxy] | None = None
+        self._running: _Inbound | None = None
+
+        self._is_due = asyncio.Event()
+        """Wakes the task that follows the program before its next regular look."""
         self._is_listening = False
         self._served: tuple[Listening, object] | None = None
         """The program's address and its checks, when the proxy last began to listen."""
@@ -82,7 +95,8 @@ class ProtectedServer(ProgramServer):
 
     def arguments(self, listening: Listening) -> dict[str, Any]:
         values = super().arguments(listening) | self._public
-        return values | {"meta": InboundMeta(values["meta"] | {MTLS_KEY: "1"})}
+        meta = InboundMeta(values["meta"] | {MTLS_KEY: "1"})
+        return values | {"meta": meta}
 
     def update(self) -> None:
         super().update()
@@ -97,6 +111,7 @@ class ProtectedServer(ProgramServer):
         raise_files_max()
         threading.Thread(target=self._loop.run_forever, name="waypost inbound", daemon=True).start()
         self._protecting = start_task("inbound proxy", self._protect)
+
         try:
             await super().watch()
         finally:
@@ -108,86 +123,114 @@ class ProtectedServer(ProgramServer):
         if self._protecting is not None:
             await cancel_and_wait(self._protecting)
         if self._running is not None:
-            await self._on_thread(self._running[1].stop_listening())
+            await self._on_thread(self._running.proxy.stop_listening())
         await super().stop()
 
     def _on_thread(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Future[_T]":
+        """Run a coroutine on the proxy's thread, and return a future for its result."""
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
-    async def _open(self) -> tuple[ConsumerCore, InboundProxy]:
+    async def _open(self) -> _Inbound:
+        """Create the proxy and its registry client once, and wait until the proxy has settled."""
         settings = self.settings
         options = connect_options(settings.get("registry"), namespace=settings.get("namespace"))
-        if options.static is not None or not settings.get("registers", True):
+        has_registry = options.static is None and settings.get("registers", True)
+        if not has_registry:
             raise Invalid("--mtls needs a registry. Set $WAYPOST to a connection string.")
+
         if self._running is None:
             core = ConsumerCore(options)
-            expects = self._expects_enforcement
-            proxy = InboundProxy(core, settings.name, expects_enforcement=expects)
-            self._running = core, proxy
-        await self._running[1].settled()
+            proxy = InboundProxy(core, settings.name, expects_enforcement=self._expects_enforcement)
+            self._running = _Inbound(core, proxy)
+
+        await self._running.proxy.settled()
         return self._running
 
     async def _close(self) -> None:
         if self._running is not None:
-            await self._running[1].close()
-            await self._running[0].close()
+            await self._running.proxy.close()
+            await self._running.core.close()
 
     async def _protect(self) -> None:
+        """Keep the proxy in front of the program, and pass any error to ``on_error``."""
         while self.listening is None:  # A hook in the program can still change the settings.
             await wait_for_event(self._is_due, _LOOK_S)
-        now, pause_s, scan_s = asyncio.get_running_loop().time, _LOOK_S, 0.0
+
+        loop = asyncio.get_running_loop()
+        scan_pause_s = _LOOK_S
+        next_scan_s = 0.0
         try:
             core, proxy = await self._on_thread(self._open())
             while True:
-                if now() >= scan_s or not self.is_registrable:
+                if loop.time() >= next_scan_s or not self.is_registrable:
                     await self._find_bypasses(proxy)
-                    pause_s, scan_s = min(2 * pause_s, _SCAN_S), now() + pause_s
+                    next_scan_s = loop.time() + scan_pause_s
+                    scan_pause_s = min(2 * scan_pause_s, _SCAN_S)
+
                 await self._follow_program(core, proxy)
                 await wait_for_event(self._is_due, _LOOK_S)
         except WaypostError as error:
             self.on_error(error)
 
     async def _follow_program(self, core: ConsumerCore, proxy: InboundProxy) -> None:
-        program, error = self.listening, proxy.error
+        """Make the proxy start or stop listening, to match the state of the program."""
+        program = self.listening
         assert program is not None
+        error = proxy.error
         if isinstance(error, Rejected) and self._served is None:
             raise error
+
         can_serve = error is None and not is_closed(program)
-        if self._is_listening and not (can_serve and self.is_registrable):
+        may_keep_listening = can_serve and self.is_registrable
+        if self._is_listening and not may_keep_listening:
             self._is_listening = False
             await self._on_thread(proxy.stop_listening())
+
         if error is not None:
             self.why_waiting = f"it cannot set up mutual TLS. {error}"
         elif can_serve and not self._is_listening:
             await self._listen(core, proxy, program)
-        if self._registration is not None:
-            instance = self._registration.instance
-            if proxy.authorizer.instance != (instance.id, instance.incarnation):
-                proxy.authorizer.instance = instance.id, instance.incarnation
-                self._loop.call_soon_threadsafe(proxy.authorizer.poll_now)
+
+        self._update_authorizer(proxy)
+
+    def _update_authorizer(self, proxy: InboundProxy) -> None:
+        """Give the proxy's authorizer the id and incarnation of the registered instance."""
+        if self._registration is None:
+            return
+
+        instance = self._registration.instance
+        identity = (instance.id, instance.incarnation)
+        if proxy.authorizer.instance != identity:
+            proxy.authorizer.instance = identity
+            self._loop.call_soon_threadsafe(proxy.authorizer.poll_now)
 
     async def _listen(self, core: ConsumerCore, proxy: InboundProxy, program: Listening) -> None:
-        settings, service = self.settings, proxy.authorizer.full_name
+        """Make the proxy listen if it can reach the program, and register the proxy's address."""
+        settings = self.settings
+        service = proxy.authorizer.full_name
         _require_protectable(settings, program)
-        host = local = settings.get("host", "")
-        towards = await self._on_thread(
+
+        chosen_host = settings.get("host", "")
+        towards_registry = await self._on_thread(
             address_towards(core.channel.connection, core.options.addresses)
         )
-        if not (is_ip_address(host) and may_be_local(host)):
-            local = towards
-        if (route := await _route_to(program, local, towards)) is None:
+        can_bind_chosen_host = is_ip_address(chosen_host) and may_be_local(chosen_host)
+        local = chosen_host if can_bind_chosen_host else towards_registry
+
+        route = await _route_to(program, local, towards_registry)
+        if route is None:
             self.why_waiting = "its inbound proxy cannot connect to it."
             return
-        listener = self._bind(local, program.port)
-        host, port = host or local, listener.getsockname()[1]
-        served = program, settings.get("checks")
-        if served != self._served:
-            self._public, self._probes = {}, {}
-            if checks := settings.get("checks"):
-                from waypost._supervisor.local_checks import LocalChecks
 
-                relayed = LocalChecks(checks, Instance(service, "", route.host, route.port))
-                self._public, self._probes = {"checks": relayed.for_nodes}, relayed.probes
+        listener = self._bind(local, program.port)
+        host = chosen_host or local
+        port = listener.getsockname()[1]
+
+        checks = settings.get("checks")
+        served = (program, checks)
+        if served != self._served:
+            self._relay_checks(checks, service, route)
+
         behind = Program(
             route,
             join_host_port(host, port),
@@ -196,21 +239,42 @@ class ProtectedServer(ProgramServer):
             self._probes,
         )
         await self._on_thread(proxy.listen(listener, behind))
-        self._is_listening, self._served = True, served
+
+        self._is_listening = True
+        self._served = served
         self._public |= {"host": host, "port": port}
         self.changed.set()
 
+    def _relay_checks(
+        self, checks: Sequence[Check] | None, service: str, route: LocalRoute
+    ) -> None:
+        """Reset the registration's arguments, with checks that lead through the proxy."""
+        self._public = {}
+        self._probes = {}
+        if not checks:
+            return
+
+        from waypost._supervisor.local_checks import LocalChecks
+
+        relayed = LocalChecks(checks, Instance(service, "", route.host, route.port))
+        self._public = {"checks": relayed.for_nodes}
+        self._probes = relayed.probes
+
     def _bind(self, host: str, program_port: int) -> socket.socket:
+        """Return the proxy's listening socket, or raise ``Invalid`` if that is impossible."""
         if self._port is None and is_loopback(host):  # The program has its own port there.
             self._port = 0
         port = program_port if self._port is None else self._port
+
         try:
             listener = socket.create_server((host, port), family=address_family(host))
         except OSError as error:
+            reason = os.strerror(error.errno or 0).lower()
             raise Invalid(
                 f"Cannot listen on {join_host_port(host, port)} for mutual TLS "
-                f"({os.strerror(error.errno or 0).lower()}). Pass a free port with --mtls-port."
+                f"({reason}). Pass a free port with --mtls-port."
             ) from None
+
         if self._port == 0:  # A free port is chosen only once.
             self._port = listener.getsockname()[1]
         return listener
@@ -219,17 +283,23 @@ class ProtectedServer(ProgramServer):
         """Report the program's public ports, or raise ``Invalid`` if its main one is unexpected."""
         program = self.listening
         assert program is not None
-        sockets = {program, *await asyncio.to_thread(lambda: listeners_of(descendants()))}
-        exposed = {each.port: each.host or "0.0.0.0" for each in sockets if not each.is_private}
+
+        exposed: dict[int, str] = {}
+        for address in {program, *await program_addresses()}:
+            if not address.is_private:
+                exposed[address.port] = address.host or "0.0.0.0"
+
         if program.port in exposed and not self._may_be_bypassed:
             raise Invalid(
                 f"The program listens on {join_host_port(exposed[program.port], program.port)}, "
                 "which bypasses --mtls. Make it listen on 127.0.0.1, or pass --mtls-port and close "
                 f"port {program.port} in your firewall."
             )
-        if new := sorted(exposed.keys() - proxy.authorizer.bypasses):
+
+        new_ports = sorted(exposed.keys() - proxy.authorizer.bypasses)
+        if new_ports:
             warn(
-                f"Callers can bypass --mtls on the program's port {', '.join(map(str, new))}. "
+                f"Callers can bypass --mtls on the program's port {ports_text(new_ports)}. "
                 "Close it in your firewall."
             )
         proxy.authorizer.bypasses = tuple(sorted(exposed)[:_BYPASSES_MAX])
@@ -241,30 +311,47 @@ async def _route_to(program: Listening, local: str, towards_registry: str) -> Lo
     Raises:
         Invalid: Remote callers could reach the program only from a loopback address.
     """
-    port, own = program.port, "::1" if ":" in local else "127.0.0.1"
-    hosts = [program.host] if program.host else [own, *{"127.0.0.1", "::1"} - {own}]
+    port = program.port
+    loopback = "::1" if ":" in local else "127.0.0.1"
+    other_loopback = "127.0.0.1" if ":" in local else "::1"
+    hosts = [program.host] if program.host else [loopback, other_loopback]
     if is_loopback(local):
         return await find_route([""], hosts, port)
-    if route := await find_route([local], hosts, port):
+
+    route = await find_route([local], hosts, port)
+    if route is not None:
         return route
+
     # The program may listen in both versions of IP, or the machine may have addresses of both.
     await asyncio.sleep(_LOOK_S)  # A program opens its sockets one by one.
-    sockets = await asyncio.to_thread(lambda: listeners_of(descendants()))
-    hosts += sorted(each.host or own for each in sockets - {program} if each.port == port)
-    others = [each for each in (towards_registry, *own_addresses()) if not is_loopback(each)]
+    hosts += await _other_hosts(program, loopback)
+    own_hosts = (towards_registry, *own_addresses())
+    other_sources = [host for host in own_hosts if not is_loopback(host)]
+
     # In this order, a program that is just starting or stopping cannot cause the error.
-    was_open = await find_route([""], hosts, port)
-    if route := await find_route([local, *others], hosts, port):
+    loopback_route = await find_route([""], hosts, port)
+    route = await find_route([local, *other_sources], hosts, port)
+    if route is not None:
         if route.source != local:
-            warn(f"The program does not listen on {own}, so it sees callers as {route.source}.")
+            warn(
+                f"The program does not listen on {loopback}, so it sees callers as {route.source}."
+            )
         return route
-    if was_open and await find_route([""], hosts, port):
+
+    if loopback_route is not None and await find_route([""], hosts, port):
         raise Invalid(
             f"The inbound proxy at {local} can reach the program at "
-            f"{join_host_port(was_open.host, port)} only from a loopback address, so remote "
-            f"callers would look like local ones. Make the program listen on {own}."
+            f"{join_host_port(loopback_route.host, port)} only from a loopback address, so remote "
+            f"callers would look like local ones. Make the program listen on {loopback}."
         )
     return None
+
+
+async def _other_hosts(program: Listening, loopback: str) -> list[str]:
+    """Return the further hosts on the program's port, with ``loopback`` for a wildcard address."""
+    others = await program_addresses() - {program}
+    on_same_port = [address for address in others if address.port == program.port]
+    return sorted(address.host or loopback for address in on_same_port)
 
 
 def _require_protectable(settings: InstanceSettings, program: Listening) -> None:
@@ -282,4 +369,5 @@ def _require_protectable(settings: InstanceSettings, program: Listening) -> None
         problem = "registers further ports, but the proxy has only one. Remove ports="
     else:
         return
+
     raise Invalid(f"The program {problem}, or remove --mtls.")

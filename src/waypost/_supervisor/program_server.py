@@ -7,11 +7,11 @@ program does not listen on ``--port`` itself, that port belongs to a proxy or a 
 import asyncio
 import os
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._client.core import ClientCore
 from waypost._client.provider.own_host import may_be_local
@@ -49,8 +49,23 @@ _SCAN_S_MAX: Final = 60.0
 _CONNECT_S: Final = 0.5
 """The timeout for a connection to the program's port, which is on this machine."""
 _NO_PORT: Final = "it has not opened a TCP port."
+_NO_PORT_FIX: Final = (
+    "Unless it is still starting, pass --port. If it serves nothing, omit its name, or "
+    "make it a worker in its file."
+)
 _OTHER_PORTS_MAX: Final = 10
 """The number of other ports to name, which keeps the metadata short."""
+
+
+class _Clues(NamedTuple):
+    """The facts on which a search is based. The search starts again when they change."""
+
+    stated: Listening | None
+    """The address that a hook has stated."""
+    port: int | None
+    """The port that the user has chosen."""
+    is_starting: bool
+    """Whether a server with a hook is starting, and has not stated its address yet."""
 
 
 class ProgramServer(ObservedServer):
@@ -68,14 +83,17 @@ class ProgramServer(ObservedServer):
         self, settings: InstanceSettings, listener: socket.socket, secret: str, load_from: str
     ) -> None:
         super().__init__(settings, listener, secret)
+
         self._found: Listening | None = None
         self._search: asyncio.Task[None] | None = None
-        self._clues: tuple[Listening | None, int | None, bool] | None = None
-        """The stated address, the chosen port, and whether a hooked server is starting."""
+        self._clues: _Clues | None = None
         self._was_port_open: bool | None = None
+        """Whether the chosen port accepted connections at the first look."""
         self._is_hidden = False
         """Whether the chosen port was found without any socket of the program."""
+
         self._candidate = Listening("", 0)
+        """The address at which the metrics are read, even before the model is loaded."""
         self._metrics = ModelMetrics(load_from, lambda: self._candidate) if load_from else None
         self._reporting: asyncio.Task[None] | None = None
 
@@ -84,154 +102,235 @@ class ProgramServer(ObservedServer):
         try:
             await super().watch()
         finally:
-            for task in filter(None, (self._search, self._reporting)):
-                await cancel_and_wait(task)
+            for task in (self._search, self._reporting):
+                if task is not None:
+                    await cancel_and_wait(task)
 
     def _locate(self, stated: Listening | None) -> Listening | None:
-        port = self.settings.get("port")
-        is_stated = stated is not None and stated.port != 0 and port in (None, stated.port)
-        clues = stated, port, stated is None and bool(self.in_phase("starting"))
+        """Return the address that is known so far, and search again if the clues have changed."""
+        is_starting = stated is None and bool(self.in_phase("starting"))
+        clues = _Clues(stated, self.settings.get("port"), is_starting)
         if clues != self._clues:
-            if self._clues and (self._found == self._clues[0] or port != self._clues[1]):
-                self._found = None
-            if self._search is not None:
-                self._search.cancel()
-            self._clues, self._search = clues, None
-            if is_stated and (self._metrics is None or self.listening == stated):
-                self._found, self._is_hidden = stated, False
-            if self._found is None or not (is_stated and port):
-                self._search = start_task("search", partial(self._keep_searching, *clues))
-        if self._found not in (None, self.listening):
+            self._abandon_search(clues)
+            self._begin_search(clues)
+
+        has_moved = self._found is not None and self._found != self.listening
+        if has_moved:
             self.other_ports = ()
         return self._found
 
-    async def _keep_searching(
-        self, stated: Listening | None, port: int | None, is_starting: bool
-    ) -> None:
-        if is_starting:
-            starting = self.in_phase("starting")[0]
-            self.why_waiting = STARTING.format(starting.state.library)
-            if port is None or not starting.ports or port in starting.ports:
-                # The hook should state the address, unless its patch does not fit this version.
-                await asyncio.sleep(WARN_S)
+    def _abandon_search(self, new_clues: _Clues) -> None:
+        """Cancel the search, and forget its result if that depended on the old clues."""
+        if self._clues is not None:
+            was_stated = self._found == self._clues.stated
+            has_port_changed = new_clues.port != self._clues.port
+            if was_stated or has_port_changed:
+                self._found = None
+
+        if self._search is not None:
+            self._search.cancel()
+            self._search = None
+
+    def _begin_search(self, clues: _Clues) -> None:
+        """Take the stated address if possible, and start a search unless the address is certain."""
+        self._clues = clues
+        stated, port, _ = clues
+
+        is_stated = stated is not None and stated.port != 0 and port in (None, stated.port)
+        may_be_loading = self._metrics is not None and self.listening != stated
+        if is_stated and not may_be_loading:
+            self._found = stated
+            self._is_hidden = False
+
+        hook_confirms_port = is_stated and bool(port)
+        if self._found is None or not hook_confirms_port:
+            self._search = start_task("search", partial(self._keep_searching, clues))
+
+    async def _keep_searching(self, clues: _Clues) -> None:
+        """Find the address, and find it again whenever it becomes outdated."""
+        if clues.is_starting:
+            await self._wait_for_hook(clues.port)
+
         while True:
             while self._found is None:
-                self._is_hidden = False
-                result = await (self._find_port(stated, port) if port else self._guess(stated))
-                if isinstance(result, str):
-                    self.why_waiting = self.why_waiting if is_starting else result
-                    await asyncio.sleep(_GUESS_S if self._is_late or is_starting else _PROBE_S)
-                    continue
-                if is_starting:  # The hook's message may be on its way.
-                    await asyncio.sleep(_GUESS_S)
-                self._candidate = result
-                if self._metrics is not None:
-                    self.why_waiting = "it has not loaded its model."
-                    await self._metrics.wait_until_loaded()
-                self._found = result
-                self.update()
-            await self._follow(self._found, stated, port)
+                await self._search_once(clues)
+
+            await self._follow(self._found, clues.stated, clues.port)
             self._found = None
             self.update()
 
+    async def _wait_for_hook(self, port: int | None) -> None:
+        """Give the hook of a starting server time to state the address."""
+        starting = self.in_phase("starting")[0]
+        self.why_waiting = STARTING.format(starting.state.library)
+
+        may_open_port = port is None or not starting.ports or port in starting.ports
+        if may_open_port:
+            # The hook should state the address, unless its patch does not fit this version.
+            await asyncio.sleep(WARN_S)
+
+    async def _search_once(self, clues: _Clues) -> None:
+        """Look for the address, and either store it or pause before the next look."""
+        self._is_hidden = False
+        if clues.port:
+            result = await self._find_port(clues.stated, clues.port)
+        else:
+            result = await self._guess(clues.stated)
+
+        if isinstance(result, str):
+            if not clues.is_starting:
+                self.why_waiting = result
+            looks_slowly = self._is_late or clues.is_starting
+            await asyncio.sleep(_GUESS_S if looks_slowly else _PROBE_S)
+            return
+
+        if clues.is_starting:  # The hook's message may be on its way.
+            await asyncio.sleep(_GUESS_S)
+
+        self._candidate = result
+        if self._metrics is not None:
+            self.why_waiting = "it has not loaded its model."
+            await self._metrics.wait_until_loaded()
+
+        self._found = result
+        self.update()
+
     @property
     def _is_late(self) -> bool:
+        """Whether the program has had the usual time to start."""
         return monotonic() > self._began_s + WARN_S
 
     async def _guess(self, stated: Listening | None) -> Listening | str:
         """Return the program's only address or the one in ``$PORT``, or else the obstacle."""
         if stated is not None and stated.port:
             return stated
+
         before = await self._open_addresses(stated)
         await asyncio.sleep(_GUESS_S)
-        addresses = before and await self._open_addresses(stated)
-        ports = sorted({each.port for each in addresses})
+        addresses = await self._open_addresses(stated) if before else set[Listening]()
+
+        ports = sorted({address.port for address in addresses})
+        named = {address for address in addresses if _is_in_port_variable(address.port)}
         if self.listening and self.listening in addresses:  # The server has restarted.
-            addresses = before = {self.listening}
-        elif named := {each for each in addresses if str(each.port) == os.environ.get("PORT")}:
-            addresses = before = named
+            candidates = {self.listening}
+        elif named:
+            candidates = named
         elif len(ports) > 1:
-            return f"it has the ports {', '.join(map(str, ports))}. Choose one with --port."
-        if addresses and addresses == before and await accepts(found := preferred(addresses)):
-            return found
-        fix = "Unless it is still starting, pass --port. If it serves nothing, omit its name, or "
-        fix += "make it a worker in its file."
-        return UNIX_ONLY if stated else f"{_NO_PORT} {fix}"
+            return f"it has the ports {ports_text(ports)}. Choose one with --port."
+        elif addresses == before:
+            candidates = addresses
+        else:  # The program is still opening its sockets.
+            candidates = set[Listening]()
+
+        if candidates:
+            best = preferred(candidates)
+            if await accepts(best):
+                return best
+        return UNIX_ONLY if stated else f"{_NO_PORT} {_NO_PORT_FIX}"
 
     async def _find_port(self, stated: Listening | None, port: int) -> Listening | str:
         """Return the address that serves the chosen port, or the reason why there is none."""
         if stated is not None and stated.port == port:
             return stated
+
         host = self.settings.get("host", "")
         is_published = bool(host) and not await _is_here(host)
         local = Listening("" if is_published else host, port)
-        why = (
-            f"nothing accepts connections at {join_host_port(local.host or 'localhost', port)}. "
-            "Check --port. A published port needs the published host in $WAYPOST_INSTANCE_HOST."
-        )
         is_open = await accepts(local)
         if self._was_port_open is None:
             self._was_port_open = is_open and not is_closed(local)  # A UDP port is no proxy's.
+
         addresses = await self._open_addresses(stated)
         inner = preferred(addresses, port) if addresses else None
         if inner is not None and inner.port == port:
-            return inner if is_open or await accepts(inner) else why
-        if is_open or is_published:
-            if stated is not None:
-                return stated
-            if inner is not None and await accepts(inner):
-                return inner
-        # The socket may be hidden from us, as that of a container is. A port that was open from the
-        # beginning more likely belongs to a proxy, whose server is still starting.
-        if is_open and (self._is_late or not self._was_port_open) and not self.in_phase("starting"):
+            is_serving = is_open or await accepts(inner)
+            return inner if is_serving else _closed_port_text(local)
+
+        may_be_forwarded = is_open or is_published
+        if not may_be_forwarded:
+            return _closed_port_text(local)
+        if stated is not None:
+            return stated
+        if inner is not None and await accepts(inner):
+            return inner
+
+        if is_open and self._may_have_hidden_socket():
             self._is_hidden = True
             return Listening("", port)
-        return _NO_PORT if is_open or is_published else why
+        return _NO_PORT
+
+    def _may_have_hidden_socket(self) -> bool:
+        """Return True if the open port may be the program's, although no look finds its socket."""
+        # The socket may be hidden from us, as that of a container is. A port that was open from the
+        # beginning more likely belongs to a proxy, whose server is still starting.
+        is_likely_proxy = self._was_port_open and not self._is_late
+        return not is_likely_proxy and not self.in_phase("starting")
 
     async def _open_addresses(self, stated: Listening | None) -> set[Listening]:
-        # A look is slow on a machine with many sockets, and must not delay a hook or a signal.
-        addresses = await asyncio.to_thread(lambda: listeners_of(descendants()))
-        if stated is None and self._found is None and (starting := self.in_phase("starting")):
+        """Return the program's addresses, or only the expected ones while a server is starting."""
+        addresses = await program_addresses()
+
+        starting = self.in_phase("starting")
+        has_no_address = stated is None and self._found is None
+        if has_no_address and starting:
             expected = {*starting[0].ports, self.settings.get("port")}
-            return {each for each in addresses if each.port in expected}
+            return {address for address in addresses if address.port in expected}
         return addresses
 
     async def _follow(self, found: Listening, stated: Listening | None, port: int | None) -> None:
         """Return when the server has closed its socket, or has opened a better one."""
-        # A hook that the command has added may belong to a helper, such as a metrics exporter.
-        is_in_code = found == stated and any(each.state.is_in_code for each in self.selected)
-        is_certain = found.port == port if port else is_in_code or found.port == PLACEHOLDER_PORT
-        is_visible, pause_s, scan_s = not is_closed(found), _WATCH_S, 0.0
+        is_certain = self._is_certain(found, stated, port)
+        is_visible = not is_closed(found)
+        scan_pause_s = _WATCH_S
+        next_scan_s = 0.0
+
         while True:
             await asyncio.sleep(_WATCH_S)
             if is_visible and is_closed(found):
                 return
-            if (self._is_hidden or not is_certain) and monotonic() >= scan_s:
-                pause_s, scan_s = min(2 * pause_s, _SCAN_S_MAX), monotonic() + pause_s
-                ports = {each.port for each in await self._open_addresses(stated)}
-                if port in ports or (ports and self._is_hidden):
+
+            needs_scans = self._is_hidden or not is_certain
+            if needs_scans and monotonic() >= next_scan_s:
+                next_scan_s = monotonic() + scan_pause_s
+                scan_pause_s = min(2 * scan_pause_s, _SCAN_S_MAX)
+
+                ports = {address.port for address in await self._open_addresses(stated)}
+                has_become_visible = self._is_hidden and bool(ports)
+                if port in ports or has_become_visible:
                     return
                 self._note_other_ports(found, ports)
 
+    def _is_certain(self, found: Listening, stated: Listening | None, port: int | None) -> bool:
+        """Return True if no socket that the program opens later can be a better choice."""
+        if port:
+            return found.port == port
+        if found.port == PLACEHOLDER_PORT:
+            return True
+        # A hook that the command has added may belong to a helper, such as a metrics exporter.
+        return found == stated and any(worker.state.is_in_code for worker in self.selected)
+
     def _note_other_ports(self, found: Listening, ports: set[int]) -> None:
-        others = tuple(sorted(ports - {found.port})[:_OTHER_PORTS_MAX])
-        if "port" in self.settings.options or str(found.port) == os.environ.get("PORT"):
-            others = ()
+        """Store the ports that are not registered, and warn if the user has not chosen one."""
+        is_chosen = "port" in self.settings.options or _is_in_port_variable(found.port)
+        others = [] if is_chosen else sorted(ports - {found.port})[:_OTHER_PORTS_MAX]
         if others and not self.other_ports:
             warn(
                 f"The program is registered with port {found.port}, but also listens on "
-                f"{', '.join(map(str, others))}. Choose one with --port."
+                f"{ports_text(others)}. Choose one with --port."
             )
-        self.other_ports = others
+
+        self.other_ports = tuple(others)
         self.changed.set()
 
     def report_to(self, core: ClientCore, registration: Registration) -> None:
         super().report_to(core, registration)
-        if self._metrics is not None:
-            if self._reporting is not None:
-                self._reporting.cancel()
-            report = partial(self._metrics.report, Registry(core), registration)
-            self._reporting = start_task("load report", report)
+        if self._metrics is None:
+            return
+
+        if self._reporting is not None:
+            self._reporting.cancel()
+        report = partial(self._metrics.report, Registry(core), registration)
+        self._reporting = start_task("load report", report)
 
     def _send_load(self, load: LoadReport) -> None:
         if self._metrics is None:
@@ -240,19 +339,31 @@ class ProgramServer(ObservedServer):
     async def requests(self) -> list[InFlight] | None:
         if self._metrics is None:
             return await super().requests()
+
         if self._reporting is not None:
             await cancel_and_wait(self._reporting)
+
         count = await self._metrics.count()
-        if count or (count is None and self._metrics.last_count is not None):
+        has_stopped_responding = count is None and self._metrics.last_count is not None
+        if count or has_stopped_responding:
             await asyncio.sleep(SCRAPE_S)
             return [InFlight(inf)]
+
         # The metrics omit a request that is being parsed, and a response that is not sent yet.
         requests = await super().requests()
-        return [] if requests is None and count == 0 else requests
+        if requests is None and count == 0:
+            return []
+        return requests
 
     async def stop(self) -> None:
         await super().stop()
         await self.stop_program()
+
+
+async def program_addresses() -> set[Listening]:
+    """Return the addresses on which the descendants of this process listen."""
+    # A look is slow on a machine with many sockets, and must not delay a hook or a signal.
+    return await asyncio.to_thread(lambda: listeners_of(descendants()))
 
 
 async def accepts(address: Listening) -> bool:
@@ -266,6 +377,7 @@ async def accepts(address: Listening) -> bool:
         writer = await try_each(hosts, partial(_connect, address.port))
     except OSError:
         return takes_datagrams(address.port)
+
     try:
         while count_waiting(address.port):  # noqa: ASYNC110  (there is no event to wait for)
             await asyncio.sleep(_PROBE_S)
@@ -277,12 +389,32 @@ async def accepts(address: Listening) -> bool:
 async def _connect(port: int, host: str) -> asyncio.StreamWriter:
     # Each address needs its own timeout, because Windows takes up to 2 s to report a refusal.
     async with asyncio.timeout(_CONNECT_S):
-        return (await asyncio.open_connection(host, port))[1]
+        _, writer = await asyncio.open_connection(host, port)
+        return writer
 
 
 async def _is_here(host: str) -> bool:
     """Return True if ``host`` is an address of this machine."""
     try:
-        return any(map(may_be_local, await server_names().resolve(host)))
+        addresses = await server_names().resolve(host)
+        return any(may_be_local(address) for address in addresses)
     except OSError:
         return False
+
+
+def _is_in_port_variable(port: int) -> bool:
+    """Return True if ``$PORT`` names this port."""
+    return str(port) == os.environ.get("PORT")
+
+
+def ports_text(ports: Iterable[int]) -> str:
+    """Format ports as a list for a message."""
+    return ", ".join(str(port) for port in ports)
+
+
+def _closed_port_text(address: Listening) -> str:
+    where = join_host_port(address.host or "localhost", address.port)
+    return (
+        f"nothing accepts connections at {where}. "
+        "Check --port. A published port needs the published host in $WAYPOST_INSTANCE_HOST."
+    )

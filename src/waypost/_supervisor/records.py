@@ -9,12 +9,11 @@ Invariant: No error of the registry reaches the caller, and no outage delays the
 import asyncio
 import logging
 import secrets
-import signal
 import socket
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -34,6 +33,8 @@ from waypost._supervisor.child import (
     Program,
     Start,
     follow_unregistered,
+    shell_exit_code,
+    status_text,
 )
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
@@ -52,19 +53,33 @@ RETRY_S: Final = 1.0
 """The pause after a temporary error, which leaves several attempts within the lease."""
 
 
+class _Link(NamedTuple):
+    """The channel to the registry, and the sender of its writes."""
+
+    channel: Channel
+    writes: WriteSender
+
+
 class Recorder:
     """Keeps the record of one process, from its start to its end."""
 
     def __init__(self, name: str, kind: str, options: Mapping[str, Any]) -> None:
         """Prepare the record of a worker or a job, with the options of ``waypost run``."""
-        self._name, self._kind = name, kind
-        self._server, self._namespace = options["server"], options["namespace"]
-        host, version = _text(socket.gethostname()), _text(options.get("version", ""))
+        self._name = name
+        self._kind = kind
+        self._server = options["server"]
+        self._namespace = options["namespace"]
+
+        host = _text(socket.gethostname())
+        version = _text(options.get("version", ""))
         self._run = RecordRun(name, secrets.token_hex(8), host, version)
         self._session = secrets.token_urlsafe(16)
-        self._has_warned = self._is_stopping = self._has_ended = False
+
+        self._has_warned = False
+        self._is_stopping = False
+        self._has_ended = False
         self._task: asyncio.Task[None] | None = None
-        self._link: tuple[Channel, WriteSender] | None = None
+        self._link: _Link | None = None
         self._opened_s = 0.0
 
     async def follow(self, start: Start, stop_signal: int) -> Program | OSError:
@@ -74,18 +89,25 @@ class Recorder:
         logging.getLogger("waypost.client").addFilter(
             lambda record: record.thread != thread or record.levelno > logging.INFO
         )
+
         self.open()
         result = await follow_unregistered(start, stop_signal, self._note_stop)
+
         if isinstance(result, OSError):
             code = NOT_FOUND if isinstance(result, FileNotFoundError) else NOT_EXECUTABLE
-            await self.end(code, f"could not be started ({(result.strerror or 'error').lower()})")
+            reason = result.strerror or "error"
+            await self.end(code, f"could not be started ({reason.lower()})")
         else:
             status = result.ended.result()
-            # A job that is stopped has not done its work, and a worker must not end by itself.
-            is_fine = self._is_stopping if self._kind == "worker" else status == 0
-            code = 128 - status if status < 0 else status
-            await self.end(code, "" if is_fine else _status_text(status))
+            failure = "" if self._has_ended_well(status) else status_text(status)
+            await self.end(shell_exit_code(status), failure)
         return result
+
+    def _has_ended_well(self, status: int) -> bool:
+        # A job that is stopped has not done its work, and a worker must not end by itself.
+        if self._kind == "worker":
+            return self._is_stopping
+        return status == 0
 
     def record_error(self) -> None:
         """Record that ``waypost run`` has failed. Its message is omitted, as it may be private."""
@@ -103,15 +125,19 @@ class Recorder:
         except WaypostError as error:
             self._warn(error)
             return
+
         if options.needs_registration:
             self._connect(options)
 
     def _connect(self, options: ConnectOptions) -> None:
-        self._namespace, self._opened_s = options.namespace, asyncio.get_running_loop().time()
+        self._namespace = options.namespace
+        self._opened_s = asyncio.get_running_loop().time()
+
         channel = Channel(options)
         writes = WriteSender(channel)
         writes.on_unattached = self._reconnect
-        self._link = channel, writes
+        self._link = _Link(channel, writes)
+
         channel.hurry(LEASE_MS // 3)
         channel.open(self)
 
@@ -119,8 +145,11 @@ class Recorder:
         """Record the end of the program, and disconnect."""
         if self._link is None:
             return
-        (channel, writes), self._has_ended = self._link, True
+
+        channel, writes = self._link
+        self._has_ended = True
         self._cancel()
+
         # A registry that has not responded since the start is unlikely to respond now.
         since_s = asyncio.get_running_loop().time() if channel.has_connected else self._opened_s
         try:
@@ -128,12 +157,14 @@ class Recorder:
                 await channel.connected(patient=self._kind == "job")
             async with asyncio.timeout(PATIENCE_S):
                 run = replace(self._run, exit_code=exit_code, failure=_text(failure))
-                _require((await writes.write(run, TIMEOUT_S)).outcome)
+                await _write(writes, run)
         except (TimeoutError, WaypostError) as error:
-            if channel.has_connected or self._server != ADDRESS_DEFAULT:
+            expects_registry = channel.has_connected or self._server != ADDRESS_DEFAULT
+            if expects_registry:
                 slow = Unavailable("The registry did not respond in time.")
                 self._warn(error if isinstance(error, WaypostError) else slow)
             self._reconnect()  # An orderly close would wait for the registry again.
+
         await channel.close()
         writes.close()
 
@@ -143,8 +174,9 @@ class Recorder:
         if self._namespace is None:
             self._namespace = connection.welcome.namespace
         self._run = replace(self._run, service=qualified(self._name, self._namespace))
+
         self._cancel()
-        writes = self._link[1]
+        writes = self._link.writes
         writes.connected(connection)
         writes.open()
         if not self._has_ended:
@@ -154,39 +186,49 @@ class Recorder:
         """Stop recording until the next connection."""
         assert self._link is not None
         self._cancel()
-        self._link[1].disconnected()
+        self._link.writes.disconnected()
 
     async def _keep_recorded(self, connection: NodeConnection, writes: WriteSender) -> None:
-        is_attached = has_tried = False
+        """Attach the session, and write the record whenever the registry lacks it."""
+        is_attached = False
+        has_tried = False
+
         while True:
             pause_s = REVIEW_S
             try:
                 if not is_attached:
-                    attach = provider_wire.AttachSession(self._session, LEASE_MS, LEASE_MS // 4)
-                    body = await connection.request(wire.ATTACH, wire.encode(attach))
-                    _require(provider_wire.decode_attached(body).outcomes[0])
+                    await self._attach(connection)
                     is_attached = True
+
                 # A refused write also enters the log, so it is not repeated blindly.
                 if not has_tried or await self._lacks_record(connection):
                     has_tried = True
-                    run = replace(self._run, session=self._session)
-                    _require((await writes.write(run, TIMEOUT_S)).outcome)
+                    await _write(writes, replace(self._run, session=self._session))
             except WaypostError as error:
                 if error.retryable:
                     pause_s = RETRY_S
                 else:
                     self._warn(error)
+
             await asyncio.sleep(pause_s)
+
+    async def _attach(self, connection: NodeConnection) -> None:
+        """Attach the session that the record names to a connection."""
+        attach = provider_wire.AttachSession(self._session, LEASE_MS, LEASE_MS // 4)
+        body = await connection.request(wire.ATTACH, wire.encode(attach))
+        _require(provider_wire.decode_attached(body).outcomes[0])
 
     async def _lacks_record(self, connection: NodeConnection) -> bool:
         """Return True if the registry has no record of this process, and would accept one."""
         request = wire.encode(wire.Inspect("programs", self._run.service))
         body = wire.decode_bytes(await connection.request(wire.INSPECT, request))
-        return any(
-            program.running < REPLICAS_MAX
-            and not any((e.id, e.state) == (self._run.id, "running") for e in program.runs)
-            for program in msgspec.json.decode(body, type=ProgramList).programs
-        )
+
+        for program in msgspec.json.decode(body, type=ProgramList).programs:
+            running_ids = [run.id for run in program.runs if run.state == "running"]
+            has_room = program.running < REPLICAS_MAX
+            if has_room and self._run.id not in running_ids:
+                return True
+        return False
 
     def _note_stop(self) -> None:
         self._is_stopping = True
@@ -196,14 +238,26 @@ class Recorder:
             self._task.cancel()
 
     def _reconnect(self) -> None:
-        if self._link is not None and (connection := self._link[0].connection):
+        """Abort the current connection, which the channel replaces unless it is closed."""
+        if self._link is None:
+            return
+
+        connection = self._link.channel.connection
+        if connection:
             connection.abort("closed by this client")
 
     def _warn(self, error: WaypostError) -> None:
+        """Print the first error only."""
         if not self._has_warned:
             self._has_warned = True
             with suppress(OSError):
                 warn(with_cause(f"Cannot record the {self._kind} {self._name}", error.message))
+
+
+async def _write(writes: WriteSender, run: RecordRun) -> None:
+    """Write a record, and raise ``Rejected`` if the registry refuses it."""
+    result = await writes.write(run, TIMEOUT_S)
+    _require(result.outcome)
 
 
 def _require(outcome: Outcome) -> None:
@@ -211,12 +265,6 @@ def _require(outcome: Outcome) -> None:
         raise Rejected(outcome.message)
 
 
-def _status_text(status: int) -> str:
-    if status >= 0:
-        return f"exited with code {status}"
-    name = next((f" ({each.name})" for each in signal.Signals if each == -status), "")
-    return f"was killed by signal {-status}{name}"
-
-
 def _text(text: str) -> str:
+    """Remove unprintable characters, and shorten the text to the registry's limit."""
     return "".join(filter(str.isprintable, text))[:TEXT_CHARS_MAX]

@@ -47,14 +47,16 @@ def fork_supervisor(
     until it is able to pass them on. The supervisor closes the ``unused`` sockets.
     """
     ours, theirs = socket.socketpair()
+
     # Block all signals before forking, so that they stay blocked in the supervisor. The supervisor
     # must act only on commands from its parent, and must not be stopped by Ctrl-C or 'pkill
     # waypost'.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     if os.fork() == 0:
-        for each in ours, *unused:
-            each.close()
+        for sock in (ours, *unused):
+            sock.close()
         _supervise(theirs, partial(_start, command, env, directory, mask))
+
     theirs.close()
     return ours
 
@@ -71,6 +73,7 @@ def die_of(number: int) -> None:
     # A core dump could overwrite the program's. The limit does not apply to dumps into a pipe.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     _prctl(_SET_DUMPABLE, 0)
+
     with contextlib.suppress(OSError):  # SIGKILL has no handler.
         signal.signal(number, signal.SIG_DFL)
     os.kill(os.getpid(), number)
@@ -92,6 +95,7 @@ def _supervise(wrapper: socket.socket, start: Callable[[], "subprocess.Popen[byt
         adopt_orphans()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, the exit code is lost.
         own_env = dict(os.environ)
+
         try:
             program = start()
         except OSError as error:
@@ -111,14 +115,15 @@ def _start(
 ) -> "subprocess.Popen[bytes]":
     """Start the program with the signal mask ``mask``."""
     # With these variables, systemd names the process that it has started.
-    names = "LISTEN_PID", "WATCHDOG_PID"
-    pid_variables = [each for each in names if os.environ.get(each) == str(os.getppid())]
+    names = ("LISTEN_PID", "WATCHDOG_PID")
+    wrapper_pid = str(os.getppid())
+    pid_variables = [name for name in names if os.environ.get(name) == wrapper_pid]
 
     def prepare() -> None:
         _prctl(_SET_DEATH_SIGNAL, signal.SIGTERM)  # Stop the program if the supervisor is killed.
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        for each in pid_variables:
-            os.environ[each] = str(os.getpid())
+        for name in pid_variables:
+            os.environ[name] = str(os.getpid())
 
     os.environ.update(env)
     return subprocess.Popen(
@@ -143,11 +148,15 @@ def _continue_in_small_interpreter(
     The children, the blocked signals and the adoption of orphans all survive that.
     """
     script = Path(supervision.__file__)
-    if getattr(sys, "frozen", False) or not (sys.executable and script.is_file()):
+    has_interpreter = not getattr(sys, "frozen", False) and bool(sys.executable)
+    if not has_interpreter or not script.is_file():
         return
+
     needs_env = "PYTHONHOME" in env and not sys.flags.ignore_environment
+    flags = "-SP" if needs_env else "-SI"
+    arguments = [flags, str(script), str(wrapper.fileno()), str(program)]
+
     wrapper.set_inheritable(True)
-    arguments = "-SP" if needs_env else "-SI", str(script), str(wrapper.fileno()), str(program)
     with contextlib.suppress(OSError):
         os.execve(sys.executable, [sys.executable, *arguments], env)
 

@@ -28,7 +28,8 @@ _LIMITS_BYTES: Final = 144 if sys.maxsize > 1 << 32 else 112
 _FLAGS_OFFSET: Final = 16
 _KILL_ON_JOB_CLOSE: Final = 0x2000
 _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
-_kernel.CreateJobObjectW.restype = _kernel.GetCurrentProcess.restype = ctypes.c_void_p
+_kernel.CreateJobObjectW.restype = ctypes.c_void_p
+_kernel.GetCurrentProcess.restype = ctypes.c_void_p
 
 
 class WindowsProgram:
@@ -46,15 +47,17 @@ class WindowsProgram:
 
     @property
     def crash(self) -> str:
-        if is_ended_by(self.ended.result(), self._stop_requests):
+        has_obeyed = is_ended_by(self.ended.result(), self._stop_requests)
+        if has_obeyed or self.exit_code == 0:
             return ""
-        return f"the program exited with code {self.exit_code}" if self.exit_code else ""
+        return f"the program exited with code {self.exit_code}"
 
     def pass_signals_on(self, but: Container[int]) -> None:
         """Do nothing, because Windows has only signals that stop a program."""
 
     def end(self, number: int) -> None:
         self._stop_requests.add(number)
+
         # In Python 3.11, send_signal raises SystemError if this call fails.
         if not _kernel.GenerateConsoleCtrlEvent(signal.CTRL_BREAK_EVENT, self._process.pid):
             error = ctypes.WinError(ctypes.get_last_error())  # For example, there is no console.
@@ -79,10 +82,8 @@ async def start_program(
         OSError: The program cannot be run.
     """
     end_descendants_at_exit()
-    # CreateProcess finds only .exe files, and prefers the directory of this interpreter.
-    in_directory = directory and shutil.which(str(directory / command[0]))
     process = await asyncio.create_subprocess_exec(
-        in_directory or shutil.which(command[0]) or command[0],
+        _find_executable(command[0], directory),
         *command[1:],
         cwd=directory,
         env={**os.environ, **env},
@@ -100,8 +101,20 @@ def run_in_foreground(command: Sequence[str], env: Mapping[str, str]) -> int:
     end_descendants_at_exit()
     for number in signal.SIGINT, signal.SIGBREAK:  # The console also sends them to the program.
         signal.signal(number, lambda _number, _frame: None)
-    program = shutil.which(command[0]) or command[0]
-    return ctypes.c_int32(subprocess.call([program, *command[1:]], env={**os.environ, **env})).value
+
+    program = _find_executable(command[0], None)
+    exit_code = subprocess.call([program, *command[1:]], env={**os.environ, **env})
+    return ctypes.c_int32(exit_code).value
+
+
+def _find_executable(name: str, directory: Path | None) -> str:
+    """Return the path of a program in ``directory`` or on ``$PATH``, or else its plain name."""
+    # CreateProcess finds only .exe files, and prefers the directory of this interpreter.
+    if directory is not None:
+        in_directory = shutil.which(str(directory / name))
+        if in_directory:
+            return in_directory
+    return shutil.which(name) or name
 
 
 def end_descendants_at_exit() -> None:
@@ -109,9 +122,11 @@ def end_descendants_at_exit() -> None:
     job = ctypes.c_void_p(_kernel.CreateJobObjectW(None, None))
     limits = ctypes.create_string_buffer(_LIMITS_BYTES)
     ctypes.c_uint32.from_buffer(limits, _FLAGS_OFFSET).value = _KILL_ON_JOB_CLOSE
-    if not (
-        job
+
+    has_joined = (
+        job.value is not None
         and _kernel.SetInformationJobObject(job, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
         and _kernel.AssignProcessToJobObject(job, ctypes.c_void_p(_kernel.GetCurrentProcess()))
-    ):
+    )
+    if not has_joined:
         raise ctypes.WinError(ctypes.get_last_error())

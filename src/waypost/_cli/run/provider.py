@@ -37,7 +37,20 @@ _ENDED_EARLY: Final = (
 )
 
 
+def _drained_text(result: Drained) -> str:
+    if result.is_last:
+        return "Drained at once, because no other instance can take calls."
+
+    confirmation = output.confirmation_text(result.watchers, result.unseen, result.unreached)
+    if result.connections:
+        connections = output.count_text(result.connections, "open connection")
+        return f"Draining, {confirmation}, with {connections}."
+    return f"Drained, {confirmation}."
+
+
 class _Command(Events):
+    """Prints the events of a lifecycle, and stops the lifecycle on a signal."""
+
     def __init__(self, server: Server, ready_socket: socket.socket | None) -> None:
         self._lifecycle = Lifecycle(server, self, ready_socket)
         self._has_program = isinstance(server, ProgramServer)
@@ -54,20 +67,14 @@ class _Command(Events):
             log_events()
 
     def drained(self, instance: Instance, result: Drained) -> None:
-        text = "Drained at once, because no other instance can take calls."
-        if not result.is_last:
-            by = output.confirmation_text(result.watchers, result.unseen, result.unreached)
-            text = f"Drained, {by}."
-            if result.connections:
-                left = output.count_text(result.connections, "open connection")
-                text = f"Draining, {by}, with {left}."
-        self._report("drained", instance, text)
+        self._report("drained", instance, _drained_text(result))
 
     def deregistered(self, instance: Instance, crash: str) -> None:
         text = f"Deregistered, because {crash}." if crash else "Deregistered."
         self._report("deregistered", instance, text)
 
     def _on_signal(self, number: int) -> None:
+        """Drain on the first stop signal, and skip the drain on the next."""
         self._lifecycle.stop("leave" if self._signal else "drain")
         self._signal = number
 
@@ -84,7 +91,8 @@ class RegisterCommand(_Command):
     """Keeps a fixed address registered. Unlike ``waypost run``, it ends if that is impossible."""
 
     def __init__(self, settings: InstanceSettings, ready_socket: socket.socket | None) -> None:
-        super().__init__(Server(settings, Listening("", settings.get("port"))), ready_socket)
+        server = Server(settings, Listening("", settings.get("port")))
+        super().__init__(server, ready_socket)
         self._is_permanent = settings.get("ttl") == 0
         self._error: WaypostError | None = None
 
@@ -95,14 +103,14 @@ class RegisterCommand(_Command):
             raise self._error
 
     def registered(self, instance: Instance, library: str) -> None:  # noqa: ARG002
-        address, end = join_host_port(instance.host, instance.port), "until this command exits."
         if self._is_permanent:
-            end = "permanently. Use 'waypost deregister' to remove it."
-        self._report(
-            "registered",
-            instance,
-            f"Registered {instance.service}/{instance.id} at {address} {end}",
-        )
+            duration = "permanently. Use 'waypost deregister' to remove it."
+        else:
+            duration = "until this command exits."
+
+        address = join_host_port(instance.host, instance.port)
+        text = f"Registered {instance.service}/{instance.id} at {address} {duration}"
+        self._report("registered", instance, text)
 
     def updated(self) -> None:
         if self._error is None:
@@ -112,7 +120,8 @@ class RegisterCommand(_Command):
 
     def refused(self, name: str, error: WaypostError) -> None:
         registration = self._lifecycle.registration
-        if registration is None or registration.error is not None:
+        is_final = registration is None or registration.error is not None
+        if is_final:
             self._error = error
             self._lifecycle.stop("leave")
         else:  # The client keeps retrying.
@@ -129,30 +138,38 @@ class RunCommand(_Command):
     ) -> None:
         """Store the settings. If ``stop_signal`` is 0, the program gets the received signal."""
         super().__init__(server, ready_socket)
-        self._server, self._stop_signal = server, stop_signal
+        self._server = server
+        self._stop_signal = stop_signal
         self._is_program_stopping = False
         self._error: WaypostError | None = None
-        server.stop_program, server.on_error = self._stop_program, self._on_error
+
+        server.stop_program = self._stop_program
+        server.on_error = self._on_error
 
     async def run(self, start: child.Start) -> child.Program | OSError:
         """Return the program after it has ended, or the error if it cannot be run."""
         try:
-            program = self._program = await start(self._is_replaced)
+            program = await start(self._is_replaced)
         except OSError as error:
             return error
+        self._program = program
+
         ends = {*signals.STOP, self._stop_signal or signal.SIGTERM}
         signals.on_signals(ends, self._on_signal)
         program.pass_signals_on(but=ends)
         program.ended.add_done_callback(self._on_exit)
+
         try:
             await self._lifecycle.run()
         finally:
             await program.close()
+
         if self._error is not None:
             raise self._error
         return program
 
     def _on_error(self, error: WaypostError) -> None:
+        """Stop as on SIGTERM, and make ``run`` raise the error afterwards."""
         self._error = error
         self._on_signal(signal.SIGTERM)
 
@@ -165,6 +182,7 @@ class RunCommand(_Command):
         super()._on_signal(number)
 
     def _on_exit(self, _: object) -> None:
+        """Deregister at once, because the program has exited."""
         if not self._signal:
             self._server.crash = self._program.crash
         elif not self._is_program_stopping:
@@ -179,11 +197,19 @@ class RunCommand(_Command):
 
     async def _is_replaced(self) -> bool:
         """Return True if the program still serves after its main process has exited."""
-        server = self._server
+        timeout_s = WARN_S if self._server.listening is None else RESPONSE_TIMEOUT_S
+
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(WARN_S if server.listening is None else RESPONSE_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 while True:
                     await asyncio.sleep(LOOK_S)  # The process's own hook may still be connected.
-                    if server.listening and (server.library or await accepts(server.listening)):
+                    if await self._is_serving():
                         return True
         return False
+
+    async def _is_serving(self) -> bool:
+        """Return True if a hook observes the server, or if its address accepts connections."""
+        listening = self._server.listening
+        if listening is None:
+            return False
+        return bool(self._server.library) or await accepts(listening)
