@@ -19,7 +19,6 @@ from waypost._application.files import entry_text, line_text, read_configuration
 from waypost._application.tables import TABLES, table_of, values_of
 from waypost._cli import exits, output
 from waypost._cli.client_calls import default_namespace, run
-from waypost._cli.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._cli.options import (
     anyway_option,
     is_json_chosen,
@@ -30,6 +29,7 @@ from waypost._cli.options import (
 )
 from waypost._cli.output import echo
 from waypost._client.admin import request_configuration
+from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._os.terminal import visible, warn
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Apply

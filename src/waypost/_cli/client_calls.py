@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 
 import click
-import msgspec
 
 import waypost
 from waypost._cli.exits import PIPE_CLOSED, exit_code_of
@@ -18,8 +17,7 @@ from waypost._client.registry import core_of
 from waypost._os.terminal import visible_json, warn
 from waypost._protocol.access.connection_string import parse_connection_string, without_token
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native.programs import ProgramHealth, ProgramList, not_a_service
-from waypost._protocol.native.wire import Inspect
+from waypost._protocol.native.programs import ProgramHealth, not_a_service
 from waypost.errors import (
     Invalid,
     Overloaded,
@@ -84,17 +82,11 @@ async def _connected(
             name, instance_id = arguments.get("name", ""), arguments.get("instance_id", "")
             programs = list[ProgramHealth]()
             with suppress(WaypostError):  # The name may select another site, for example.
-                programs = await programs_of(registry, name) if name else []
+                programs = await core_of(registry).programs(name) if name else []
             if programs:
                 raise type(error)(not_a_service(programs[0].name, programs[0].kind)) from None
             hint = await _nearest(registry, name, instance_id)
             raise type(error)(error.message + hint) from None
-
-
-async def programs_of(registry: "waypost.Registry", name: str = "") -> list[ProgramHealth]:
-    """Return the visible workers and jobs, or only the one with the given name."""
-    body = await core_of(registry).inspect(Inspect("programs", name))
-    return msgspec.json.decode(body, type=ProgramList).programs
 
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:

@@ -12,11 +12,11 @@ import waypost
 from waypost._application.files import calls_text
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
-from waypost._cli.enforcement import protection_lines
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
 from waypost._client.registry import core_of
+from waypost._deploy.enforcement import protection_lines
 from waypost._lifecycle.settings import OTHER_PORTS_KEY
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.json_views import instance_view

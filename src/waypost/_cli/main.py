@@ -32,7 +32,7 @@ GROUPS: Final = {
             "up.command:up", "Start a whole application from one file.", needs_server=True
         ),
         "deploy": Command(
-            "deploy.command:deploy", "Release that file on machines with systemd, or roll back."
+            "deploy:deploy", "Release that file on machines with systemd, or roll back."
         ),
         "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
         "run": Command("run.command:run", "Run a program that serves or calls services."),

@@ -6,16 +6,16 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import run
-from waypost._cli.enforcement import (
+from waypost._cli.options import json_option, namespace_option, server_option
+from waypost._client.admin import request_protection
+from waypost._client.registry import core_of
+from waypost._deploy.enforcement import (
     BACK_S,
     CONFIRM_S,
     confirmed,
     protection_lines,
     report_confirmation,
 )
-from waypost._cli.options import json_option, namespace_option, server_option
-from waypost._client.admin import request_protection
-from waypost._client.registry import core_of
 from waypost._os.terminal import warn
 from waypost._protocol.access.mutual_tls import ProtectionRequest
 

@@ -6,7 +6,8 @@ import click
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import client_command, is_listed, namespace_notes, programs_of
+from waypost._cli.client_calls import client_command, is_listed, namespace_notes
+from waypost._client.registry import core_of
 from waypost._protocol.native.programs import ProgramHealth
 
 _STYLES: Final = {
@@ -75,7 +76,7 @@ async def list_jobs(registry: "waypost.Registry") -> None:
 
 
 async def _listed(registry: "waypost.Registry", kind: str) -> list[ProgramHealth]:
-    programs = await programs_of(registry)
+    programs = await core_of(registry).programs()
     return [each for each in programs if each.kind == kind and is_listed(registry, each.name)]
 
 

@@ -7,6 +7,7 @@ hooks and the command line also use it directly.
 import asyncio
 from contextlib import suppress
 
+import msgspec
 from msgspec.structs import replace
 
 from waypost._client.consumer.consumer_core import ConsumerCore
@@ -22,6 +23,7 @@ from waypost._os.loop_watchdog import LoopWatchdog
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.commands import Refused, ServiceCommand
+from waypost._protocol.native.programs import ProgramHealth, ProgramList
 from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.routing.readiness import ReadyRequest, ReadyStatus, decode_ready_status
 from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
@@ -85,6 +87,11 @@ class ClientCore(ConsumerCore):
             wire.INSPECT, lambda: replace(request, namespace=self.namespace.name)
         )
         return wire.decode_bytes(body)
+
+    async def programs(self, name: str = "") -> list[ProgramHealth]:
+        """Return the visible workers and jobs, or only the one with the given name."""
+        body = await self.inspect(wire.Inspect("programs", name))
+        return msgspec.json.decode(body, type=ProgramList).programs
 
     @on_client_loop
     async def rollout(self, request: RolloutRequest) -> RolloutStatus:

@@ -27,10 +27,10 @@ import click
 
 import waypost
 from waypost._cli import exits
-from waypost._cli import systemd_host as host
 from waypost._cli.output import echo
 from waypost._cli.serve.access import must_be_secured, read_join
 from waypost._client.admin import request_access, request_cluster
+from waypost._deploy import systemd_host as host
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import connection_text

@@ -8,9 +8,9 @@ from typing import Final
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.deploy import connection
-from waypost._cli.deploy.release import Deploy
 from waypost._cli.options import duration, is_json_chosen, json_option
+from waypost._deploy import connection
+from waypost._deploy.release import Deploy
 from waypost._os.terminal import visible, warn
 
 _COLORS: Final = {"accepted": "green", "done": "green", "failed": "red", "rejected": "red"}

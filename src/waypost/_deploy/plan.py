@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from waypost._application.programs import ProgramKind
-from waypost._cli.deploy.messages import Accepted, Local, Survey, Wanted
+from waypost._deploy.messages import Accepted, Local, Survey, Wanted
 from waypost.errors import Invalid, did_you_mean
 
 _HASH_DIGITS: Final = 6

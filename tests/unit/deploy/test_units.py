@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import database, job, service, timer
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import database, job, service, timer
 
 HEADER = "# Written by 'waypost deploy', which replaces and deletes this file.\n[Unit]\n"
 SERVICE = """\

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from waypost._application.programs import ProgramKind
-from waypost._cli.deploy.messages import Accepted
+from waypost._deploy.messages import Accepted
 
 _MARK: Final = "X-Waypost="
 """Begins the line that tells whose file this is. systemd ignores keys that begin with X-."""

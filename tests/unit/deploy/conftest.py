@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
+from tests.unit.deploy.fleet import Fleet
 
 
 @pytest.fixture

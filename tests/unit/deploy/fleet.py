@@ -17,15 +17,14 @@ from typing import Any, cast
 
 import pytest
 
-from tests.unit.cli.deploy.host import Host
+from tests.unit.deploy.host import Host
 from waypost._application import program_checks
-from waypost._cli import systemd_host
-from waypost._cli.deploy import machine, survey
-from waypost._cli.deploy.connection import Lost
-from waypost._cli.deploy.machine import Machine
-from waypost._cli.deploy.messages import Outcome, Verdict
-from waypost._cli.deploy.release import Deploy
 from waypost._client import machine_tokens
+from waypost._deploy import machine, survey, systemd_host
+from waypost._deploy.connection import Lost
+from waypost._deploy.machine import Machine
+from waypost._deploy.messages import Outcome, Verdict
+from waypost._deploy.release import Deploy
 from waypost.errors import Rejected, Unauthenticated, Unavailable
 
 CANARY_STEP_S = 6.0
@@ -376,7 +375,7 @@ class Fleet:
             survey: {"_require_readable": lambda path: require_readable(self._on_machine(path))},
             machine: {
                 "DeployRegistry": lambda *_: self.registry,
-                "node_connection_string": lambda _: "node" if self.current.has_node else "",
+                "find_operator_connection_string": lambda: "node" if self.current.has_node else "",
                 "TOKEN_FILE": _TokenFile(self),
                 "_LOCK_FILE": self.current.lock_file,
                 "time": SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep),

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import database, service
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import database, service
 from waypost.errors import Invalid
 
 

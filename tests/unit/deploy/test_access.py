@@ -6,8 +6,8 @@ from typing import IO
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import service, timer
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import service, timer
 from waypost._application.variables import read_env_file
 from waypost.errors import Denied, Rejected
 

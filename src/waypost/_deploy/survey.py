@@ -18,9 +18,8 @@ from waypost._application import order, program_checks, variables
 from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram
-from waypost._cli import systemd_host
-from waypost._cli.deploy import units
-from waypost._cli.deploy.messages import Local, Wanted
+from waypost._deploy import systemd_host, units
+from waypost._deploy.messages import Local, Wanted
 from waypost.errors import Invalid, Rejected
 
 _SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

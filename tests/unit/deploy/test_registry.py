@@ -21,12 +21,12 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
 from waypost._application.files import read_configuration
-from waypost._cli import enforcement
-from waypost._cli.deploy import registry as registry_module
-from waypost._cli.deploy.messages import Outcome, Verdict
-from waypost._cli.deploy.registry import DeployRegistry
-from waypost._cli.deploy.survey import Release
 from waypost._client.admin import request_configuration
+from waypost._deploy import enforcement
+from waypost._deploy import registry as registry_module
+from waypost._deploy.messages import Outcome, Verdict
+from waypost._deploy.registry import DeployRegistry
+from waypost._deploy.survey import Release
 from waypost._protocol.native.commands import Apply, RecordRun
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.routing.rollouts import VersionFigures

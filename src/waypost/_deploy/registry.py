@@ -12,14 +12,13 @@ from msgspec.structs import replace
 import waypost
 from waypost._application import differences
 from waypost._application.files import with_file
-from waypost._cli.client_calls import programs_of
-from waypost._cli.deploy import stages
-from waypost._cli.deploy.messages import Outcome, Verdict
-from waypost._cli.deploy.stages import Entries
-from waypost._cli.deploy.survey import Release
-from waypost._cli.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._client.admin import read_status, request_configuration, request_protection
 from waypost._client.registry import core_of
+from waypost._deploy import stages
+from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
+from waypost._deploy.messages import Outcome, Verdict
+from waypost._deploy.stages import Entries
+from waypost._deploy.survey import Release
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.mutual_tls import ProtectionRequest
@@ -176,7 +175,7 @@ class DeployRegistry:
     async def _abandoned_jobs(self, versions: Mapping[str, Sequence[str]]) -> list[tuple[str, str]]:
         accepted = {self._services[name]: each for name, each in versions.items()}
         async with self._connect() as registry:
-            failed = [each for each in await programs_of(registry) if each.state == "failed"]
+            failed = [each for each in await core_of(registry).programs() if each.state == "failed"]
         return [
             ("jobs", job.name)
             for job in failed

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from tests.unit.cli.deploy.fleet import Fleet
+    from tests.unit.deploy.fleet import Fleet
 
 SLOW_S = 25.0
 """How long a unit in the mode "slow" or "queued" takes to become active."""

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from waypost._cli import enforcement
+from waypost._deploy import enforcement
 from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest, SeenCaller
 from waypost.errors import Unavailable
 

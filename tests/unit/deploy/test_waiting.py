@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.host import LATE_S, SLOW_S
-from tests.unit.cli.deploy.tables import database, job, service, timer, worker
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.host import LATE_S, SLOW_S
+from tests.unit.deploy.tables import database, job, service, timer, worker
 
 
 def test_worker_must_stay_up_for_ten_seconds(fleet: Fleet) -> None:

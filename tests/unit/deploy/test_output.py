@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import database, job, service, timer
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import database, job, service, timer
 
 DIFFERENCES = "The registry would change as follows:\n+ a difference"
 

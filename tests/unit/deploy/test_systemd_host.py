@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from waypost._cli import systemd_host
+from waypost._deploy import systemd_host
 from waypost.errors import Rejected
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has systemd.")

@@ -8,14 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
-from waypost._cli import systemd_host
-from waypost._cli.deploy.installation import Installation
-from waypost._cli.deploy.messages import Outcome, Survey, Trial, Verdict
-from waypost._cli.deploy.registry import DeployRegistry
-from waypost._cli.deploy.survey import Release, local_of, read_release, short_name
-from waypost._cli.options import node_connection_string
 from waypost._client import machine_tokens
+from waypost._deploy import systemd_host
+from waypost._deploy.installation import Installation
+from waypost._deploy.messages import Outcome, Survey, Trial, Verdict
+from waypost._deploy.registry import DeployRegistry
+from waypost._deploy.survey import Release, local_of, read_release, short_name
 from waypost._os.terminal import warn
+from waypost._server.transport.operator_socket import find_operator_connection_string
 from waypost.errors import Denied, Rejected, Unauthenticated
 
 TOKEN_FILE: Final = Path("/etc/waypost.token")
@@ -160,7 +160,7 @@ class Machine:
 
     def _check_access(self) -> bool:
         """Return True if this machine is an admin. Raise an error if it lacks a grant."""
-        self._server = node_connection_string(None)
+        self._server = find_operator_connection_string()
         needed = self._release.programs
         grants = " ".join(f"--deploy {name}" for name in needed)
         if not self._server and not needed:

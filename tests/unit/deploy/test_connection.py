@@ -17,9 +17,9 @@ import pytest
 
 import waypost
 from tests.support.waiting import TIMEOUT_S
-from waypost._cli.deploy import connection
-from waypost._cli.deploy.machine import Machine
-from waypost._cli.deploy.messages import Trial
+from waypost._deploy import connection
+from waypost._deploy.machine import Machine
+from waypost._deploy.messages import Trial
 from waypost.errors import Denied, Invalid, Rejected
 
 GREETING = f"waypost deploy {waypost.__version__}\n".encode()

@@ -15,11 +15,11 @@ import msgspec
 
 from waypost._application import program_checks, variables
 from waypost._application.files import DEFAULT_FILE
-from waypost._cli import systemd_host as host
-from waypost._cli.deploy import units
-from waypost._cli.deploy.messages import Accepted, Trial
-from waypost._cli.deploy.survey import Release, local_of, variables_of
-from waypost._cli.deploy.units import Mark, Replica
+from waypost._deploy import systemd_host as host
+from waypost._deploy import units
+from waypost._deploy.messages import Accepted, Trial
+from waypost._deploy.survey import Release, local_of, variables_of
+from waypost._deploy.units import Mark, Replica
 from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)

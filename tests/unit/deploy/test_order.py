@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import job, service, timer, worker
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import job, service, timer, worker
 
 
 def test_old_version_stops_after_the_new_one_runs_everywhere(fleet: Fleet) -> None:

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import job, service, timer, worker
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import job, service, timer, worker
 from waypost.errors import WaypostError
 
 MISTAKES = {

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import job, service, timer, worker
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import job, service, timer, worker
 from waypost.errors import Rejected
 
 LAST_OUTPUT = "Its last output was:\n    Starting\n    Traceback"

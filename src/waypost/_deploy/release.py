@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-from waypost._cli.deploy.machine import Machine
-from waypost._cli.deploy.messages import Verdict
-from waypost._cli.deploy.plan import Step, make_plan
+from waypost._deploy.machine import Machine
+from waypost._deploy.messages import Verdict
+from waypost._deploy.plan import Step, make_plan
 from waypost.errors import Rejected, WaypostError
 
 WORKER_S: Final = 10.0

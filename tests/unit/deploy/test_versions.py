@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import database, service
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import database, service
 
 
 def test_version_is_the_folder_with_a_short_hash(fleet: Fleet) -> None:

@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from tests.unit.cli.deploy.fleet import Fleet
-from tests.unit.cli.deploy.tables import database, job, service, timer, worker
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import database, job, service, timer, worker
 
 SHOP = (
     worker("mail", "m2")
