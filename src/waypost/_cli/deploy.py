@@ -10,7 +10,7 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.options import duration, is_json_chosen, json_option
 from waypost._deploy import connection
-from waypost._deploy.release import Deploy
+from waypost._deploy.coordinator import Deploy
 from waypost._os.terminal import visible, warn
 
 _COLORS: Final = {"accepted": "green", "done": "green", "failed": "red", "rejected": "red"}
@@ -26,11 +26,10 @@ class _Printer:
                     {"program": program, "version": version, "result": result, "why": why}
                 )
                 return
-            subject, styled = (
-                visible(f"{program} {version}".strip()),
-                click.style(result, _COLORS.get(result)),
-            )
-            click.echo(f"{subject}: {styled}{why and '. '}{visible(why)}")
+
+            subject = visible(f"{program} {version}".strip())
+            line = f"{subject}: {click.style(result, _COLORS.get(result))}"
+            click.echo(f"{line}. {visible(why)}" if why else line)
 
     def progress(self, text: str) -> None:
         with suppress(OSError):
@@ -95,13 +94,15 @@ def deploy(
     if is_machine:
         connection.serve_standard_streams()
         return exits.OK
-    names = [each.strip() for each in targets.split(",") if each.strip()]
+
+    names = [name.strip() for name in targets.split(",") if name.strip()]
     if not names and sys.platform != "linux":
         raise click.UsageError("The programs run on Linux. Name such machines with --ssh.")
     if targets and not folder.startswith("/"):
         raise click.UsageError("With --ssh, FOLDER is on the machines. Give its absolute path.")
+
     with ExitStack() as stack:
-        machines = [stack.enter_context(connection.connect(each)) for each in names or [""]]
+        machines = [stack.enter_context(connection.connect(name)) for name in names or [""]]
         path = folder if names else str(Path(folder).absolute())
         run = Deploy(
             machines, path, _Printer(), is_dry=dry_run, leaves_data=leave_data, timeout_s=timeout
@@ -109,6 +110,7 @@ def deploy(
         if dry_run:
             run.describe()
             return exits.OK
+
         try:
             return exits.OK if run.run() else exits.NOT_AS_WANTED
         except KeyboardInterrupt:

@@ -8,6 +8,6 @@ On the user's side, ``coordinator`` has the course of a whole deploy. ``plan`` t
 surveys into one step for each program, ``release`` performs a step, and ``reporting`` describes it.
 
 On a machine, ``survey`` reads and checks the release folder. ``installation`` manages the ``units``
-through ``systemd_host``. ``registry`` applies the file in the stages of ``stages``, and waits for
-the ``enforcement`` of mutual TLS.
+through ``systemctl`` and ``systemd_host``. ``registry`` applies the file in the stages of
+``stages``, and waits for the ``enforcement`` of mutual TLS.
 """

@@ -27,6 +27,7 @@ from waypost.errors import Invalid, Rejected, Unavailable, WaypostError
 
 SERVE_OPTION: Final = "--as-machine"
 _HEARTBEAT_S: Final = 5.0
+"""The time between two empty lines, of which many may be late before a machine gives up."""
 _SILENCE_S: Final = 60.0
 """How long a machine waits for a heartbeat. A laptop that changes its network needs less."""
 _GREETING: Final = f"waypost deploy {waypost.__version__}\n".encode()
@@ -55,6 +56,7 @@ def connect(target: str) -> Generator[Machine]:
     command = [sys.executable, "-P", "-m", "waypost", "deploy", SERVE_OPTION]
     if target:
         command = [*_SSH, target, shlex.join(("sh", "-c", _REMOTE_COMMAND))]
+
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -69,11 +71,14 @@ def connect(target: str) -> Generator[Machine]:
 class _Remote:
     def __init__(self, target: str, requests: IO[bytes], responses: IO[bytes]) -> None:
         self._prefix = f"{target}: " if target else ""
-        self._requests, self._responses = requests, responses
-        self._lock, self._is_closed = threading.Lock(), threading.Event()
+        self._requests = requests
+        self._responses = responses
+        self._lock = threading.Lock()
+        self._is_closed = threading.Event()
 
     def greet(self) -> None:
-        line = next((each for each in self._responses if each.startswith(b"waypost deploy ")), None)
+        greetings = (line for line in self._responses if line.startswith(b"waypost deploy "))
+        line = next(greetings, None)
         if line is None:
             raise Lost(
                 f"{self._prefix}Cannot run 'waypost' as root. Check that ssh reaches the machine "
@@ -83,6 +88,7 @@ class _Remote:
             raise Rejected(
                 f"{self._prefix}It has another version of Waypost. Install {waypost.__version__}."
             )
+
         threading.Thread(target=self._keep_alive, daemon=True).start()
 
     def close(self) -> None:
@@ -99,9 +105,13 @@ class _Remote:
             response = msgspec.json.decode(self._responses.readline(), type=_Response)
         except msgspec.DecodeError:
             raise Lost(f"{self._prefix}The connection has ended. Run the command again.") from None
+
         if response.error:
-            raise (Invalid if response.is_invalid else Rejected)(self._prefix + response.error)
-        return msgspec.convert(response.result, get_type_hints(getattr(Machine, method))["return"])
+            error_type = Invalid if response.is_invalid else Rejected
+            raise error_type(self._prefix + response.error)
+
+        result_type = get_type_hints(getattr(Machine, method))["return"]
+        return msgspec.convert(response.result, result_type)
 
     def _write(self, line: bytes) -> None:
         with self._lock, suppress(OSError, ValueError):  # The missing response reports the failure.
@@ -142,8 +152,10 @@ def serve_standard_streams() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.umask(0o022)
+
     # Unbuffered files have no lock that the reading thread could hold at the exit.
-    requests, responses = io.FileIO(0, "r", closefd=False), io.FileIO(1, "w", closefd=False)
+    requests = io.FileIO(0, "r", closefd=False)
+    responses = io.FileIO(1, "w", closefd=False)
     serve(Machine(socket.gethostname()), requests, responses)
 
 
@@ -156,6 +168,7 @@ def _respond(machine: Machine, line: bytes) -> _Response:
     method, arguments = msgspec.json.decode(line, type=tuple[str, list[Any]])
     function = getattr(machine, method)
     types = [kind for name, kind in get_type_hints(function).items() if name != "return"]
+
     try:
         return _Response(function(*map(msgspec.convert, arguments, types)))
     except WaypostError as error:

@@ -31,15 +31,19 @@ async def confirmed(
     A service is missing from the result if no node has responded.
     """
     states = dict[ServiceName, Protection]()
+
+    def unconfirmed() -> list[ServiceName]:
+        return [name for name in services if name not in states or states[name].unconfirmed]
+
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            while waiting := [e for e in services if e not in states or states[e].unconfirmed]:
+            while waiting := unconfirmed():
                 for service in waiting:
                     with suppress(Unavailable):  # The nodes may be electing a leader.
-                        states[service] = await request_protection(
-                            server, ProtectionRequest(service)
-                        )
-                if any(each not in states or states[each].unconfirmed for each in waiting):
+                        request = ProtectionRequest(service)
+                        states[service] = await request_protection(server, request)
+
+                if unconfirmed():
                     await asyncio.sleep(_LOOK_S)
     return states
 
@@ -65,22 +69,7 @@ def report_confirmation(service: ServiceName, state: Protection | None) -> bool:
 
 def protection_lines(state: Protection) -> list[str]:
     """Describe the state in one line, followed by a line for each fault and each caller."""
-    if state.is_enforced:
-        mode = "enforced, with a bypass" if state.bypasses else "enforced"
-    elif state.unconfirmed:
-        mode = f"set to {state.setting}, but not confirmed"
-    else:
-        mode = "not enforced, so anyone can call it"
-    total = state.protected + state.unprotected
-    counts = f"Instances with --mtls: {state.protected} of {total}"
-    if not total:
-        counts = "No instance is registered under this name"
-    lines = [f"{mode}. {counts}."]
-    if state.bypasses:
-        lines[0] += (
-            f" The program itself listens on port {', '.join(map(str, state.bypasses))}, where "
-            "callers are neither seen nor refused. Close that in your firewall."
-        )
+    lines = [_summary(state)]
     if state.unconfirmed:
         risk = "admit anyone" if state.setting == "enforced" else "refuse callers"
         lines.append(
@@ -94,10 +83,36 @@ def protection_lines(state: Protection) -> list[str]:
         lines.append(
             "An instance's file has mtls = \"enforced\". Run 'waypost apply' with that file."
         )
+
     if state.callers is None:
-        return [*lines, "The token may not see callers and bypasses, which needs --operate."]
-    return [*lines, *(caller_text(each, state.service) for each in state.callers)]
+        lines.append("The token may not see callers and bypasses, which needs --operate.")
+    else:
+        lines += (caller_text(caller, state.service) for caller in state.callers)
+    return lines
+
+
+def _summary(state: Protection) -> str:
+    if state.is_enforced:
+        mode = "enforced, with a bypass" if state.bypasses else "enforced"
+    elif state.unconfirmed:
+        mode = f"set to {state.setting}, but not confirmed"
+    else:
+        mode = "not enforced, so anyone can call it"
+
+    total = state.protected + state.unprotected
+    if total:
+        summary = f"{mode}. Instances with --mtls: {state.protected} of {total}."
+    else:
+        summary = f"{mode}. No instance is registered under this name."
+
+    if state.bypasses:
+        summary += (
+            f" The program itself listens on port {', '.join(map(str, state.bypasses))}, where "
+            "callers are neither seen nor refused. Close that in your firewall."
+        )
+    return summary
 
 
 def _names(ids: Sequence[str]) -> str:
-    return ", ".join(ids[:_NAMES_MAX]) + (" and others" if len(ids) > _NAMES_MAX else "")
+    names = ", ".join(ids[:_NAMES_MAX])
+    return f"{names} and others" if len(ids) > _NAMES_MAX else names

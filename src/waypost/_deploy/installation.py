@@ -5,21 +5,23 @@ begins by removing the units that are not accepted, so an interrupted one needs 
 """
 
 import os
-import re
 import sys
-from collections.abc import Collection, Iterable, Iterator
-from pathlib import Path
+from collections.abc import Collection, Iterator
+from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._application import program_checks, variables
+from waypost._application import program_checks
 from waypost._application.files import DEFAULT_FILE
+from waypost._application.programs import INVALID_SCHEDULE
+from waypost._application.variables import ENV_FILE, env_file_text
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
-from waypost._deploy.messages import Accepted, Trial
-from waypost._deploy.survey import Release, local_of, variables_of
-from waypost._deploy.units import Mark, Replica
+from waypost._deploy.messages import AcceptedVersion, Trial
+from waypost._deploy.survey import ReleaseFolder, local_spec_of, variables_of
+from waypost._deploy.systemctl import reload_units, states_of, systemctl
+from waypost._deploy.units import Mark, UnitSpec
 from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)
@@ -35,28 +37,35 @@ _NamesByProgram = dict[str, tuple[str, ...]]
 class _Candidate(NamedTuple):
     """A version that is on trial."""
 
-    record: Accepted
-    replicas: dict[str, Replica]
+    record: AcceptedVersion
+    units: dict[str, UnitSpec]
     """The new units by name."""
 
 
 class Installation:
     """Changes the programs of a release on this machine, whose files are below ``root``."""
 
-    def __init__(self, release: Release, machine: str, root: Path) -> None:
-        self._release, self._machine, self._root = release, machine, root
-        self._units, self._source = root / "etc/systemd/system", release.source
+    def __init__(self, release: ReleaseFolder, machine: str, root: Path) -> None:
+        self._release = release
+        self._source = release.source
+        self._machine = machine
+
+        self._root = root
+        self._units = root / "etc/systemd/system"
         self._private = root / _PRIVATE / release.source
-        self._trials, self._moving = dict[str, _Candidate](), set[str]()
+
+        self._trials = dict[str, _Candidate]()
+        self._moving = set[str]()
+        """The programs with data that leave this machine."""
 
     # Reading
 
-    def accepted(self) -> dict[str, Accepted]:
+    def accepted(self) -> dict[str, AcceptedVersion]:
         return {mark.program: mark.accepted for mark in self._marks().values() if mark.accepted}
 
     def histories(self) -> _NamesByProgram:
-        accepted = {name: each.history for name, each in self.accepted().items()}
-        return self.note("removed") | accepted
+        current = {name: accepted.history for name, accepted in self.accepted().items()}
+        return self.note("removed") | current
 
     def key(self) -> str:
         return self._read("key")
@@ -70,127 +79,135 @@ class Installation:
 
     def check(self, leaves_data: Collection[str]) -> None:
         """Raise an error if a program would take a name or a port that is not its own."""
-        marks = self._marks()
-        own_ports = {port for mark in marks.values() for port in mark.ports}
+        own_ports = {port for mark in self._marks().values() for port in mark.ports}
+
         for name, program in self._release.programs.items():
-            account = self._account(name)
-            is_ours = host.comment_of(account) == self._comment(name)
-            if not is_ours:
+            has_user = host.comment_of(self._account(name)) == self._comment(name)
+            if not has_user:
                 self._require_unused(name, adopts_data=name in leaves_data)
+
             for key, port in program_checks.fixed_ports(program):
                 if port not in own_ports:
                     program_checks.require_free(program, key, port)
-            if schedule := program.times:
-                is_plain = re.fullmatch(r"[\w *:,./~+-]+", schedule, re.ASCII)
-                command = "systemd-analyze", "calendar", "--", schedule
-                if not is_plain or host.run(*command, check=False).returncode:
-                    fix = 'Write a time such as "03:00" or "Mon *:00", as in systemd.time(7).'
-                    raise program.invalid("schedule", f"The schedule is invalid. {fix}")
+
+            if program.times and not _is_calendar_event(program.times):
+                raise program.invalid("schedule", INVALID_SCHEDULE)
 
     def trial(self, name: str) -> Trial:
-        states = _states_of(self._trials[name].replicas)
-        is_job = self._trials[name].record.kind == "job"
-        for state in states.values():
-            if state["ActiveState"] in ("failed", "inactive") and not state.get("Job"):
-                return Trial("failed", _ending_of(state))
-        found = {each["ActiveState"] for each in states.values()}
-        if is_job:
-            return Trial("done" if found == {"active"} else "running")
-        return Trial("running" if found <= {"active"} else "waiting")
+        candidate = self._trials[name]
+        states = states_of(candidate.units).values()
+        for state in states:
+            if state.has_ended:
+                return Trial("failed", state.ending)
+
+        are_active = all(state.is_active for state in states)
+        if candidate.record.kind == "job":
+            return Trial("done" if are_active else "running")
+        return Trial("running" if are_active else "waiting")
 
     def last_output(self, name: str) -> list[str]:
         """Return the log of a new replica, preferably of one that has ended."""
-        states = _states_of(self._trials[name].replicas)
-        unit = min(states, key=lambda unit: states[unit]["ActiveState"] == "active", default="")
-        return host.journal_lines(unit, _LOG_LINES) if unit else []
+        states = states_of(self._trials[name].units)
+        if not states:
+            return []
+
+        unit = min(states, key=lambda unit: states[unit].is_active)
+        return host.journal_lines(unit, _LOG_LINES)
 
     # Changing
 
     def begin(self, key: str) -> None:
         """Create the users, keep ``.env`` from them, and undo an interrupted deploy."""
-        for each in self._private.parent, self._private:
-            each.mkdir(0o700, exist_ok=True)
+        for folder in self._private.parent, self._private:
+            folder.mkdir(0o700, exist_ok=True)
         if key:
             host.write_file(self._private / "key", key, 0o600)
-        if (file := self._release.folder / variables.ENV_FILE).is_file():
-            file.chmod(file.stat().st_mode & 0o700)
+
+        env_file = self._release.path / ENV_FILE
+        if env_file.is_file():
+            env_file.chmod(env_file.stat().st_mode & 0o700)
+
         for name in self._release.programs:
             account = self._account(name)
             host.ensure_user(account, self._comment(name), str(units.cache_folder(account)))
+
         # The team may have stopped a program that leaves this machine, to copy its data.
-        with_data = {name for name, each in self.accepted().items() if each.has_data}
+        with_data = {name for name, accepted in self.accepted().items() if accepted.has_data}
         self._moving = with_data.difference(self._release.programs)
+
         self._remove_leftovers(None)
         self._start_accepted(self._release.programs)
 
     def store_token(self, name: str, connection_string: str, *, is_new: bool) -> None:
-        host.write_file(self._private / f"{name}.token", f"WAYPOST={connection_string}\n", 0o600)
-        if is_new and (before := self.accepted().get(name)) and before.kind != "job":
-            # systemd copies a credential only at the start.
-            _systemctl("try-restart", units.booted_units(self._account(name), before))
+        host.write_file(self._token_file(name), f"WAYPOST={connection_string}\n", 0o600)
 
-    def store_note(self, topic: str, name: str, names: tuple[str, ...]) -> None:
-        note = {key: each for key, each in (self.note(topic) | {name: names}).items() if each}
+        accepted = self.accepted().get(name)
+        if is_new and accepted is not None and accepted.kind != "job":
+            # systemd copies a credential only at the start.
+            systemctl("try-restart", self._booted_units(name, accepted))
+
+    def store_note(self, topic: str, program: str, names: tuple[str, ...]) -> None:
+        note = self.note(topic)
+        if names:
+            note[program] = names
+        else:
+            note.pop(program, None)
+
         host.write_file(self._private / f"{topic}.json", msgspec.json.encode(note).decode(), 0o600)
 
     def start(self, name: str, version: str) -> list[str]:
         """Start the trial of a version, and return the ids of all its instances."""
-        program, account = self._release.programs[name], self._account(name)
         before = self.accepted().get(name)
-        is_same = before is not None and before.version == version
-        history = self.histories().get(name, ())
-        record = Accepted(
-            kind=program.kind,
-            version=version,
-            # Only this folder's code has been judged, and a rejected folder may soon be deleted.
-            folder=before.folder if before and is_same else str(self._release.folder),
-            replicas=program.replicas,
-            has_data=program.table.data,
-            is_scheduled=bool(program.schedule),
-            prerequisites=self._release.wanted[name].prerequisites,
-            history=tuple(dict.fromkeys((*history, version)))[-_HISTORY_MAX:],
-        )
-        if not is_same:
+        record = self._record_of(name, version, before)
+        running = [] if before is None else self._booted_units(name, before)
+
+        rivals = list[str]()
+        if before is None or before.version != version:
             self._save_files(name, version)
-        running = units.booted_units(account, before) if before else []
-        stops_first = local_of(self._release, name).stops_first or (before and before.has_data)
-        rivals = running if stops_first and not is_same else []
-        self._trials[name] = candidate = _Candidate(record, {})
-        for number, unit in enumerate(units.replica_names(account, version, record.replicas), 1):
+            had_data = before is not None and before.has_data
+            if had_data or local_spec_of(self._release, name).stops_first:
+                rivals = running
+
+        candidate = _Candidate(record, {})
+        self._trials[name] = candidate
+        unit_names = units.replica_names(self._account(name), version, record.replicas)
+        for number, unit in enumerate(unit_names, 1):
             if unit not in running:
-                candidate.replicas[unit] = replica = self._replica(name, record, number)
-                text = units.service_text(replica, is_trial=True, rivals=rivals)
+                candidate.units[unit] = self._unit_spec(name, record, number)
+                text = units.service_text(candidate.units[unit], is_trial=True, rivals=rivals)
                 host.write_file(self._units / unit, text)
-        host.run("systemctl", "daemon-reload")
+
+        reload_units()
         if not record.is_scheduled:
-            _systemctl("start", candidate.replicas, "--no-block")
-        return [self._instance_id(version, number + 1) for number in range(record.replicas)]
+            systemctl("start", candidate.units, "--no-block")
+        return [self._instance_id(version, number) for number in range(1, record.replicas + 1)]
 
     def accept(self, name: str) -> None:
         """Make a trial permanent, and stop the program's other units."""
-        (record, replicas), account = self._trials[name], self._account(name)
-        for unit, replica in replicas.items():
-            host.write_file(self._units / unit, units.service_text(replica, is_trial=False))
-            if schedule := self._release.programs[name].times:
-                mark = Mark(self._source, name, record.version)
-                host.write_file(
-                    (self._units / unit).with_suffix(".timer"), units.timer_text(mark, schedule)
-                )
+        candidate = self._trials[name]
+        record = candidate.record
+        schedule = self._release.programs[name].times
+
+        for unit, spec in candidate.units.items():
+            file = self._units / unit
+            host.write_file(file, units.service_text(spec, is_trial=False))
+            if schedule:
+                timer = units.timer_text(Mark(self._source, name, record.version), schedule)
+                host.write_file(file.with_suffix(".timer"), timer)
+
         # The team has just copied the folder, and the next boot depends on it.
         host.run("sync", "--file-system", record.folder)
-        target = self._units / f"{account}.target"
-        self._link_of(target.name).parent.mkdir(exist_ok=True)
-        if not self._link_of(target.name).is_symlink():
-            self._link_of(target.name).symlink_to(Path("/", target.relative_to(self._root)))
-            host.run("sync", str(self._link_of(target.name).parent))
-        host.write_file(target, units.target_text(self._source, name, record))
+        self._enable(self._target(name))
+        target_text = units.target_text(self._source, name, record)
+        host.write_file(self._units / self._target(name), target_text)
+
         del self._trials[name]
         self._remove_leftovers(name)
         self._start_accepted([name])
 
     def suspend(self, name: str) -> None:
         """Stop a program that moves to another machine."""
-        _systemctl("stop", units.booted_units(self._account(name), self.accepted()[name]))
+        systemctl("stop", self._booted_units(name, self.accepted()[name]))
 
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions whose data is not in use elsewhere."""
@@ -205,144 +222,231 @@ class Installation:
         """Remove a program, but neither its data nor the user that owns the data."""
         # A rollback must not repeat a job that a later release has dropped.
         self.store_note("removed", name, self.histories()[name])
-        target = f"{self._account(name)}.target"
-        _systemctl("stop", [target])
-        for each in self._units / target, self._link_of(target), self._private / f"{name}.token":
-            each.unlink(missing_ok=True)
+
+        target = self._target(name)
+        systemctl("stop", [target])
+        for file in self._units / target, self._link_of(target), self._token_file(name):
+            file.unlink(missing_ok=True)
         self._remove_leftovers(name)
+
+    def _enable(self, target: str) -> None:
+        link = self._link_of(target)
+        link.parent.mkdir(exist_ok=True)
+        if not link.is_symlink():
+            link.symlink_to(Path("/", self._units.relative_to(self._root), target))
+            host.run("sync", str(link.parent))
 
     def _start_accepted(self, names: Collection[str]) -> None:
         for name, accepted in self.accepted().items():
             if name in names:
-                account = self._account(name)
-                _systemctl("start", [f"{account}.target", *units.booted_units(account, accepted)])
+                systemctl("start", [self._target(name), *self._booted_units(name, accepted)])
+
+    # Leftovers
 
     def _remove_leftovers(self, program: str | None) -> None:
         """Remove the units of a program, or of all, that are neither accepted nor on trial."""
-        host.run("systemctl", "daemon-reload")
-        marks = {k: v for k, v in self._marks().items() if program in (None, v.program)}
-        accepted = self.accepted()
-        needed = [unit for each in self._trials.values() for unit in each.replicas]
-        for name, each in accepted.items():
-            needed += units.booted_units(self._account(name), each)
-        kept = {Path(unit).stem for unit in needed}  # A timer and its service share the stem.
-        others = [k for k, mark in marks.items() if not mark.accepted and Path(k).stem not in kept]
-        _systemctl("stop", [unit for unit in others if unit.endswith(".timer")])
-        for unit, state in _states_of(unit for unit in others if marks[unit].runs_to_end).items():
-            before = accepted.get(marks[unit].program)
-            is_recorded = before is not None and marks[unit].version in before.history
-            is_unrecorded = state["ActiveState"] == "active" and not (is_recorded or program)
-            if state["ActiveState"] == "activating" or state.get("Job") or is_unrecorded:
-                others.remove(unit)
-        self._delete(others)
+        reload_units()
+        leftovers = self._leftovers(program)
+        systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
+
+        jobs = [unit for unit, mark in leftovers.items() if mark.runs_to_end]
+        for unit, state in states_of(jobs).items():
+            # Only the unit knows of a success that an interrupted deploy has not recorded.
+            is_unrecorded = state.is_active and not self._is_recorded(leftovers[unit])
+            if state.is_starting or (is_unrecorded and program is None):
+                del leftovers[unit]
+
+        self._delete(list(leftovers))
+        self._delete_unused_copies()
+
+    def _leftovers(self, program: str | None) -> dict[str, Mark]:
+        needed = [unit for candidate in self._trials.values() for unit in candidate.units]
+        for name, accepted in self.accepted().items():
+            needed += self._booted_units(name, accepted)
+        needed_stems = {Path(unit).stem for unit in needed}  # A timer shares its service's stem.
+
+        leftovers = dict[str, Mark]()
+        for unit, mark in self._marks().items():
+            is_needed = mark.accepted is not None or Path(unit).stem in needed_stems
+            if not is_needed and program in (None, mark.program):
+                leftovers[unit] = mark
+        return leftovers
+
+    def _is_recorded(self, mark: Mark) -> bool:
+        accepted = self.accepted().get(mark.program)
+        return accepted is not None and mark.version in accepted.history
+
+    def _delete(self, names: list[str]) -> None:
+        if not names:
+            return
+
+        # Without its file, a unit would lose the settings that let it drain.
+        systemctl("stop", names)
+        systemctl("reset-failed", names, check=False)
+
+        for unit in names:
+            (self._units / unit).unlink()
+            # After a rollback, an old stamp would make a timer catch up at once.
+            (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
+        reload_units()
+
+    def _delete_unused_copies(self) -> None:
         in_use = {f"{mark.program}@{mark.version}" for mark in self._marks().values()}
         for file in self._private.glob("*@*"):
             if file.stem not in in_use:
                 file.unlink()
 
-    def _delete(self, names: list[str]) -> None:
-        # Without its file, a unit would lose the settings that let it drain.
-        _systemctl("stop", names)
-        _systemctl("reset-failed", names, check=False)
-        for unit in names:
-            (self._units / unit).unlink()
-            # After a rollback, an old stamp would make a timer catch up at once.
-            (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
-        if names:
-            host.run("systemctl", "daemon-reload")
+    # The settings of a new version
+
+    def _record_of(
+        self, name: str, version: str, before: AcceptedVersion | None
+    ) -> AcceptedVersion:
+        folder = str(self._release.path)
+        if before is not None and before.version == version:
+            # Only that folder's code has been judged, and a rejected folder may soon be deleted.
+            folder = before.folder
+
+        history = self.histories().get(name, ())
+        if version not in history:
+            history += (version,)
+
+        spec = self._release.specs[name]
+        return AcceptedVersion(
+            kind=spec.kind,
+            version=version,
+            folder=folder,
+            replicas=self._release.programs[name].replicas,
+            has_data=spec.has_data,
+            is_scheduled=spec.is_scheduled,
+            prerequisites=spec.prerequisites,
+            history=history[-_HISTORY_MAX:],
+        )
 
     def _save_files(self, name: str, version: str) -> None:
         """Keep the definition of a version, so that a later edit cannot change it unjudged."""
-        values, account = self._release.programs[name].from_env_file, self._account(name)
-        saved = self._private / f"{name}@{version}"
-        host.write_file(Path(f"{saved}.toml"), self._release.text, 0o640, account)
-        host.write_file(Path(f"{saved}.env"), variables.env_file_text(values), 0o640, account)
+        account = self._account(name)
+        env_text = env_file_text(self._release.programs[name].from_env_file)
+        host.write_file(self._copy(name, version, "toml"), self._release.text, 0o640, account)
+        host.write_file(self._copy(name, version, "env"), env_text, 0o640, account)
 
-    def _replica(self, name: str, record: Accepted, number: int) -> Replica:
-        program, folder = self._release.programs[name], Path(record.folder)
+    def _unit_spec(self, name: str, record: AcceptedVersion, number: int) -> UnitSpec:
+        program = self._release.programs[name]
+        folder = Path(record.folder)
         options = ["--file", str(folder / DEFAULT_FILE), "--version", record.version]
-        values = variables_of(folder, self._source, name, program)
+        variables = variables_of(folder, self._account(name), program)
         ports = [port for _, port in program_checks.fixed_ports(program)]
+
         if program.kind == "service":
             # Callers cannot learn another port while the registry is down, so the unit fixes it.
-            ports.append(int(program.options.get("port") or self._free_port(ports)))
-            values["PORT"] = str(ports[-1])
+            port = program.options.get("port") or self._free_port(ports)
+            ports.append(port)
+            variables["PORT"] = str(port)
             options += "--id", self._instance_id(record.version, number)
-            if str(program.options.get("mtls_port")) == "0":
-                ports.append(self._free_port(ports))
-                options += "--mtls-port", str(ports[-1])
-        saved = self._private / f"{name}@{record.version}"
-        saved_files = {str(folder / DEFAULT_FILE): f"{saved}.toml"}
-        if (folder / variables.ENV_FILE).is_file():
-            saved_files[str(folder / variables.ENV_FILE)] = f"{saved}.env"
-        return Replica(
+
+        if program.options.get("mtls_port") == 0:
+            mtls_port = self._free_port(ports)
+            ports.append(mtls_port)
+            options += "--mtls-port", str(mtls_port)
+
+        saved_files = {str(folder / DEFAULT_FILE): str(self._copy(name, record.version, "toml"))}
+        if (folder / ENV_FILE).is_file():
+            saved_files[str(folder / ENV_FILE)] = str(self._copy(name, record.version, "env"))
+
+        return UnitSpec(
             mark=Mark(self._source, name, record.version, tuple(ports), program.kind == "job"),
             kind=program.kind,
             is_scheduled=record.is_scheduled,
             has_data=record.has_data,
             folder=record.folder,
             command=(sys.executable, "-P", "-m", "waypost", "run", *options, program.name),
-            variables=values,
-            token_file=str(self._private / f"{name}.token"),
+            variables=variables,
+            token_file=str(self._token_file(name)),
             saved_files=saved_files,
             after=tuple(self._predecessors(name, record)),
             stop_s=program.stop_s,
         )
 
-    def _predecessors(self, name: str, record: Accepted) -> Iterator[str]:
-        if record.kind == "job":  # An earlier version's run may still be going on.
-            for unit, mark in self._marks().items():
-                if mark.program == name and mark.runs_to_end and mark.version != record.version:
-                    yield unit
+    def _predecessors(self, name: str, record: AcceptedVersion) -> Iterator[str]:
+        """Yield the units that start before a version, and stop after it."""
+        for unit, mark in self._marks().items():
+            # A run of a job's earlier version may still be going on.
+            if mark.program == name and mark.runs_to_end and mark.version != record.version:
+                yield unit
+
         # A database stops after its clients. Any further order could form a cycle across releases.
-        for each in () if record.has_data else record.prerequisites:
-            if self._release.wanted[each].has_data:
-                yield f"{self._account(each)}.target"
+        if not record.has_data:
+            for prerequisite in record.prerequisites:
+                if self._release.specs[prerequisite].has_data:
+                    yield self._target(prerequisite)
 
     def _free_port(self, taken: Collection[int]) -> int:
-        used = {port for _, mark in self._all_marks() for port in mark.ports}.union(taken)
+        used = set(taken)
+        for _, mark in self._all_marks():
+            used.update(mark.ports)
+
         for port in _PORTS:
             if port not in used and not program_checks.is_in_use(port):
                 return port
         raise Rejected(f"The ports {_PORTS[0]} to {_PORTS[-1]} are all in use. Stop some programs.")
 
     def _require_unused(self, name: str, *, adopts_data: bool) -> None:
-        program, account = self._release.programs[name], self._account(name)
-        target, data = f"{account}.target", units.data_folder(account)
-        if (
+        program = self._release.programs[name]
+        account = self._account(name)
+        target = self._target(name)
+
+        is_taken = (
             host.comment_of(account) is not None
             or account == Path(_PRIVATE).name
-            or os.path.lexists(self._root / units.cache_folder(account).relative_to("/"))
-            or _states_of([target])[target]["LoadState"] != "not-found"
-        ):
-            message = f"A user, a folder or a unit named {account} has another purpose."
-            raise program.invalid("", f"{message} Rename the program or the source.")
+            or self._exists(units.cache_folder(account))
+            or states_of([target])[target].exists
+        )
+        if is_taken:
+            problem = f"A user, a folder or a unit named {account} has another purpose."
+            raise program.invalid("", f"{problem} Rename the program or the source.")
+
         # systemd would give the folder to the program.
-        if os.path.lexists(self._root / data.relative_to("/")) and not adopts_data:
+        data = units.data_folder(account)
+        if self._exists(data) and not adopts_data:
             fix = f"If it has this program's data, add --leave-data {name}."
             raise program.invalid("", f"{data} exists. {fix} Otherwise, rename the program.")
 
+    # Files and names
+
     def _all_marks(self) -> Iterator[tuple[str, Mark]]:
+        """Yield the units of all applications, with their owners."""
         for path in sorted(self._units.iterdir()):
-            is_unit = path.suffix in (".service", ".target", ".timer")
-            if (
-                is_unit
-                and path.is_file()
-                and (mark := units.mark_in(path.read_text(errors="replace")))
-            ):
-                yield path.name, mark
+            if path.suffix in (".service", ".target", ".timer") and path.is_file():
+                mark = units.mark_in(path.read_text(errors="replace"))
+                if mark is not None:
+                    yield path.name, mark
 
     def _marks(self) -> dict[str, Mark]:
         return {unit: mark for unit, mark in self._all_marks() if mark.source == self._source}
 
+    def _exists(self, path: PurePosixPath) -> bool:
+        return os.path.lexists(self._root / path.relative_to("/"))
+
     def _read(self, name: str) -> str:
-        return file.read_text() if (file := self._private / name).exists() else ""
+        file = self._private / name
+        return file.read_text() if file.exists() else ""
+
+    def _copy(self, name: str, version: str, suffix: str) -> Path:
+        return self._private / f"{name}@{version}.{suffix}"
+
+    def _token_file(self, name: str) -> Path:
+        return self._private / f"{name}.token"
 
     def _link_of(self, target: str) -> Path:
         return self._units / "multi-user.target.wants" / target
 
     def _account(self, name: str) -> str:
         return units.account_of(self._source, name)
+
+    def _target(self, name: str) -> str:
+        return f"{self._account(name)}.target"
+
+    def _booted_units(self, name: str, accepted: AcceptedVersion) -> list[str]:
+        return units.booted_units(self._account(name), accepted)
 
     def _comment(self, name: str) -> str:
         return f"{name} of {self._source}"
@@ -351,28 +455,5 @@ class Installation:
         return f"{self._machine}-{version}-{number}"
 
 
-def _systemctl(action: str, names: Iterable[str], *options: str, check: bool = True) -> None:
-    if names := list(names):
-        host.run("systemctl", action, *options, "--", *names, check=check)
-
-
-def _states_of(names: Iterable[str]) -> dict[str, dict[str, str]]:
-    if not (names := list(names)):
-        return {}
-    keys = "LoadState,ActiveState,Job,Result,ExecMainCode,ExecMainStatus"
-    blocks = host.run("systemctl", "show", f"--property={keys}", "--", *names).stdout.split("\n\n")
-    return {
-        name: dict(re.findall(r"^(\w+)=(.*)$", block, re.MULTILINE))
-        for name, block in zip(names, blocks, strict=True)
-    }
-
-
-def _ending_of(state: dict[str, str]) -> str:
-    assert sys.platform != "win32"
-    if state["Result"] == "oom-kill":
-        return "ran out of memory"
-    if state["ExecMainCode"] == str(os.CLD_EXITED):
-        return f"exited with code {state['ExecMainStatus']}"
-    if state["ExecMainCode"] in (str(os.CLD_KILLED), str(os.CLD_DUMPED)):
-        return f"was killed by signal {state['ExecMainStatus']}"
-    return "has ended"
+def _is_calendar_event(schedule: str) -> bool:
+    return host.run("systemd-analyze", "calendar", "--", schedule, check=False).returncode == 0

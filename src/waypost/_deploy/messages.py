@@ -7,7 +7,7 @@ import msgspec
 from waypost._application.programs import ProgramKind
 
 
-class Accepted(msgspec.Struct, frozen=True, kw_only=True):
+class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     """The version of a program that a machine runs after a boot, or a job's latest success."""
 
     kind: ProgramKind
@@ -21,8 +21,13 @@ class Accepted(msgspec.Struct, frozen=True, kw_only=True):
     history: tuple[str, ...]
     """The latest accepted versions, in the order of their first acceptance."""
 
+    @property
+    def runs_once(self) -> bool:
+        """Whether the program is a job that the deploy has run, and that no boot starts."""
+        return self.kind == "job" and not self.is_scheduled
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+
+class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, as far as it is the same on all machines."""
 
     kind: ProgramKind
@@ -32,8 +37,16 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     prerequisites: tuple[str, ...]
     """The services that it calls and the jobs in its ``after``, without cycles."""
 
+    @property
+    def runs_once(self) -> bool:
+        """Whether the deploy itself runs the program to its end."""
+        return self.kind == "job" and not self.is_scheduled
 
-class Local(msgspec.Struct, frozen=True, kw_only=True):
+    def is_placed_on(self, machine: str) -> bool:
+        return not isinstance(self.machines, tuple) or machine in self.machines
+
+
+class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, with the variables of one machine."""
 
     label: str
@@ -42,6 +55,7 @@ class Local(msgspec.Struct, frozen=True, kw_only=True):
     """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
     replicas: int
     stops_first: bool
+    """Whether the old version must stop before the new one starts, for its data or its port."""
     is_canary: bool
     """Whether a new version of the service should be compared with the old one."""
     has_mtls: bool
@@ -58,10 +72,10 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The secret for the hashes in versions. It is "" unless the machine can apply the file."""
     nodes: int
     """The number of the registry's members, or 0 unless the machine can apply the file."""
-    wanted: dict[str, Wanted]
-    local: dict[str, Local]
+    specs: dict[str, ProgramSpec]
+    local: dict[str, LocalSpec]
     """The programs that the file places on this machine."""
-    accepted: dict[str, Accepted]
+    accepted: dict[str, AcceptedVersion]
     histories: dict[str, tuple[str, ...]]
     """The ``history`` of each program that the machine has or has had."""
     placement: dict[str, tuple[str, ...]]

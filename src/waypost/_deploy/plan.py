@@ -1,11 +1,11 @@
 """Turns the surveys of the machines into the steps of a deploy. This module performs no I/O."""
 
 import hmac
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from waypost._application.programs import ProgramKind
-from waypost._deploy.messages import Accepted, Local, Survey, Wanted
+from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec, Survey
 from waypost.errors import Invalid, did_you_mean
 
 _HASH_DIGITS: Final = 6
@@ -17,7 +17,7 @@ class Step(NamedTuple):
 
     name: str
     kind: ProgramKind
-    wanted: Wanted | None
+    spec: ProgramSpec | None
     """The program in the file, or None if it is to be removed."""
     versions: dict[str, str]
     """The version that each of its machines should have."""
@@ -25,9 +25,11 @@ class Step(NamedTuple):
     """The machines that change. Those of one batch start their replicas together."""
     leaving: list[str]
     """The machines from which the program is removed."""
-    old: dict[str, Accepted]
+    old: dict[str, AcceptedVersion]
     """The program as each machine has it now."""
-    is_canary: bool
+    is_canary: bool = False
+    stops_first: bool = False
+    """Whether a machine must stop the old version before it starts the new one."""
 
     @property
     def changing(self) -> list[str]:
@@ -36,14 +38,29 @@ class Step(NamedTuple):
     @property
     def runs_once(self) -> bool:
         """Whether the deploy itself runs the program to its end."""
-        return self.kind == "job" and self.wanted is not None and not self.wanted.is_scheduled
+        return self.spec is not None and self.spec.runs_once
+
+    @property
+    def has_data(self) -> bool:
+        return self.spec is not None and self.spec.has_data
 
     @property
     def is_exclusive(self) -> bool:
         """Whether the program must leave one machine before it starts on another."""
-        return self.kind == "worker" or bool(
-            self.wanted and (self.wanted.has_data or self.wanted.is_scheduled)
-        )
+        is_scheduled = self.spec is not None and self.spec.is_scheduled
+        return self.kind == "worker" or is_scheduled or self.has_data
+
+    @property
+    def prerequisites(self) -> tuple[str, ...]:
+        return () if self.spec is None else self.spec.prerequisites
+
+    @property
+    def old_prerequisites(self) -> list[str]:
+        return [name for accepted in self.old.values() for name in accepted.prerequisites]
+
+    @property
+    def old_versions(self) -> set[str]:
+        return {accepted.version for accepted in self.old.values()}
 
 
 class Plan(NamedTuple):
@@ -61,48 +78,60 @@ def make_plan(surveys: Sequence[Survey], leaves_data: Collection[str]) -> Plan:
         leaves_data: The programs with data that may move or end.
     """
     _check_machines(surveys)
-    wanted = surveys[0].wanted
-    names = dict.fromkeys((*wanted, *(name for each in surveys for name in each.accepted)))
-    is_rollback = _is_rollback(surveys)
+    _check_placement(surveys)
+
+    names = list(surveys[0].specs)
+    for survey in surveys:
+        names += survey.accepted
     steps = {name: _step_of(name, surveys) for name in names}
-    warnings, left = list[str](), dict[str, list[str]]()
-    for name in dict.fromkeys((*names, *(name for each in surveys for name in each.placement))):
-        before = {machine for each in surveys for machine in each.placement.get(name, ())}
-        absent = before.difference(each.machine for each in surveys)
-        for machine in absent:
-            left.setdefault(machine, []).append(name)
-        if name in steps and name not in leaves_data:
-            _refuse_moved_data(steps[name], absent)
-        if name in steps and len(set(steps[name].versions.values())) > 1:
-            warnings.append(f"{name} differs between its machines. Check their .env and scripts.")
-    warnings += (
-        f"{machine} is not in this deploy, and may still run {_listed(programs)}. Stop them there."
-        for machine, programs in left.items()
-    )
+
+    absent = _absent_machines(surveys)
+    for step in steps.values():
+        if step.name not in leaves_data:
+            _refuse_moved_data(step, absent)
+
+    is_rollback = _is_rollback(surveys)
     order = _rollback_order(steps) if is_rollback else _release_order(steps)
-    return Plan([steps[name] for name in order], is_rollback, warnings)
+    return Plan([steps[name] for name in order], is_rollback, _warnings(steps.values(), absent))
+
+
+def listed(names: Iterable[str]) -> str:
+    """Format names in alphabetical order, each only once."""
+    return ", ".join(sorted(set(names)))
 
 
 def _check_machines(surveys: Sequence[Survey]) -> None:
-    first, machines = surveys[0], [each.machine for each in surveys]
-    for each in surveys[1:]:
-        if machines.count(each.machine) > 1:
+    first, *others = surveys
+    machines = [survey.machine for survey in surveys]
+
+    for survey in others:
+        if machines.count(survey.machine) > 1:
             raise Invalid(
-                f"{each.machine}: Two machines have this host name. Name each machine once, and "
+                f"{survey.machine}: Two machines have this host name. Name each machine once, and "
                 "give each its own host name."
             )
-        if each.file_digest != first.file_digest:
+        if survey.file_digest != first.file_digest:
             raise Invalid(
-                f"{each.machine}: The file differs from that on {first.machine}. Copy the same "
+                f"{survey.machine}: The file differs from that on {first.machine}. Copy the same "
                 "release to all machines."
             )
-    for name, program in first.wanted.items():
-        if program.machines is None and max(len(machines), first.nodes) > 1:
+
+
+def _check_placement(surveys: Sequence[Survey]) -> None:
+    first = surveys[0]
+    machines = [survey.machine for survey in surveys]
+    is_spread = len(machines) > 1 or first.nodes > 1
+
+    for name, spec in first.specs.items():
+        if spec.machines is None and is_spread:
             raise Invalid(
                 f'{name} does not say where it runs. Add machines = ["{first.machine}"] or '
                 'machines = "all" to its table.'
             )
-        for machine in program.machines if isinstance(program.machines, tuple) else ():
+        if not isinstance(spec.machines, tuple):
+            continue
+
+        for machine in spec.machines:
             if machine not in machines:
                 raise Invalid(
                     f"{name} is placed on {machine!r}, but the host names in this deploy are "
@@ -113,125 +142,182 @@ def _check_machines(surveys: Sequence[Survey]) -> None:
 
 def _is_rollback(surveys: Sequence[Survey]) -> bool:
     """Return True if a program returns to an earlier version, and none gets an unknown one."""
-    goes_back, first = False, surveys[0]
+    first = surveys[0]
+    goes_back = False
+
     for survey in surveys:
-        for name, program in survey.local.items():
-            before, version = survey.accepted.get(name), _version_of(program, first.key)
+        for name, local in survey.local.items():
+            before = survey.accepted.get(name)
+            version = _version_of(local, first.key)
             if before is None or before.version == version:
                 continue
-            # A machine that was added later knows only the later versions.
-            history = before.history if version in before.history else first.histories.get(name, ())
+
+            history = before.history
+            if version not in history:  # A machine that was added later knows only later versions.
+                history = first.histories.get(name, ())
             if version not in history:
                 return False
-            if before.kind != "job" or before.is_scheduled:  # A job keeps its latest version.
-                goes_back |= before.version in history[history.index(version) :]
+
+            later_versions = history[history.index(version) :]
+            if before.version in later_versions and not before.runs_once:  # A job keeps its latest.
+                goes_back = True
     return goes_back
 
 
 def _step_of(name: str, surveys: Sequence[Survey]) -> Step:
-    wanted, key = surveys[0].wanted.get(name), surveys[0].key
-    histories = {each.machine: each.histories.get(name, ()) for each in surveys}
-    old = {each.machine: each.accepted[name] for each in surveys if name in each.accepted}
-    local = {each.machine: each.local[name] for each in surveys if name in each.local}
-    versions = {machine: _version_of(each, key) for machine, each in local.items()}
-    leaving = [machine for machine in old if machine not in local]
-    if wanted is None:
-        return Step(name, old[leaving[0]].kind, None, {}, [], leaving, old, is_canary=False)
+    spec = surveys[0].specs.get(name)
+    old = {survey.machine: survey.accepted[name] for survey in surveys if name in survey.accepted}
+    placed = [survey for survey in surveys if name in survey.local]
+    versions = {
+        survey.machine: _version_of(survey.local[name], surveys[0].key) for survey in placed
+    }
+    leaving = [machine for machine in old if machine not in versions]
+    if spec is None:
+        return Step(name, old[leaving[0]].kind, None, {}, [], leaving, old)
+
     batches = dict[str, list[str]]()
-    for machine, program in local.items():
-        before, version = old.get(machine), versions[machine]
-        if before is not None and before.kind != wanted.kind:
-            raise Invalid(
-                f"{machine}: {name} is a {before.kind}, and cannot become a {wanted.kind}. Give "
-                "it another name."
-            )
-        is_current = before is not None and (before.version, before.replicas) == (
-            version,
-            program.replicas,
-        )
-        if (
-            wanted.kind == "job"
-            and not wanted.is_scheduled
-            and not (before and before.is_scheduled)
-        ):
-            is_current = version in histories[machine]
-        if not is_current:
-            # Two canaries at once would end each other's rollout.
-            is_alone = program.stops_first or wanted.kind == "job"
-            batches.setdefault(machine if is_alone else version, []).append(machine)
-    is_new = not {e for machine in local for e in histories[machine]}.issuperset(versions.values())
-    is_canary = is_new and any(each.is_canary for each in local.values())
-    return Step(name, wanted.kind, wanted, versions, [*batches.values()], leaving, old, is_canary)
+    stops_first = False
+    for survey in placed:
+        machine = survey.machine
+        if _is_current(survey, name, spec, versions[machine]):
+            continue
+
+        # Two canaries at once would end each other's rollout, so a batch has only one version.
+        local = survey.local[name]
+        is_alone = local.stops_first or spec.kind == "job"
+        batches.setdefault(machine if is_alone else versions[machine], []).append(machine)
+        stops_first |= local.stops_first and machine in old
+
+    known_versions = {version for survey in placed for version in survey.histories.get(name, ())}
+    is_new = not known_versions.issuperset(versions.values())
+    is_canary = is_new and any(survey.local[name].is_canary for survey in placed)
+    return Step(
+        name,
+        spec.kind,
+        spec,
+        versions,
+        list(batches.values()),
+        leaving,
+        old,
+        is_canary,
+        stops_first,
+    )
 
 
-def _version_of(program: Local, key: str) -> str:
-    digest = hmac.digest(key.encode(), program.digest.encode(), "sha256")
-    return f"{program.label}-{digest.hex()[:_HASH_DIGITS]}"
-
-
-def _refuse_moved_data(step: Step, absent: set[str]) -> None:
-    has_data = step.wanted is not None and step.wanted.has_data
-    before = {machine for machine, each in step.old.items() if each.has_data}
-    before |= absent if has_data else set()
-    after = set(step.versions) if has_data else set[str]()
-    if before and before != after:
-        change = f"run on {_listed(after)}" if after else "no longer have it"
+def _is_current(survey: Survey, name: str, spec: ProgramSpec, version: str) -> bool:
+    """Return True if a machine already runs a version, or has run it in the case of a job."""
+    before = survey.accepted.get(name)
+    if before is not None and before.kind != spec.kind:
         raise Invalid(
-            f"{step.name} has data on {_listed(before)}, and would {change}. Waypost neither "
+            f"{survey.machine}: {name} is a {before.kind}, and cannot become a {spec.kind}. Give "
+            "it another name."
+        )
+
+    was_scheduled = before is not None and before.is_scheduled
+    if spec.runs_once and not was_scheduled:
+        return version in survey.histories.get(name, ())
+
+    if before is None:
+        return False
+    return before.version == version and before.replicas == survey.local[name].replicas
+
+
+def _version_of(local: LocalSpec, key: str) -> str:
+    digest = hmac.digest(key.encode(), local.digest.encode(), "sha256")
+    return f"{local.label}-{digest.hex()[:_HASH_DIGITS]}"
+
+
+def _absent_machines(surveys: Sequence[Survey]) -> dict[str, set[str]]:
+    """Return the programs of each machine that an earlier deploy had, and that this one lacks."""
+    present = {survey.machine for survey in surveys}
+
+    absent = dict[str, set[str]]()
+    for survey in surveys:
+        for name, machines in survey.placement.items():
+            for machine in sorted(set(machines) - present):
+                absent.setdefault(machine, set()).add(name)
+    return absent
+
+
+def _refuse_moved_data(step: Step, absent: Mapping[str, set[str]]) -> None:
+    before = {machine for machine, accepted in step.old.items() if accepted.has_data}
+    after = set[str]()
+    if step.has_data:
+        before |= {machine for machine, names in absent.items() if step.name in names}
+        after = set(step.versions)
+
+    if before and before != after:
+        change = f"run on {listed(after)}" if after else "no longer have it"
+        raise Invalid(
+            f"{step.name} has data on {listed(before)}, and would {change}. Waypost neither "
             "copies nor deletes data. If you have moved it or no longer need it, add "
             f"--leave-data {step.name}."
         )
+
+
+def _warnings(steps: Iterable[Step], absent: Mapping[str, set[str]]) -> list[str]:
+    warnings = list[str]()
+    for step in steps:
+        if len(set(step.versions.values())) > 1:
+            warnings.append(
+                f"{step.name} differs between its machines. Check their .env and scripts."
+            )
+
+    for machine, names in absent.items():
+        warnings.append(
+            f"{machine} is not in this deploy, and may still run {listed(names)}. Stop them there."
+        )
+    return warnings
 
 
 def _release_order(steps: Mapping[str, Step]) -> list[str]:
     """Put callees before their callers, workers and timers after both, and removals last."""
 
     def rank(name: str) -> int:
-        step = steps[name]
-        return 0 if step.runs_once else 1 if step.kind == "service" else 2
+        if steps[name].runs_once:
+            return 0
+        return 1 if steps[name].kind == "service" else 2
 
-    kept = {name: step.wanted.prerequisites for name, step in steps.items() if step.wanted}
-    removed = {name: _old_prerequisites(step) for name, step in steps.items() if not step.wanted}
-    return [
-        *_prerequisites_first(sorted(kept, key=rank), kept),
-        *reversed(_prerequisites_first(removed, removed)),
-    ]
+    kept = {name: step.prerequisites for name, step in steps.items() if step.spec}
+    removed = {name: step.old_prerequisites for name, step in steps.items() if not step.spec}
+
+    callees_first = _prerequisites_first(sorted(kept, key=rank), kept)
+    callers_first = reversed(_prerequisites_first(removed, removed))
+    return [*callees_first, *callers_first]
 
 
 def _rollback_order(steps: Mapping[str, Step]) -> list[str]:
     """Put callers first, also those that only the later release has."""
-    order = _release_order(steps)
-    graph = {
-        name: (*(step.wanted.prerequisites if step.wanted else ()), *_old_prerequisites(step))
-        for name, step in steps.items()
-    }
+    release_order = _release_order(steps)
+
     # The earlier callers need the services that the later release has removed.
-    first = [
-        name
-        for name in order
-        if steps[name].runs_once or (steps[name].kind == "service" and not steps[name].old)
-    ]
-    others = [name for name in reversed(_prerequisites_first(order, graph)) if name not in first]
-    return [*first, *sorted(others, key=lambda name: not steps[name].old)]
+    first = list[str]()
+    for name in release_order:
+        is_restored_service = steps[name].kind == "service" and not steps[name].old
+        if steps[name].runs_once or is_restored_service:
+            first.append(name)
 
+    graph = {name: (*step.prerequisites, *step.old_prerequisites) for name, step in steps.items()}
+    callers_first = reversed(_prerequisites_first(release_order, graph))
+    others = [name for name in callers_first if name not in first]
 
-def _old_prerequisites(step: Step) -> list[str]:
-    return [name for each in step.old.values() for name in each.prerequisites]
+    replaced = [name for name in others if steps[name].old]
+    restored = [name for name in others if not steps[name].old]
+    return [*first, *replaced, *restored]
 
 
 def _prerequisites_first(names: Iterable[str], graph: Mapping[str, Iterable[str]]) -> list[str]:
     """Sort topologically, and otherwise keep the order. Two releases together may have a cycle."""
     seen = set[str]()
+    order = list[str]()
 
-    def visit(name: str) -> Iterator[str]:
+    def visit(name: str) -> None:
         if name in graph and name not in seen:
             seen.add(name)
-            for each in graph[name]:
-                yield from visit(each)
-            yield name
+            for prerequisite in graph[name]:
+                visit(prerequisite)
+            order.append(name)
 
-    return [each for name in names for each in visit(name)]
-
-
-def _listed(names: Iterable[str]) -> str:
-    return ", ".join(sorted(names))
+    for name in names:
+        visit(name)
+    return order

@@ -5,7 +5,7 @@ import hmac
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Literal
 
 from msgspec.structs import replace
 
@@ -18,13 +18,12 @@ from waypost._deploy import stages
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.stages import Entries
-from waypost._deploy.survey import Release
+from waypost._deploy.survey import ReleaseFolder
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollouts import RolloutStatus
@@ -35,19 +34,21 @@ _LEASE_S: Final = 30.0
 """How long to wait for the instances of a lost machine to expire, which is three default leases."""
 _IN_USE_S: Final = 5.0
 """How long a removal is retried, because the registry may still count a program that has ended."""
+_POLL_S: Final = 1.0
+"""The pause between two requests during these waits, which last several seconds."""
 
 
 class DeployRegistry:
     """Applies a release's file, and reads the verdicts. Programs have their identities' names."""
 
-    def __init__(self, server: str, release: Release) -> None:
-        self._server, self._release, self._services = server, release, release.services
-        self._file = {key: each.entry for key, each in release.configuration.entries.items()}
+    def __init__(self, server: str, release: ReleaseFolder) -> None:
+        self._server = server
+        self._release = release
+        self._declared_names = release.declared_names
+
+        self._file = {key: written.entry for key, written in release.configuration.entries.items()}
         self._stored: Entries = {}
-        for key, entry in self._file.items():
-            if isinstance(entry, DeclaredService) and entry.rollout:
-                urls = {field: release.env_file.get(e, "") for field, e in entry.variables.items()}
-                self._file[key] = replace(entry, rollout=replace(entry.rollout, **urls))
+        """The entries of the file's source before the deploy."""
 
     async def check(
         self, versions: Mapping[str, Sequence[str]], without_mtls: Collection[str]
@@ -64,138 +65,173 @@ class DeployRegistry:
         try:
             result = await self._send("diff", self._file)
         except Rejected as error:
-            hint = " That is an option of 'waypost apply'." * ("--take-over" in error.message)
-            raise Rejected(error.message + hint) from None
-        exported = await request_configuration(
-            self._server, ConfigurationRequest("export", Apply(""))
-        )
-        own = (e.key for e in exported.changes if e.owner and e.owner.name == self._release.source)
-        self._stored = {key: exported.stored.entries()[key] for key in own}
-        for service in (self._services[name] for name in without_mtls):
-            state = await request_protection(self._server, ProtectionRequest(service))
-            if state.setting == "enforced":
-                raise Rejected(
-                    f"The registry enforces mutual TLS for {service}, but this release does not "
-                    'use it. Add mtls = "enforced" to the file, or run '
-                    f"'waypost mtls {service} --back'."
-                )
-        async with self._connect() as registry:
-            for name, listed in versions.items():
-                for version in listed:
-                    request = ReadyRequest(service := self._services[name], version)
-                    if (await core_of(registry).readiness(request)).state == "rejected":
-                        raise Rejected(
-                            f"{name} {version} was rejected before. Deploy a new release. For a "
-                            f"second attempt, first run 'waypost rollout {service} --to {version} "
-                            "--no-wait'."
-                        )
+            if "--take-over" in error.message:
+                raise Rejected(f"{error.message} That is an option of 'waypost apply'.") from None
+            raise
+
+        self._stored = await self._own_entries()
+        for name in without_mtls:
+            await self._refuse_enforced(self._declared_names[name])
+        await self._refuse_rejected(versions)
+
         return list(differences.as_lines(self._command(self._file), result, is_done=False))
 
     async def count_nodes(self) -> int:
-        return len((await read_status(self._server))[0].members)
+        status = (await read_status(self._server))[0]
+        return len(status.members)
 
     def version_key(self) -> str:
         """Return a secret that every machine with a node can compute by itself."""
         token = parse_connection_string(self._server).token
-        return hmac.digest(
-            token.encode(), f"deploy {self._release.source}".encode(), "sha256"
-        ).hex()
+        purpose = f"deploy {self._release.source}"
+        return hmac.digest(token.encode(), purpose.encode(), "sha256").hex()
 
     async def prepare(self, canaries: Collection[str]) -> None:
-        judged = [self._services[name] for name in canaries]
-        await self._send(
-            "apply", stages.before_release(self._stored, self._file, self._services, judged)
-        )
+        """Add the entries that the new programs need, and take none away."""
+        judged = [self._declared_names[name] for name in canaries]
+        entries = stages.before_release(self._stored, self._file, self._declared_names, judged)
+        await self._send("apply", entries)
 
     async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> None:
         """Judge a version anew, because the interruption of a deploy may have failed its calls."""
-        service, ends_s = self._services[name], time.monotonic() + _LEASE_S
+        service = self._declared_names[name]
+
         async with self._connect() as registry:
             rollout = await _rollout_of(registry, service, version)
-            status = await core_of(registry).readiness(ReadyRequest(service, version))
+            readiness = await core_of(registry).readiness(ReadyRequest(service, version))
             if rollout is not None and rollout.is_active:
                 await registry.abort_rollout(service)
-            elif status.state != "rejected":
+            elif readiness.state != "rejected":
                 return
-            while time.monotonic() < ends_s and any(  # noqa: ASYNC110
-                each.version == version for each in await _instances_of(registry, service)
-            ):
-                await asyncio.sleep(1)
-            await asyncio.sleep(
-                REPORT_S + 1
-            )  # The last reports must not count for the new rollout.
-            await (registry.start_rollout if is_canary else registry.promote_rollout)(
-                service, version
-            )
+
+            await _await_departure(registry, service, version)
+            await asyncio.sleep(REPORT_S + 1)  # The last reports must not count for the new start.
+
+            if is_canary:
+                await registry.start_rollout(service, version)
+            else:
+                await registry.promote_rollout(service, version)
 
     async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
         """Judge the instances with the given ids, or else any instance of the version."""
-        service = self._services[name]
+        service = self._declared_names[name]
         try:
             async with self._connect() as registry:
                 verdict = await _verdict_on(registry, service, version, ids)
-                return replace(verdict, loopback=await _on_loopback(registry, service, ids))
+                return replace(verdict, loopback=await _loopback_host(registry, service, ids))
         except Unavailable as error:
             return Verdict("unknown", f"The registry is unavailable. {error.message}")
 
     async def abort(self, name: str, version: str) -> None:
         """End the rollout of a version that has failed in a way that the registry cannot see."""
         async with self._connect() as registry:
-            rollout = await _rollout_of(registry, self._services[name], version)
+            rollout = await _rollout_of(registry, self._declared_names[name], version)
             if rollout is not None and rollout.is_active:
                 await registry.abort_rollout(rollout.service)
 
     async def withdraw(self, kept: Collection[str]) -> None:
         """Undo ``prepare``, except for the programs that are already new."""
-        programs = {name: self._services[name] for name in kept if name in self._services}
+        programs = {name: full for name, full in self._declared_names.items() if name in kept}
         await self._remove_access(stages.with_programs(self._stored, self._file, programs))
 
     async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
         """Apply the exact file. ``versions`` has the accepted versions of the jobs to review."""
-        entries, warnings = self._file, list[str]()
-        if abandoned := await self._abandoned_jobs(versions):
-            # A job's records end with its declaration, which the next request restores.
-            current = stages.with_programs(self._stored, self._file, self._services)
-            await self._send("apply", {k: v for k, v in current.items() if k not in abandoned})
+        await self._clear_abandoned_jobs(versions)
+
+        entries = self._file
+        warnings: tuple[str, ...] = ()
         try:
             await self._remove_access(stages.unenforced(entries))
         except Rejected as error:
             entries = stages.with_old_access(self._stored, entries)
             await self._send("apply", stages.unenforced(entries))
-            warnings.append(f"The grants that the file no longer has remain. {error.message}")
-        try:
-            enforced = (await self._send("apply", entries)).enforced
-        except Rejected as error:
-            return Outcome(tuple(warnings), error.message)
-        states = await confirmed(self._server, enforced, CONFIRM_S)
-        unconfirmed = [each for each in enforced if not report_confirmation(each, states.get(each))]
-        why = f"Some instances of {', '.join(unconfirmed)} have not confirmed it."
-        return Outcome(tuple(warnings), why if unconfirmed else "")
+            warnings = (f"The grants that the file no longer has remain. {error.message}",)
 
-    async def _abandoned_jobs(self, versions: Mapping[str, Sequence[str]]) -> list[tuple[str, str]]:
-        accepted = {self._services[name]: each for name, each in versions.items()}
+        return Outcome(warnings, unenforced=await self._enforce(entries))
+
+    async def _own_entries(self) -> Entries:
+        request = ConfigurationRequest("export", Apply(""))
+        exported = await request_configuration(self._server, request)
+        stored = exported.stored.entries()
+
+        entries: Entries = {}
+        for change in exported.changes:
+            if change.owner and change.owner.name == self._release.source:
+                entries[change.key] = stored[change.key]
+        return entries
+
+    async def _refuse_enforced(self, service: str) -> None:
+        protection = await request_protection(self._server, ProtectionRequest(service))
+        if protection.setting == "enforced":
+            raise Rejected(
+                f"The registry enforces mutual TLS for {service}, but this release does not use "
+                'it. Add mtls = "enforced" to the file, or run '
+                f"'waypost mtls {service} --back'."
+            )
+
+    async def _refuse_rejected(self, versions_by_name: Mapping[str, Sequence[str]]) -> None:
         async with self._connect() as registry:
-            failed = [each for each in await core_of(registry).programs() if each.state == "failed"]
-        return [
-            ("jobs", job.name)
-            for job in failed
-            if job.name in accepted
-            and not any(run.failure and run.version in accepted[job.name] for run in job.runs)
-        ]
+            for name, versions in versions_by_name.items():
+                service = self._declared_names[name]
+                for version in versions:
+                    readiness = await core_of(registry).readiness(ReadyRequest(service, version))
+                    if readiness.state == "rejected":
+                        raise Rejected(
+                            f"{name} {version} was rejected before. Deploy a new release. For a "
+                            f"second attempt, first run 'waypost rollout {service} --to {version} "
+                            "--no-wait'."
+                        )
+
+    async def _clear_abandoned_jobs(self, versions: Mapping[str, Sequence[str]]) -> None:
+        """End the problems of the jobs that have failed only in versions that are not accepted."""
+        accepted = {self._declared_names[name]: versions[name] for name in versions}
+        async with self._connect() as registry:
+            programs = await core_of(registry).programs()
+
+        abandoned = list[str]()
+        for job in programs:
+            if job.state == "failed" and job.name in accepted:
+                failed_versions = {run.version for run in job.runs if run.failure}
+                if failed_versions.isdisjoint(accepted[job.name]):
+                    abandoned.append(job.name)
+
+        if abandoned:  # A job's records end with its declaration, which the next request restores.
+            entries = stages.with_programs(self._stored, self._file, self._declared_names)
+            for name in abandoned:
+                del entries["jobs", name]
+            await self._send("apply", entries)
+
+    async def _enforce(self, entries: Entries) -> str:
+        """Apply entries with their mutual TLS. Return the reason why it is not enforced, or ""."""
+        try:
+            result = await self._send("apply", entries)
+        except Rejected as error:
+            return error.message
+
+        states = await confirmed(self._server, result.enforced, CONFIRM_S)
+        unconfirmed = list[str]()
+        for service in result.enforced:
+            if not report_confirmation(service, states.get(service)):
+                unconfirmed.append(service)
+
+        if unconfirmed:
+            return f"Some instances of {', '.join(unconfirmed)} have not confirmed it."
+        return ""
 
     async def _remove_access(self, entries: Entries) -> None:
-        ends_s = time.monotonic() + _IN_USE_S
-        while time.monotonic() < ends_s:
+        deadline_s = time.monotonic() + _IN_USE_S
+        while time.monotonic() < deadline_s:
             with suppress(Rejected):
                 await self._send("apply", entries)
                 return
-            await asyncio.sleep(1)
+            await asyncio.sleep(_POLL_S)
+
         await self._send("apply", entries)
 
-    async def _send(self, action: str, entries: Entries) -> ConfigurationResult:
-        request = ConfigurationRequest(
-            "diff" if action == "diff" else "apply", self._command(entries)
-        )
+    async def _send(
+        self, action: Literal["apply", "diff"], entries: Entries
+    ) -> ConfigurationResult:
+        request = ConfigurationRequest(action, self._command(entries))
         try:
             return await request_configuration(self._server, request)
         except (Denied, Invalid, Rejected) as error:
@@ -213,10 +249,11 @@ async def _verdict_on(
 ) -> Verdict:
     states = set[str]()
     for instance_id in ids or [""]:
-        request = ReadyRequest(service, version, instance_id)
-        states.add(state := (await core_of(registry).readiness(request)).state)
-        if state not in ("canary", "ready", "rejected"):
+        readiness = await core_of(registry).readiness(ReadyRequest(service, version, instance_id))
+        if readiness.state not in ("canary", "ready", "rejected"):
             return Verdict("unhealthy", await _obstacle(registry, service, instance_id))
+        states.add(readiness.state)
+
     rollout = await _rollout_of(registry, service, version)
     if "rejected" in states:
         return Verdict("rejected", rollout.why if rollout else "")
@@ -229,7 +266,8 @@ async def _rollout_of(
     registry: "waypost.Registry", service: str, version: str
 ) -> RolloutStatus | None:
     with suppress(UnknownRollout, UnknownService):
-        if (rollout := await registry.rollout(service)).version == version:
+        rollout = await registry.rollout(service)
+        if rollout.version == version:
             return rollout
     return None
 
@@ -240,27 +278,43 @@ async def _instances_of(registry: "waypost.Registry", service: str) -> Sequence[
     return ()
 
 
-async def _on_loopback(registry: "waypost.Registry", service: str, ids: Sequence[str]) -> str:
-    hosts = (each.host for each in await _instances_of(registry, service) if each.id in ids)
-    return next(filter(is_loopback, hosts), "")
+async def _await_departure(registry: "waypost.Registry", service: str, version: str) -> None:
+    """Wait until a version has no instances, but not longer than their leases last."""
+    deadline_s = time.monotonic() + _LEASE_S
+    while time.monotonic() < deadline_s:
+        instances = await _instances_of(registry, service)
+        if all(instance.version != version for instance in instances):
+            return
+        await asyncio.sleep(_POLL_S)
+
+
+async def _loopback_host(registry: "waypost.Registry", service: str, ids: Sequence[str]) -> str:
+    for instance in await _instances_of(registry, service):
+        if instance.id in ids and is_loopback(instance.host):
+            return instance.host
+    return ""
 
 
 async def _obstacle(registry: "waypost.Registry", service: str, instance_id: str) -> str:
     with suppress(UnknownService):
-        for each in (await registry.checks(service)).checks:
-            if instance_id in ("", each.id) and each.status == "critical":
-                return f"The check of {each.id} fails: {each.output.strip() or 'no result yet'}"
+        for check in (await registry.checks(service)).checks:
+            if instance_id in ("", check.id) and check.status == "critical":
+                return f"The check of {check.id} fails: {check.output.strip() or 'no result yet'}"
     return f"{instance_id or 'It'} does not accept connections, or has not registered."
 
 
 def _progress(rollout: RolloutStatus) -> Verdict:
     step = f"step {rollout.step + 1} of {len(rollout.steps)}"
-    parts = [f"{'paused in ' if rollout.state == 'paused' else ''}{step}"]
+    position = f"paused in {step}" if rollout.state == "paused" else step
     if rollout.hold_left_ms:
-        parts[0] += f", {rollout.hold_left_ms / 1000:.0f} s left"
+        position += f", {rollout.hold_left_ms / 1000:.0f} s left"
+
+    sentences = [f"{position}."]
     if rollout.new and rollout.old:
-        new, old = rollout.new, rollout.old
-        parts.append(f"{new.errors} of its {new.requests} calls failed")
-        parts[-1] += f", against {old.errors} of {old.requests}"
-    why = " ".join((f"{'. '.join(parts)}.", rollout.why, rollout.warning)).strip()
+        sentences.append(
+            f"{rollout.new.errors} of its {rollout.new.requests} calls failed, against "
+            f"{rollout.old.errors} of {rollout.old.requests}."
+        )
+
+    why = " ".join((*sentences, rollout.why, rollout.warning)).strip()
     return Verdict("canary", why, f"{rollout.state} {step}")

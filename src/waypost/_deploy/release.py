@@ -1,367 +1,334 @@
-"""Performs the steps of a plan, one program at a time on all its machines.
+"""Releases one program on all its machines, with one procedure for each kind of program.
 
 Machine by machine, a new caller would meet another machine's old callee, and a good release would
 be rejected.
 """
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
-from typing import Final, Protocol
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from waypost._deploy.machine import Machine
-from waypost._deploy.messages import Verdict
-from waypost._deploy.plan import Step, make_plan
-from waypost.errors import Rejected, WaypostError
+from waypost._deploy.messages import Survey, Verdict
+from waypost._deploy.plan import Plan, Step
+from waypost._deploy.reporting import Reporter, report_removal, report_step, report_unchanged
 
 WORKER_S: Final = 10.0
 """How long a new worker must stay up. Most faults of a configuration show within seconds."""
 _POLL_S: Final = 0.5
+"""The pause between two looks at a new version, which adds little to a start of several seconds."""
 _PROGRESS_S: Final = 10.0
 """The longest time without a line, after which a pipeline's log would look stuck."""
 _BOOT_S: Final = 30.0
 """How long to wait for an accepted version, which may still be starting after a boot."""
+_WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
 
 
-class Reporter(Protocol):
-    """Shows the course of a deploy."""
+class Clock(NamedTuple):
+    """The time in seconds, which a test can replace."""
 
-    def result(self, program: str, version: str, result: str, why: str = "") -> None: ...
-
-    def progress(self, text: str) -> None: ...
-
-    def note(self, text: str) -> None: ...
-
-    def warning(self, text: str) -> None: ...
+    now: Callable[[], float] = time.monotonic
+    sleep: Callable[[float], None] = time.sleep
 
 
-class _Failed(Exception):
+class Failed(Exception):
     """A new version must go. ``machine`` has the log that explains it, if any."""
 
     def __init__(self, result: str, why: str, version: str, machine: str = "") -> None:
-        self.result, self.why, self.version, self.machine = result, why, version, machine
+        self.result = result
+        self.why = why
+        self.version = version
+        self.machine = machine
 
 
-class Deploy:
-    """One run of the command. Creating it makes all checks, and changes nothing."""
+class Fleet(NamedTuple):
+    """The machines of a deploy, by their host names."""
+
+    machines: dict[str, Machine]
+    surveys: dict[str, Survey]
+
+    @property
+    def lead(self) -> Machine:
+        """The first machine, which alone applies the file and reads the verdicts."""
+        return next(iter(self.machines.values()))
+
+    @property
+    def lead_survey(self) -> Survey:
+        return next(iter(self.surveys.values()))
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether a caller may be on another machine than its callee."""
+        return len(self.machines) > 1 or self.lead_survey.nodes > 1
+
+
+class Releaser:
+    """Performs the steps of a plan.
+
+    Attributes:
+        done: The steps whose new version at least one machine has accepted.
+    """
 
     def __init__(
-        self,
-        machines: Iterable[Machine],
-        folder: str,
-        reporter: Reporter,
-        *,
-        is_dry: bool,
-        leaves_data: Collection[str],
-        timeout_s: float,
-        clock: Callable[[], float] = time.monotonic,
-        sleep: Callable[[float], None] = time.sleep,
+        self, fleet: Fleet, plan: Plan, reporter: Reporter, timeout_s: float, clock: Clock
     ) -> None:
-        self._reporter, self._timeout_s = reporter, timeout_s
-        self._clock, self._sleep = clock, sleep
-        surveyed = [(each, each.survey(folder, is_dry, list(leaves_data))) for each in machines]
-        self._machines = {survey.machine: each for each, survey in surveyed}
-        self._surveys = {survey.machine: survey for _, survey in surveyed}
-        self._lead, first = surveyed[0]
-        if not first.key:
-            raise Rejected(
-                f"{first.machine} has no node, so it cannot apply the file. Begin --ssh with a "
-                "machine that has one."
-            )
-        self._source, self._is_spread = first.source, max(first.nodes, len(surveyed)) > 1
-        self._plan = make_plan([survey for _, survey in surveyed], leaves_data)
-        services = [step for step in self._plan.steps if step.kind == "service" and step.batches]
-        versions = {
-            step.name: sorted({step.versions[e] for e in step.changing}) for step in services
-        }
-        plain = [
-            step.name
-            for step in services
-            if not all(self._surveys[e].local[step.name].has_mtls for e in step.changing)
-        ]
-        self._differences = self._lead.check_registry(versions, plain)
-        self._phase: str = ""
+        self._fleet = fleet
+        self._plan = plan
+        self._reporter = reporter
+        self._timeout_s = timeout_s
+        self._clock = clock
+
+        self._shown_phase = ""
         self._shown_s = 0.0
-        self._done = list[Step]()
-        for each in self._plan.warnings:
-            reporter.warning(each)
-        if self._plan.is_rollback:
-            reporter.note(
-                "This is an earlier release, so the callers switch first, without a canary."
-            )
+        self.done = list[Step]()
 
-    def describe(self) -> None:
-        """Show what ``run`` would change."""
-        for step in self._plan.steps:
-            action = "would run" if step.runs_once else "would start"
-            why = f"On {', '.join(step.changing)}."
-            if step.is_canary and step.old:
-                why += " It is a canary."
-            if self._stops_first(step):
-                why += " The old version stops first."
-            if step.batches:
-                self._reporter.result(step.name, _version_text(step), action, why)
-            elif step.wanted:
-                self._report_unchanged(step)
-            if step.leaving:
-                self._reporter.result(
-                    step.name, "", "would be removed", f"From {', '.join(step.leaving)}."
-                )
-        self._reporter.note(
-            "\n".join(("The registry would change as follows:", *self._differences))
-        )
+    def perform(self, step: Step) -> None:
+        """Bring a program into the state that the file describes, or raise ``Failed``."""
+        if step.spec is None:
+            self._remove_from_old_machines(step)
+            self._store_placement(step, ())
+        elif step.kind == "service":
+            self._release_service(step)
+        elif step.kind == "worker":
+            self._release_worker(step)
+        elif step.spec.is_scheduled:
+            self._release_scheduled_job(step)
+        else:
+            self._release_one_time_job(step)
 
-    def run(self) -> bool:
-        """Deploy the release, and return True if it runs as its file says."""
-        self._lead.prepare_registry([step.name for step in self._plan.steps if step.is_canary])
-        step = None
-        try:
-            for machine in self._machines.values():
-                machine.begin()
-            for step in self._plan.steps:
-                self._perform(step)
-        except _Failed as failure:
-            assert step is not None
-            self._report_failure(step, failure)
-            self._withdraw(step, failure.version if failure.machine else "")
-            return False
-        except WaypostError as error:
-            self._reporter.warning(error.message)
-            self._withdraw(step, "")
-            return False
-        try:
-            return self._finish()
-        except WaypostError as error:
-            self._reporter.warning(
-                f"The release runs, but its file is not applied. {error.message}"
-            )
-            return False
+        report_removal(self._reporter, step)
 
-    def _perform(self, step: Step) -> None:
-        if step.is_exclusive:
-            for name in step.leaving:
-                self._machines[name].suspend(step.name)
-        if (
-            step.is_canary and step.batches and step.old
-        ):  # Otherwise, the registry skips the canary.
-            self._await_healthy(step.name, min(each.version for each in step.old.values()))
+    # The four kinds of program
+
+    def _release_service(self, step: Step) -> None:
+        """Start the new version beside the old one, and let the registry judge it."""
+        if step.has_data:
+            self._stop_on_old_machines(step)
+
+        if step.is_canary and step.batches and step.old:
+            # Without a healthy old version, the registry would skip the canary.
+            self._await_healthy(step.name, min(step.old_versions))
+
         verdicts = list[Verdict]()
         for batch in step.batches:
-            verdicts.append(self._try(step, batch))
-            if step.runs_once:  # A run cannot be undone, so it counts at once.
-                self._accept(step, batch)
-        # An interruption between the two must not leave a database on both machines.
-        for name in step.leaving if step.is_exclusive else ():
-            self._machines[name].remove(step.name)
-        self._accept(step, [] if step.runs_once else step.changing)
-        for name in () if step.is_exclusive else step.leaving:
-            self._machines[name].remove(step.name)
-        placed = () if step.runs_once else tuple(step.versions)
-        for name, machine in self._machines.items():
-            if self._surveys[name].placement.get(step.name, ()) != placed:
-                machine.store_placement(step.name, placed)
-        if step.batches:
-            self._reporter.result(step.name, _version_text(step), *_result_of(step, verdicts[0]))
-        elif step.wanted:
-            self._await_unchanged(step)
-            self._report_unchanged(step)
-        if step.leaving:
-            data = (
-                " Its data stays." if any(step.old[each].has_data for each in step.leaving) else ""
-            )
-            self._reporter.result(
-                step.name, "", "removed", f"From {', '.join(step.leaving)}.{data}"
-            )
+            version = step.versions[batch[0]]
+            self._fleet.lead.forget_attempt(step.name, version, step.is_canary)
+            instance_ids = self._start(step, batch)
+            verdicts.append(self._await_verdict(step, version, instance_ids))
 
-    def _stops_first(self, step: Step) -> bool:
-        replaced = (each for each in step.changing if each in step.old)
-        return any(self._surveys[each].local[step.name].stops_first for each in replaced)
+        if step.has_data:  # An interruption between the two must not leave it on both machines.
+            self._remove_from_old_machines(step)
+            self._accept(step, step.changing)
+        else:
+            self._accept(step, step.changing)
+            self._remove_from_old_machines(step)
+        self._store_placement(step, step.versions)
+
+        if verdicts:
+            result = "accepted" if verdicts[0].phase == "passed" else "running, not judged"
+            report_step(self._reporter, step, result, verdicts[0].why)
+            return
+
+        if self._is_needed_later(step):
+            self._await_healthy(step.name, min(step.versions.values()))
+        report_unchanged(self._reporter, step)
+
+    def _release_worker(self, step: Step) -> None:
+        """Start the new version beside the old one, and accept it if it stays up."""
+        self._stop_on_old_machines(step)
+
+        for batch in step.batches:
+            self._start(step, batch)
+            self._await_uptime(step, batch)
+
+        self._remove_from_old_machines(step)
+        self._accept(step, step.changing)
+        self._store_placement(step, step.versions)
+
+        if step.batches:
+            why = f"It has stayed up for {WORKER_S:g} s."
+            report_step(self._reporter, step, "running, not judged", why)
+        else:
+            report_unchanged(self._reporter, step)
+
+    def _release_scheduled_job(self, step: Step) -> None:
+        """Replace the timers. No run takes place, so nothing can be judged."""
+        self._stop_on_old_machines(step)
+
+        for batch in step.batches:
+            self._start(step, batch)
+
+        self._remove_from_old_machines(step)
+        self._accept(step, step.changing)
+        self._store_placement(step, step.versions)
+
+        if step.batches:
+            report_step(self._reporter, step, "scheduled")
+        else:
+            report_unchanged(self._reporter, step)
+
+    def _release_one_time_job(self, step: Step) -> None:
+        """Run the job to its end, on one machine after another."""
+        if step.has_data:
+            self._stop_on_old_machines(step)
+
+        for machine in step.changing:
+            self._start(step, [machine])
+            self._await_success(step, machine)
+            self._accept(step, [machine])  # A run cannot be undone, so it counts at once.
+
+        self._remove_from_old_machines(step)
+        self._store_placement(step, ())
+
+        if step.batches:
+            report_step(self._reporter, step, "done")
+        else:
+            report_unchanged(self._reporter, step)
+
+    # Changing the machines
+
+    def _start(self, step: Step, batch: Sequence[str]) -> dict[str, list[str]]:
+        """Start the trial of a version, and return the ids of its instances on each machine."""
+        instance_ids = dict[str, list[str]]()
+        for machine in batch:
+            version = step.versions[machine]
+            instance_ids[machine] = self._fleet.machines[machine].start(step.name, version)
+
+        self._shown_phase = ""
+        self._shown_s = self._clock.now()
+        return instance_ids
 
     def _accept(self, step: Step, machines: Sequence[str]) -> None:
-        if machines and step not in self._done:
-            self._done.append(step)
-        for name in machines:
-            self._machines[name].accept(step.name)
+        if machines and step not in self.done:
+            self.done.append(step)
 
-    def _try(self, step: Step, batch: Sequence[str]) -> Verdict:
-        """Start a version on some machines, and return its acceptance, or raise ``_Failed``."""
-        version = step.versions[batch[0]]
-        if step.kind == "service":
-            self._lead.forget_attempt(step.name, version, step.is_canary)
-        ids = {name: self._machines[name].start(step.name, version) for name in batch}
-        good_s = self._shown_s = self._clock()
-        self._phase = ""
-        while step.kind != "job" or step.runs_once:
-            states = self._states(step, version, batch)
-            verdict = Verdict("unknown", f"It is starting on {', '.join(batch)}.")
-            if "waiting" in states:
-                good_s = self._clock()
-            elif states == {"done"} or (
-                step.kind == "worker" and self._clock() >= good_s + WORKER_S
-            ):
-                break
-            elif step.kind == "job" and self._clock() >= self._shown_s + _PROGRESS_S:
-                latest = self._machines[batch[0]].last_output(step.name)[-1:]
-                verdict = Verdict("unknown", " ".join((f"It is running on {batch[0]}.", *latest)))
-            elif step.kind == "service":
-                machine, verdict = self._verdict(step, version, ids)
-                if verdict.state == "accepted":
-                    return verdict
-                if verdict.state == "canary":
-                    good_s = self._clock()
-                elif self._clock() > good_s + self._timeout_s:
-                    why = (
-                        f"It was not healthy on {machine} within {self._timeout_s:g} s (--timeout)."
-                    )
-                    raise _Failed("failed", f"{why} {verdict.why}", version, machine)
-            self._pause(f"{step.name} {version}", verdict)
-        return Verdict("accepted")
+        for machine in machines:
+            self._fleet.machines[machine].accept(step.name)
 
-    def _states(self, step: Step, version: str, batch: Sequence[str]) -> set[str]:
-        states = set[str]()
-        for name in batch:
-            if (trial := self._machines[name].trial(step.name)).state == "failed":
-                raise _Failed("failed", f"It {trial.why} on {name}.", version, name)
-            states.add(trial.state)
-        return states
+    def _stop_on_old_machines(self, step: Step) -> None:
+        for machine in step.leaving:
+            self._fleet.machines[machine].suspend(step.name)
 
-    def _verdict(
-        self, step: Step, version: str, ids: Mapping[str, list[str]]
-    ) -> tuple[str, Verdict]:
-        """Return the least favorable verdict, with its machine."""
-        verdicts = dict[str, Verdict]()
-        for name, listed in ids.items():
-            verdict = self._lead.verdict(step.name, version, listed)
-            if verdict.state == "rejected":
-                self._lead.store_rejection(step.name, version)
-                raise _Failed("rejected", verdict.why, version)
-            is_meant = self._surveys[name].local[step.name].has_host
-            if verdict.loopback and self._is_spread and not is_meant:
-                why = (
-                    f"It listens only on {verdict.loopback} on {name}, where other machines cannot "
-                    f'reach it. Add mtls = "enforced" to [services.{step.name}], or let it listen '
-                    "on 0.0.0.0."
-                )
-                raise _Failed("failed", why, version, name)
-            verdicts[name] = verdict
-        order = "unknown", "unhealthy", "canary", "accepted"
-        return min(verdicts.items(), key=lambda item: order.index(item[1].state))
+    def _remove_from_old_machines(self, step: Step) -> None:
+        for machine in step.leaving:
+            self._fleet.machines[machine].remove(step.name)
 
-    def _await_unchanged(self, step: Step) -> None:
-        later = self._plan.steps[self._plan.steps.index(step) + 1 :]
-        is_needed = any(
-            e.batches and e.wanted and step.name in e.wanted.prerequisites for e in later
-        )
-        if step.kind == "service" and is_needed:
-            self._await_healthy(step.name, min(step.versions.values()))
+    def _store_placement(self, step: Step, machines: Iterable[str]) -> None:
+        placement = tuple(machines)
+        for name, survey in self._fleet.surveys.items():
+            if survey.placement.get(step.name, ()) != placement:
+                self._fleet.machines[name].store_placement(step.name, placement)
+
+    # Waiting for a new version
+
+    def _await_verdict(
+        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
+    ) -> Verdict:
+        """Return the acceptance of a service's new instances, or raise ``Failed``."""
+        subject = f"{step.name} {version}"
+        deadline_s = self._clock.now() + self._timeout_s
+
+        while True:
+            if "waiting" in self._trial_states(step, instance_ids):
+                deadline_s = self._clock.now() + self._timeout_s
+                self._pause(subject, f"It is starting on {', '.join(instance_ids)}.")
+                continue
+
+            machine, verdict = self._worst_verdict(step, version, instance_ids)
+            if verdict.state == "accepted":
+                return verdict
+
+            if verdict.state == "canary":
+                deadline_s = self._clock.now() + self._timeout_s
+            elif self._clock.now() > deadline_s:
+                why = f"It was not healthy on {machine} within {self._timeout_s:g} s (--timeout)."
+                raise Failed("failed", f"{why} {verdict.why}", version, machine)
+            self._pause(subject, verdict.why, verdict.phase)
+
+    def _await_uptime(self, step: Step, batch: Sequence[str]) -> None:
+        """Return once a worker's new replicas have stayed up long enough, or raise ``Failed``."""
+        subject = f"{step.name} {step.versions[batch[0]]}"
+        up_since_s = self._clock.now()
+
+        while True:
+            if "waiting" in self._trial_states(step, batch):
+                up_since_s = self._clock.now()
+            elif self._clock.now() >= up_since_s + WORKER_S:
+                return
+            self._pause(subject, f"It is starting on {', '.join(batch)}.")
+
+    def _await_success(self, step: Step, machine: str) -> None:
+        """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
+        subject = f"{step.name} {step.versions[machine]}"
+
+        while self._trial_states(step, [machine]) != {"done"}:
+            sentences = [f"It is running on {machine}."]
+            if self._is_progress_due():
+                sentences += self._fleet.machines[machine].last_output(step.name)[-1:]
+            self._pause(subject, " ".join(sentences))
 
     def _await_healthy(self, name: str, version: str) -> None:
         """Give a running version time to start, but do not let its outage block a fix."""
-        ends_s = self._clock() + _BOOT_S
-        while (verdict := self._lead.verdict(name, version, [])).state in ("unknown", "unhealthy"):
-            if self._clock() > ends_s:
+        deadline_s = self._clock.now() + _BOOT_S
+
+        while True:
+            verdict = self._fleet.lead.verdict(name, version, [])
+            if verdict.state not in ("unknown", "unhealthy"):
+                return
+
+            if self._clock.now() > deadline_s:
                 self._reporter.warning(f"{name} {version} is not healthy. {verdict.why}")
                 return
-            self._pause(f"{name} {version}", verdict)
+            self._pause(f"{name} {version}", verdict.why, verdict.phase)
 
-    def _pause(self, subject: str, verdict: Verdict) -> None:
-        if verdict.phase != self._phase or self._clock() >= self._shown_s + _PROGRESS_S:
-            self._phase, self._shown_s = verdict.phase, self._clock()
-            self._reporter.progress(f"{subject}: {verdict.why}")
-        self._sleep(_POLL_S)
+    def _trial_states(self, step: Step, machines: Iterable[str]) -> set[str]:
+        """Return the states of the new replicas, or raise ``Failed`` if one has ended."""
+        states = set[str]()
+        for machine in machines:
+            trial = self._fleet.machines[machine].trial(step.name)
+            if trial.state == "failed":
+                why = f"It {trial.why} on {machine}."
+                raise Failed("failed", why, step.versions[machine], machine)
+            states.add(trial.state)
+        return states
 
-    def _report_unchanged(self, step: Step) -> None:
-        result = "done before" if step.runs_once else "unchanged"
-        self._reporter.result(step.name, _version_text(step), result)
+    def _worst_verdict(
+        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
+    ) -> tuple[str, Verdict]:
+        """Return the least favorable verdict with its machine, or raise ``Failed``."""
+        verdicts = dict[str, Verdict]()
+        for machine, ids in instance_ids.items():
+            verdict = self._fleet.lead.verdict(step.name, version, ids)
+            if verdict.state == "rejected":
+                self._fleet.lead.store_rejection(step.name, version)
+                raise Failed("rejected", verdict.why, version)
 
-    def _report_failure(self, step: Step, failure: _Failed) -> None:
-        self._reporter.result(step.name, failure.version, failure.result, failure.why)
-        if not failure.machine:
-            return
-        with suppress(WaypostError):
-            if lines := self._machines[failure.machine].last_output(step.name):
-                self._reporter.note("\n    ".join(("Its last output was:", *lines)))
-        if unused := self._surveys[failure.machine].unused_variables:
-            self._reporter.note(
-                f"No program gets these variables of .env, because no table names them under env: "
-                f"{', '.join(unused)}."
-            )
+            has_chosen_host = self._fleet.surveys[machine].local[step.name].has_host
+            if verdict.loopback and self._fleet.is_spread and not has_chosen_host:
+                why = (
+                    f"It listens only on {verdict.loopback} on {machine}, where other machines "
+                    f'cannot reach it. Add mtls = "enforced" to [services.{step.name}], or let it '
+                    "listen on 0.0.0.0."
+                )
+                raise Failed("failed", why, version, machine)
+            verdicts[machine] = verdict
 
-    def _withdraw(self, step: Step | None, failed_version: str) -> None:
-        """Return to the accepted versions on every machine that can still be reached."""
-        if step is not None and step.kind == "service" and failed_version:
-            self._attempt(lambda: self._lead.abort(step.name, failed_version))
-        is_withdrawn = all([self._attempt(each.withdraw) for each in self._machines.values()])  # noqa: C419
-        if is_withdrawn:  # Otherwise, a trial might run on, which needs its grants and its canary.
-            for machine in self._machines.values():
-                self._attempt(machine.resume)
-            self._attempt(lambda: self._lead.restore_registry([each.name for each in self._done]))
-        parts = list[str]()
-        if (
-            step is not None
-            and step not in self._done
-            and step.old
-            and not step.runs_once
-            and is_withdrawn
-        ):
-            old = ", ".join(sorted({each.version for each in step.old.values()}))
-            has_stopped = (step.is_exclusive and step.leaving) or self._stops_first(step)
-            parts.append(f"{step.name} {old} {'runs again' if has_stopped else 'still runs'}.")
-        if new := [each.name for each in self._done if not each.runs_once]:
-            parts.append(f"These programs are already new: {', '.join(new)}.")
-        ran = [
-            each.name
-            for each in self._plan.steps
-            if each.runs_once and (each in self._done or each is step)
-        ]
-        if ran:
-            parts.append(f"Nothing undoes the work of {', '.join(ran)}.")
-        if step is not None:
-            parts.append(f"Log: journalctl -t {self._source}-{step.name}")
-        if not is_withdrawn:
-            parts.append("Run the command again when all machines can be reached.")
-        self._reporter.note(" ".join(parts))
+        worst = min(verdicts, key=lambda machine: _WORST_FIRST.index(verdicts[machine].state))
+        return worst, verdicts[worst]
 
-    def _attempt(self, action: Callable[[], None]) -> bool:
-        try:
-            action()
-        except WaypostError as error:
-            self._reporter.warning(error.message)
-            return False
-        return True
+    def _is_needed_later(self, step: Step) -> bool:
+        """Return True if a later step starts a program that depends on this one."""
+        later_steps = self._plan.steps[self._plan.steps.index(step) + 1 :]
+        return any(later.batches and step.name in later.prerequisites for later in later_steps)
 
-    def _finish(self) -> bool:
-        # A timer's failure stays a problem until a run succeeds, unless its release is abandoned.
-        jobs = {
-            step.name: sorted({*step.versions.values(), *self._earlier_versions(step)})
-            for step in self._plan.steps
-            if step.kind == "job" and step.wanted
-        }
-        outcome = self._lead.finish_registry(jobs)
-        for each in outcome.warnings:
-            self._reporter.warning(each)
-        folders = sorted({folder for each in self._machines.values() for folder in each.folders()})
-        self._reporter.note(f"Folders in use: {', '.join(folders) or 'none'}")
-        if outcome.unenforced:
-            self._reporter.warning(
-                f"The release runs, but mutual TLS is not enforced. {outcome.unenforced} Then run "
-                "the command again."
-            )
-        return not outcome.unenforced
+    def _is_progress_due(self) -> bool:
+        return self._clock.now() >= self._shown_s + _PROGRESS_S
 
-    def _earlier_versions(self, step: Step) -> list[str]:
-        if step.runs_once or self._plan.is_rollback:
-            return []
-        return [version for each in step.old.values() for version in each.history]
+    def _pause(self, subject: str, text: str, phase: str = "") -> None:
+        """Sleep until the next look. First show a line if the phase is new, or if one is due."""
+        if phase != self._shown_phase or self._is_progress_due():
+            self._shown_phase = phase
+            self._shown_s = self._clock.now()
+            self._reporter.progress(f"{subject}: {text}")
 
-
-def _version_text(step: Step) -> str:
-    return ", ".join(sorted(set(step.versions.values())))
-
-
-def _result_of(step: Step, verdict: Verdict) -> tuple[str, str]:
-    if step.kind == "job":
-        return "done" if step.runs_once else "scheduled", ""
-    if step.kind == "worker":
-        return "running, not judged", f"It has stayed up for {WORKER_S:g} s."
-    return "accepted" if verdict.phase == "passed" else "running, not judged", verdict.why
+        self._clock.sleep(_POLL_S)

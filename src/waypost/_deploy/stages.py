@@ -33,48 +33,60 @@ def before_release(
         canaries: The declared names of the services whose new version is a canary.
     """
     entries = with_programs(stored, file, programs)
-    for key in [key for key in file if key[1] in programs.values()]:
-        entry, new = entries.get(key), file[key]
-        if key not in stored and isinstance(entry, DeclaredService | DeclaredWorker):
-            entries[key] = entry = replace(entry, min_instances=0)  # Its turn may be minutes away.
-        if isinstance(entry, DeclaredService) and isinstance(new, DeclaredService):
-            entry = replace(entry, rollout=new.rollout, variables=new.variables)
-            entries[key] = replace(entry, automatic=key[1] in canaries)
+
+    for (kind, name), new in file.items():
+        if name not in programs.values() or not isinstance(new, DeclaredService | DeclaredWorker):
+            continue
+
+        entry = entries[kind, name]
+        if (kind, name) not in stored:  # Its turn may be minutes away.
+            entry = replace(entry, min_instances=0)
+        if isinstance(new, DeclaredService):
+            is_canary = name in canaries
+            entry = replace(
+                entry, rollout=new.rollout, variables=new.variables, automatic=is_canary
+            )
+        entries[kind, name] = entry
     return entries
 
 
 def with_programs(stored: Entries, file: Entries, programs: Mapping[str, str]) -> Entries:
     """Add only the entries and the grants that some programs lack."""
     entries = dict(stored)
-    for (kind, name), entry in unenforced(file).items():
+    for (kind, name), entry in file.items():
         if kind in NAMED_KINDS and name in programs.values():
             entries.setdefault((kind, name), entry)
         elif kind == "identities" and name in programs:
-            entries[kind, name] = _united(stored.get((kind, name)), entry)
+            entries[kind, name] = _with_old_grants(stored.get((kind, name)), entry)
     return unenforced(entries)
 
 
 def with_old_access(stored: Entries, file: Entries) -> Entries:
     """Return the file's entries, but take no access away."""
-    access = {key: entry for key, entry in stored.items() if key[0] not in NAMED_KINDS}
-    grants = {key: _united(stored.get(key), e) for key, e in file.items() if key[0] == "identities"}
-    return file | access | grants
+    entries = dict(file)
+    for (kind, name), old in stored.items():
+        if kind == "identities" and (kind, name) in file:
+            entries[kind, name] = _with_old_grants(old, file[kind, name])
+        elif kind not in NAMED_KINDS:
+            entries[kind, name] = old
+    return entries
 
 
 def unenforced(entries: Entries) -> Entries:
     """Return entries that leave the enforcement of mutual TLS as it is."""
-    return {
-        key: replace(entry, mtls=None) if isinstance(entry, DeclaredService) else entry
-        for key, entry in entries.items()
-    }
+    changed = dict(entries)
+    for key, entry in entries.items():
+        if isinstance(entry, DeclaredService):
+            changed[key] = replace(entry, mtls=None)
+    return changed
 
 
-def _united(old: Entry | None, new: Entry) -> Entry:
+def _with_old_grants(old: Entry | None, new: Entry) -> Entry:
     if not (isinstance(old, Grants) and isinstance(new, Grants)):
         return new
-    both: dict[str, Any] = {
-        key: tuple(sorted({*value, *getattr(new, key)}))
-        for key, value in asdict(old).items()
-        if isinstance(getattr(new, key), tuple)
-    }
-    return replace(old, viewer=old.viewer or new.viewer, **both)
+
+    lists = dict[str, Any]()
+    for key, names in asdict(new).items():
+        if isinstance(getattr(new, key), tuple):
+            lists[key] = tuple(sorted({*names, *getattr(old, key)}))
+    return replace(old, viewer=old.viewer or new.viewer, **lists)

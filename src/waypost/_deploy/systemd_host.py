@@ -34,6 +34,7 @@ def require_systemd() -> None:
         )
     if os.geteuid() != 0:
         raise Rejected("Only root can install users and units. Run the command with sudo.")
+
     version = re.search(r"\d+", run("systemctl", "--version").stdout)
     if version is None or int(version[0]) < SYSTEMD_MIN:
         raise Rejected(
@@ -61,6 +62,7 @@ def run(*words: str | Path, check: bool = True) -> subprocess.CompletedProcess[s
         )
     except OSError as error:
         raise Rejected(f"Cannot run {words[0]} ({error.strerror}). Install it.") from None
+
     if check and done.returncode:
         reason = " ".join((done.stderr or done.stdout).split()) or f"exit code {done.returncode}"
         raise Rejected(
@@ -79,16 +81,19 @@ def write_file(path: Path, text: str, mode: int = 0o644, group: str | None = Non
     import grp
 
     content = text.encode(errors="surrogateescape")
-    owner = os.geteuid(), os.getegid() if group is None else grp.getgrnam(group).gr_gid
+    user_id = os.geteuid()
+    group_id = os.getegid() if group is None else grp.getgrnam(group).gr_gid
+
     with contextlib.suppress(FileNotFoundError):
         status = path.lstat()
-        is_alike = (status.st_mode, status.st_uid, status.st_gid) == (stat.S_IFREG | mode, *owner)
-        if is_alike and path.read_bytes() == content:
+        has_owner = status.st_uid == user_id and status.st_gid == group_id
+        if has_owner and status.st_mode == stat.S_IFREG | mode and path.read_bytes() == content:
             return False
+
     descriptor, temporary = tempfile.mkstemp(prefix=".waypost-", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            os.fchown(descriptor, *owner)
+            os.fchown(descriptor, user_id, group_id)
             os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()
@@ -96,12 +101,17 @@ def write_file(path: Path, text: str, mode: int = 0o644, group: str | None = Non
         Path(temporary).replace(path)
     finally:
         Path(temporary).unlink(missing_ok=True)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+
+    _sync_directory(path.parent)
     return True
+
+
+def _sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def comment_of(name: str) -> str | None:
@@ -138,7 +148,9 @@ def ensure_user(name: str, comment: str, home: str | Path) -> None:
         # useradd refuses an existing group of that name, which could have any rights.
         run("useradd", "--system", "--user-group", "--no-create-home", *options, "--", name)
         return
-    if user.pw_uid == 0 or (user.pw_gecos != comment and name != NODE_USER):
+
+    has_other_purpose = user.pw_gecos != comment and name != NODE_USER
+    if user.pw_uid == 0 or has_other_purpose:
         raise Rejected(
             f"The user {name!r} already exists for another purpose. Remove that user, or choose "
             "another name."
@@ -151,21 +163,27 @@ def unreachable_part(path: Path) -> Path | None:
     Such a user must be able to enter each directory, also on the way to the target of a symlink,
     and to read the last part. A missing part is unreachable. Access control lists are ignored.
     """
-    here, parts, links = Path("/"), list(path.absolute().parts), 0
+    here = Path("/")
+    parts = list(path.absolute().parts)
+    links = 0
+
     while parts:
         step = Path(os.path.normpath(here / parts.pop(0)))  # ``here`` contains no symlink.
         try:
             mode = step.lstat().st_mode
         except OSError:
             return step
+
         if stat.S_ISLNK(mode):
-            if (links := links + 1) > _LINKS_MAX:
+            links += 1
+            if links > _LINKS_MAX:
                 return step
             parts[:0] = step.readlink().parts
         elif stat.S_ISDIR(mode) and not mode & stat.S_IXOTH:
             return step
         else:
             here = step
+
     return None if here.stat().st_mode & stat.S_IROTH else here
 
 
@@ -173,16 +191,21 @@ def journal_lines(unit: str, count: int) -> list[str]:
     """Return the last lines that the processes of a unit's latest invocation have logged."""
     name = unit if unit.endswith(".service") else f"{unit}.service"
     run("journalctl", "--sync", check=False)
+
     # The lines of a short-lived process have no invocation id, and systemd forgets the id of an
     # unloaded unit. Its own messages about the unit therefore separate the invocations.
     options = "--quiet", "--all", "--reverse", "--output=json", f"--lines={count + _NOTICES_MAX}"
     matches = f"_SYSTEMD_UNIT={name}", "+", "_PID=1", f"UNIT={name}"
-    lines, invocations = list[str](), set[str]()
-    for text in run("journalctl", *options, *matches, check=False).stdout.split("\n")[:-1]:
+    newest_first = run("journalctl", *options, *matches, check=False).stdout.split("\n")[:-1]
+
+    lines = list[str]()
+    invocations = set[str]()
+    for text in newest_first:
         entry = json.loads(text)
         is_own = entry.get("_SYSTEMD_UNIT") == name
         if invocation := entry.get("_SYSTEMD_INVOCATION_ID" if is_own else "INVOCATION_ID"):
             invocations.add(invocation)
+
         if len(invocations) > 1:
             break
         if is_own:

@@ -1,26 +1,35 @@
 """The names and the texts of a program's systemd units. This module performs no I/O.
 
 Each replica of each version has its own unit. One target for each program lists the units that
-start at boot, and has the ``Accepted`` record. Replacing that file is the only step that accepts a
+start at boot, and has the ``AcceptedVersion``. Replacing that file is the only step that accepts a
 version, so the record and the boot cannot disagree. See systemd.unit(5) and systemd.exec(5).
 
 No unit runs anything as root, and none contains the value of a variable.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import PurePosixPath
 from typing import Final
 
 import msgspec
 
 from waypost._application.programs import ProgramKind
-from waypost._deploy.messages import Accepted
+from waypost._deploy.messages import AcceptedVersion
 
 _MARK: Final = "X-Waypost="
 """Begins the line that tells whose file this is. systemd ignores keys that begin with X-."""
 _HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
 _RESTART_S: Final = 2
 """The pause before a restart. Without a limit on restarts, it keeps a crash loop cheap."""
+_UNPRIVILEGED_PORT_MIN: Final = 1024
+_RESTRICTIONS: Final = (
+    "NoNewPrivileges=yes",
+    "RestrictSUIDSGID=yes",
+    "PrivateTmp=yes",
+    "ProtectSystem=strict",
+    "ProtectHome=read-only",
+    "ProtectProc=invisible",
+)
 
 
 class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -32,11 +41,15 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     ports: tuple[int, ...] = ()
     runs_to_end: bool = False
     """Whether the unit is a job's process, which a deploy must never interrupt."""
-    accepted: Accepted | None = None
+    accepted: AcceptedVersion | None = None
     """The record in a target."""
 
+    @property
+    def account(self) -> str:
+        return account_of(self.source, self.program)
 
-class Replica(msgspec.Struct, frozen=True, kw_only=True):
+
+class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of one process. No text in them has a character that systemd interprets."""
 
     mark: Mark
@@ -67,87 +80,99 @@ def cache_folder(account: str) -> PurePosixPath:
 
 
 def replica_names(account: str, version: str, count: int, suffix: str = "service") -> list[str]:
-    return [f"{account}@{version}-{number + 1}.{suffix}" for number in range(count)]
+    return [f"{account}@{version}-{number}.{suffix}" for number in range(1, count + 1)]
 
 
-def booted_units(account: str, accepted: Accepted) -> list[str]:
+def booted_units(account: str, accepted: AcceptedVersion) -> list[str]:
     """Return the units that run while a version is accepted."""
-    if accepted.kind == "job" and not accepted.is_scheduled:
+    if accepted.runs_once:
         return []
+
     suffix = "timer" if accepted.is_scheduled else "service"
     return replica_names(account, accepted.version, accepted.replicas, suffix)
 
 
 def mark_in(text: str) -> Mark | None:
     """Return the owner of a unit, or None if it is not from this command."""
-    for line in text.splitlines() if text.startswith(_HEADER) else ():
+    if not text.startswith(_HEADER):
+        return None
+
+    for line in text.splitlines():
         if line.startswith(_MARK):
             return msgspec.json.decode(line.removeprefix(_MARK), type=Mark)
     return None
 
 
-def service_text(replica: Replica, *, is_trial: bool, rivals: Sequence[str] = ()) -> str:
+def service_text(spec: UnitSpec, *, is_trial: bool, rivals: Sequence[str] = ()) -> str:
     """Return the unit of a process.
 
     Args:
-        replica: The settings.
+        spec: The settings.
         is_trial: Whether the version is not accepted yet, so that a crash must remain visible.
         rivals: The units that stop first. systemd starts them again if the trial fails.
     """
-    mark, is_job = replica.mark, replica.kind == "job"
-    account = account_of(mark.source, mark.program)
-    unit = [
-        "Wants=network-online.target",
-        f"After={' '.join(('network-online.target', 'waypost.service', *replica.after, *rivals))}",
-        "StartLimitIntervalSec=0",
-        *([] if is_job else [f"PartOf={account}.target"]),
-        *(f"{key}={' '.join(rivals)}" for key in ("Conflicts", "OnFailure") if rivals),
-    ]
-    lifecycle = [
-        "Type=exec",
-        f"Restart={'no' if is_trial else 'always'}",
-        f"RestartSec={_RESTART_S}",
-    ]
-    if is_job:  # The unit remembers a success that an interrupted deploy has not recorded.
-        lifecycle = ["Type=oneshot", f"RemainAfterExit={'no' if replica.is_scheduled else 'yes'}"]
-    service = [
-        *lifecycle,
-        f"User={account}",
-        f"WorkingDirectory={replica.folder}",
-        f"ExecStart={' '.join(replica.command)}",
-        f"SyslogIdentifier={account}",
-        f"LoadCredential=waypost:{replica.token_file}",
+    after = "network-online.target", "waypost.service", *spec.after, *rivals
+    unit = ["Wants=network-online.target", f"After={' '.join(after)}", "StartLimitIntervalSec=0"]
+    if spec.kind != "job":
+        unit.append(f"PartOf={spec.mark.account}.target")
+    if rivals:
+        unit.append(f"Conflicts={' '.join(rivals)}")
+        unit.append(f"OnFailure={' '.join(rivals)}")
+
+    service = [*_lifecycle(spec, is_trial=is_trial), *_process(spec), *_permissions(spec)]
+    return _text(spec.mark, unit, "[Service]", service)
+
+
+def _lifecycle(spec: UnitSpec, *, is_trial: bool) -> list[str]:
+    if spec.kind == "job":  # The unit remembers a success that an interrupted deploy has missed.
+        return ["Type=oneshot", f"RemainAfterExit={'no' if spec.is_scheduled else 'yes'}"]
+    return ["Type=exec", f"Restart={'no' if is_trial else 'always'}", f"RestartSec={_RESTART_S}"]
+
+
+def _process(spec: UnitSpec) -> list[str]:
+    lines = [
+        f"User={spec.mark.account}",
+        f"WorkingDirectory={spec.folder}",
+        f"ExecStart={' '.join(spec.command)}",
+        f"SyslogIdentifier={spec.mark.account}",
+        f"LoadCredential=waypost:{spec.token_file}",
         "Environment=WAYPOST=@/run/credentials/%n/waypost",
-        *(f"Environment={name}={value}" for name, value in replica.variables.items()),
-        *(f"BindReadOnlyPaths={copy}:{path}" for path, copy in replica.saved_files.items()),
-        "KillMode=mixed",  # Only 'waypost run' gets the stop signal, so that it can drain.
-        f"TimeoutStopSec={replica.stop_s:.0f}",
-        *(f"CacheDirectory={account}", "CacheDirectoryMode=0700"),
-        *((f"StateDirectory={account}", "StateDirectoryMode=0700") if replica.has_data else ()),
-        "LimitNOFILE=65536",
-        *("NoNewPrivileges=yes", "RestrictSUIDSGID=yes", "PrivateTmp=yes"),
-        *("ProtectSystem=strict", "ProtectHome=read-only", "ProtectProc=invisible"),
     ]
-    if any(port < 1024 for port in mark.ports):
-        service.append("AmbientCapabilities=CAP_NET_BIND_SERVICE")
-    return _text(mark, unit, "[Service]", *service)
+    for name, value in spec.variables.items():
+        lines.append(f"Environment={name}={value}")
+    for path, copy in spec.saved_files.items():
+        lines.append(f"BindReadOnlyPaths={copy}:{path}")
+
+    lines.append("KillMode=mixed")  # Only 'waypost run' gets the stop signal, so that it can drain.
+    lines.append(f"TimeoutStopSec={spec.stop_s:.0f}")
+    return lines
+
+
+def _permissions(spec: UnitSpec) -> list[str]:
+    lines = [f"CacheDirectory={spec.mark.account}", "CacheDirectoryMode=0700"]
+    if spec.has_data:
+        lines += f"StateDirectory={spec.mark.account}", "StateDirectoryMode=0700"
+
+    lines += "LimitNOFILE=65536", *_RESTRICTIONS
+    if any(port < _UNPRIVILEGED_PORT_MIN for port in spec.mark.ports):
+        lines.append("AmbientCapabilities=CAP_NET_BIND_SERVICE")
+    return lines
 
 
 def timer_text(mark: Mark, schedule: str) -> str:
     """Return a timer. It also starts a run that the machine has missed while it was off."""
-    unit = [f"PartOf={account_of(mark.source, mark.program)}.target"]
-    return _text(
-        mark, unit, "[Timer]", f"OnCalendar={schedule}", "AccuracySec=1s", "Persistent=yes"
-    )
+    timer = [f"OnCalendar={schedule}", "AccuracySec=1s", "Persistent=yes"]
+    return _text(mark, [f"PartOf={mark.account}.target"], "[Timer]", timer)
 
 
-def target_text(source: str, program: str, accepted: Accepted) -> str:
-    wants = (f"Wants={each}" for each in booted_units(account_of(source, program), accepted))
+def target_text(source: str, program: str, accepted: AcceptedVersion) -> str:
+    """Return the target that records a version, and starts its units at boot."""
     mark = Mark(source, program, accepted.version, accepted=accepted)
-    return _text(mark, wants, "[Install]", "WantedBy=multi-user.target")
+    wants = [f"Wants={unit}" for unit in booted_units(mark.account, accepted)]
+    return _text(mark, wants, "[Install]", ["WantedBy=multi-user.target"])
 
 
-def _text(mark: Mark, unit: Iterable[str], *section: str) -> str:
+def _text(mark: Mark, unit: Sequence[str], heading: str, section: Sequence[str]) -> str:
     description = f"Description={mark.program} {mark.version} of {mark.source}"
     owner = _MARK + msgspec.json.encode(mark).decode()
-    return "\n".join((_HEADER, "[Unit]", description, owner, *unit, "", *section, ""))
+    return "\n".join((_HEADER, "[Unit]", description, owner, *unit, "", heading, *section, ""))

@@ -22,9 +22,10 @@ from waypost._application import program_checks
 from waypost._client import machine_tokens
 from waypost._deploy import machine, survey, systemd_host
 from waypost._deploy.connection import Lost
+from waypost._deploy.coordinator import Deploy
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Outcome, Verdict
-from waypost._deploy.release import Deploy
+from waypost._deploy.release import Clock
 from waypost.errors import Rejected, Unauthenticated, Unavailable
 
 CANARY_STEP_S = 6.0
@@ -273,8 +274,7 @@ class Fleet:
                 is_dry=is_dry,
                 leaves_data=leaves.split(),
                 timeout_s=timeout_s,
-                clock=lambda: self.now_s,
-                sleep=self.sleep,
+                clock=Clock(lambda: self.now_s, self.sleep),
             )
             if is_dry:
                 deploy.describe()

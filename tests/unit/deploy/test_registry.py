@@ -26,10 +26,11 @@ from waypost._deploy import enforcement
 from waypost._deploy import registry as registry_module
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.registry import DeployRegistry
-from waypost._deploy.survey import Release
+from waypost._deploy.survey import ReleaseFolder
 from waypost._protocol.native.commands import Apply, RecordRun
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.routing.rollouts import VersionFigures
+from waypost._supervisor.records import Recorder
 from waypost.errors import Rejected, Unavailable
 
 pytestmark = pytest.mark.virtual_time
@@ -54,9 +55,11 @@ def _registry(
     """Return the deploy's view of the registry, for a release whose file has the text."""
     file = folder / "services.toml"
     file.write_text(f'source = "{source}"\n{text}')
-    configuration = read_configuration(file, "", {})
+    configuration = read_configuration(file, "", env_file)
     services = {name.replace("/", "."): name for name in configuration.programs}
-    return DeployRegistry(address, Release(folder, text, configuration, {}, services, {}, env_file))
+    return DeployRegistry(
+        address, ReleaseFolder(folder, text, configuration, {}, services, {}, env_file)
+    )
 
 
 class _Shop:

@@ -1,0 +1,87 @@
+"""The lines in which a deploy describes its steps."""
+
+from collections.abc import Iterator, Sequence
+from typing import Protocol
+
+from waypost._deploy.plan import Step, listed
+
+
+class Reporter(Protocol):
+    """Shows the course of a deploy."""
+
+    def result(self, program: str, version: str, result: str, why: str = "") -> None: ...
+
+    def progress(self, text: str) -> None: ...
+
+    def note(self, text: str) -> None: ...
+
+    def warning(self, text: str) -> None: ...
+
+
+def report_step(reporter: Reporter, step: Step, result: str, why: str = "") -> None:
+    """Show the result for all versions of a program."""
+    reporter.result(step.name, listed(step.versions.values()), result, why)
+
+
+def report_unchanged(reporter: Reporter, step: Step) -> None:
+    report_step(reporter, step, "done before" if step.runs_once else "unchanged")
+
+
+def report_removal(reporter: Reporter, step: Step) -> None:
+    """Name the machines that a program has left, if any."""
+    if not step.leaving:
+        return
+
+    why = f"From {', '.join(step.leaving)}."
+    if any(step.old[machine].has_data for machine in step.leaving):
+        why += " Its data stays."
+    reporter.result(step.name, "", "removed", why)
+
+
+def report_intention(reporter: Reporter, step: Step) -> None:
+    """Show what a step would change."""
+    if step.batches:
+        why = f"On {', '.join(step.changing)}."
+        if step.is_canary and step.old:
+            why += " It is a canary."
+        if step.stops_first:
+            why += " The old version stops first."
+        report_step(reporter, step, "would run" if step.runs_once else "would start", why)
+    elif step.spec is not None:
+        report_unchanged(reporter, step)
+
+    if step.leaving:
+        reporter.result(step.name, "", "would be removed", f"From {', '.join(step.leaving)}.")
+
+
+def describe_withdrawal(
+    failed: Step | None, done: Sequence[Step], source: str, *, is_complete: bool
+) -> Iterator[str]:
+    """Yield one sentence for each thing that the operator must know after a failure.
+
+    Args:
+        failed: The step that has failed, or None if none had begun.
+        done: The steps whose new version at least one machine has accepted.
+        source: The name of the application.
+        is_complete: Whether all machines have returned to their accepted versions.
+    """
+    unfinished = [] if failed is None or failed in done else [failed]
+
+    for step in unfinished:
+        if is_complete and step.old and not step.runs_once:
+            has_stopped = step.stops_first or (step.is_exclusive and bool(step.leaving))
+            verb = "runs again" if has_stopped else "still runs"
+            yield f"{step.name} {listed(step.old_versions)} {verb}."
+
+    updated = [step.name for step in done if not step.runs_once]
+    if updated:
+        yield f"These programs are already new: {', '.join(updated)}."
+
+    jobs = [step.name for step in (*done, *unfinished) if step.runs_once]
+    if jobs:
+        yield f"Nothing undoes the work of {', '.join(jobs)}."
+
+    if failed is not None:
+        yield f"Log: journalctl -t {source}-{failed.name}"
+    if not is_complete:
+        yield "Run the command again when all machines can be reached."

@@ -1,0 +1,73 @@
+"""Starts and stops units, and reads their states. See systemctl(1)."""
+
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from waypost._deploy import systemd_host
+
+_PROPERTIES: Final = "LoadState,ActiveState,Job,Result,ExecMainCode,ExecMainStatus"
+# The values of ExecMainCode are those of si_code in waitid(2).
+_EXITED: Final = "1"
+_KILLED: Final = "2", "3"
+
+
+class UnitState(NamedTuple):
+    """The properties of a unit, as ``systemctl show`` prints them."""
+
+    properties: dict[str, str]
+
+    @property
+    def exists(self) -> bool:
+        return self.properties["LoadState"] != "not-found"
+
+    @property
+    def is_active(self) -> bool:
+        return self.properties["ActiveState"] == "active"
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the unit starts, or waits for its turn. A job starts until it has exited."""
+        return self.properties["ActiveState"] == "activating" or bool(self.properties.get("Job"))
+
+    @property
+    def has_ended(self) -> bool:
+        return self.properties["ActiveState"] in ("failed", "inactive") and not self.is_starting
+
+    @property
+    def ending(self) -> str:
+        """How the main process has ended, as a predicate."""
+        code = self.properties["ExecMainCode"]
+        status = self.properties["ExecMainStatus"]
+
+        if self.properties["Result"] == "oom-kill":
+            return "ran out of memory"
+        if code == _EXITED:
+            return f"exited with code {status}"
+        if code in _KILLED:
+            return f"was killed by signal {status}"
+        return "has ended"
+
+
+def systemctl(action: str, units: Iterable[str], *options: str, check: bool = True) -> None:
+    """Apply an action to some units. Do nothing if there are none."""
+    names = list(units)
+    if names:
+        systemd_host.run("systemctl", action, *options, "--", *names, check=check)
+
+
+def reload_units() -> None:
+    systemd_host.run("systemctl", "daemon-reload")
+
+
+def states_of(units: Iterable[str]) -> dict[str, UnitState]:
+    """Return the state of each unit, by name."""
+    names = list(units)
+    if not names:
+        return {}
+
+    shown = systemd_host.run("systemctl", "show", f"--property={_PROPERTIES}", "--", *names)
+    states = dict[str, UnitState]()
+    for name, block in zip(names, shown.stdout.split("\n\n"), strict=True):
+        states[name] = UnitState(dict(re.findall(r"^(\w+)=(.*)$", block, re.MULTILINE)))
+    return states
