@@ -6,7 +6,6 @@ import msgspec
 from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
-from waypost._application.files import value_text
 from waypost._application.tables import (
     CALLER_TABLES,
     INNER_TABLES,
@@ -14,6 +13,7 @@ from waypost._application.tables import (
     ConfigurationFile,
     ServiceTable,
 )
+from waypost._application.toml_text import value_text
 from waypost._protocol.durations import DURATION_PATTERN
 from waypost.model._limits import ENTRIES_MAX, REQUEST_BYTES_MAX
 

@@ -9,6 +9,9 @@ A program's table takes three forms:
 ``options`` declares the options that a table shares with ``waypost run``, and validates them.
 ``value_types`` and ``upstreams`` have the syntax of the values.
 ``program_checks`` tests whether a program can start here, and ``order`` sorts the programs.
+``table_errors`` has the messages for unknown keys, missing keys and values of the wrong type.
+
+``entries`` converts tables to the registry's entries and back, and ``toml_text`` formats entries.
 ``differences`` describes how the file differs from the registry.
 
 Invariant: No module reads ``os.environ``. A deploy runs in root's shell, and must instead see the

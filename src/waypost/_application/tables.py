@@ -1,4 +1,4 @@
-"""The tables of a configuration file, and their conversion to and from the registry's entries.
+"""The tables of a configuration file.
 
 The JSON Schema and the reference page are generated from these structs.
 """
@@ -7,13 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias, cas
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
-from msgspec.structs import asdict, replace
 
 from waypost._application import value_types
 from waypost._application.options import OPTIONS, Option
-from waypost._application.variables import Environment
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
+from waypost._protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS
 from waypost._protocol.calls.call_settings import (
     ATTEMPTS_MAX,
     DEFAULT_MAX_ATTEMPTS,
@@ -22,35 +19,32 @@ from waypost._protocol.calls.call_settings import (
     GLOBS_MAX,
     KEY_PATTERN,
     SERVER_NAME_PATTERN,
-    CallSettings,
     PolicyName,
 )
-from waypost._protocol.durations import DURATION_PATTERN, format_duration, parse_duration
+from waypost._protocol.durations import DURATION_PATTERN, format_duration
 from waypost._protocol.native.configuration import VARIABLE_PATTERN
 from waypost._protocol.native.declarations import (
-    WEBHOOKS,
-    DeclaredJob,
     DeclaredService,
     DeclaredWorker,
-    Entry,
     EntryKind,
     MtlsMode,
 )
 from waypost._protocol.native.programs import REPLICAS_MAX as RECORDED_MAX
 from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
-from waypost.errors import Invalid
 from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 
 _PLAN: Final = RolloutPlan()
-_PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
-_CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
+PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
+"""The keys of a ``rollout`` table whose values are durations."""
+CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
+"""The keys of a ``calls`` table whose values are durations."""
 PROGRAM_OPTIONS: Final = [option for option in OPTIONS.values() if option.is_key]
 """The options of ``waypost run`` that are keys of a service's ``run`` table."""
 _WORKER_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if "worker" in option.also_for]
 _RUN_DURATIONS: Final = [
     option.key for option in PROGRAM_OPTIONS if option.type is value_types.DURATION
 ]
-DURATIONS: Final = (*_PLAN_DURATIONS, *_CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
+DURATIONS: Final = (*PLAN_DURATIONS, *CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
 """The keys whose values are durations."""
 REPLICAS_MAX: Final = 50
 """The number of replicas above which a value is probably a mistake, because each needs 30 MB."""
@@ -63,16 +57,6 @@ TYPED_KEYS: Final = {"replicas": "an integer"} | {
 """The keys of a program that accept a string only if it has a variable, with their types."""
 NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
 _HAS_VARIABLE: Final = r"\$"
-_RULE_KEYS: Final = {
-    "issuer": "issuer",
-    "audience": "audience",
-    "jwks_url": "jwks_url",
-    "jwks_file": "jwks_file",
-    "issuer_ca_file": "ca_file",
-    "issuer_token_file": "token_file",
-    "lowercase_name": "lowercases_name",
-}
-"""The field of ``TrustRule`` for each key whose value needs no conversion."""
 
 Stage = Literal["up", "production"]
 """Where a file is used: under ``waypost up``, or anywhere else."""
@@ -93,11 +77,14 @@ def _variable(field: str) -> Meta:
     return _about(text, pattern=VARIABLE_PATTERN)
 
 
-def _time_text(ms: int) -> str:
+def duration_text(duration_ms: int) -> str:
     """Format a duration without the units that are zero, such as "2m" for "2m0s"."""
-    text = format_duration(ms * 10**6)
-    text = text.removesuffix("0s") if text.endswith("m0s") else text
-    return text.removesuffix("0m") if text.endswith("h0m") else text
+    text = format_duration(duration_ms * 10**6)
+    if text.endswith("m0s"):
+        text = text.removesuffix("0s")
+    if text.endswith("h0m"):
+        text = text.removesuffix("0m")
+    return text
 
 
 class _Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,7 +107,7 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
     ] = _PLAN.steps
     hold: Annotated[
         str, _duration("How long the canary must have a healthy instance in each step.")
-    ] = _time_text(_PLAN.hold_ms)
+    ] = duration_text(_PLAN.hold_ms)
     max_error_increase: Annotated[
         float,
         _about(
@@ -134,15 +121,15 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
         _about("The factor by which the latency may exceed the old version's.", exclusiveMinimum=1),
     ] = _PLAN.max_slowdown
     warm_up: Annotated[str, _duration("How long the latency of each new instance is ignored.")] = (
-        _time_text(_PLAN.warm_up_ms)
+        duration_text(_PLAN.warm_up_ms)
     )
     stall_timeout: Annotated[
         str, _duration("How long a canary that has registered may lack a healthy instance.")
-    ] = _time_text(_PLAN.stall_timeout_ms)
+    ] = duration_text(_PLAN.stall_timeout_ms)
     deadline: Annotated[
         str,
         _duration("How long a canary may run to get enough calls, if its holds end sooner."),
-    ] = _time_text(_PLAN.deadline_ms)
+    ] = duration_text(_PLAN.deadline_ms)
     require_evidence: Annotated[
         bool, _about("Whether a canary without enough calls fails, instead of being accepted.")
     ] = _PLAN.require_evidence
@@ -199,7 +186,7 @@ class CallsTable(_Table, frozen=True, kw_only=True):
         str | UnsetType,
         _duration(
             "How long a call waits for the next instance, if the last one has just left. The "
-            f"default is {_time_text(DEFAULT_WAIT_MS)}. If it is set, calls also wait for the "
+            f"default is {duration_text(DEFAULT_WAIT_MS)}. If it is set, calls also wait for the "
             "first instance."
         ),
     ] = UNSET
@@ -438,10 +425,10 @@ class TrustTable(_GrantsTable, frozen=True, kw_only=True):
     ] = False
     lifetime: Annotated[
         str, _duration("The longest time that a token stays valid after its login.")
-    ] = _time_text(LIFETIME_MS)
+    ] = duration_text(LIFETIME_MS)
     leeway: Annotated[
         str, _duration("The tolerated difference between the clocks of the issuer and the nodes.")
-    ] = _time_text(LEEWAY_MS)
+    ] = duration_text(LEEWAY_MS)
     jwks_url: Annotated[str, _about("The URL of the issuer's keys, instead of discovery.")] = ""
     jwks_file: Annotated[str, _about("The file on each node that has the issuer's keys.")] = ""
     issuer_ca_file: Annotated[str, _about("The file on each node that has the issuer's CA.")] = ""
@@ -481,124 +468,17 @@ INNER_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
 """The tables inside a service's table, by key."""
 CALLER_TABLES: Final[dict[str, type[RunTable]]] = {"workers": WorkerTable, "jobs": JobTable}
 """The type of the programs that serve nothing, by the name of their section."""
-
-
-def entry_of(name: str, table: Table, environment: Environment) -> Entry:
-    """Convert a table to an entry, or raise ``Invalid``. Secret URLs come from the environment."""
-    match table:
-        case ServiceTable():
-            return _service_of(table, environment)
-        case DeclaredWorkerTable():
-            return DeclaredWorker(**asdict(table))
-        case DeclaredJobTable():
-            return DeclaredJob()
-        case IdentityTable():
-            return Grants(**asdict(table))
-        case TrustTable():
-            claims = tuple(
-                (claim, glob)
-                for claim, globs in table.claims.items()
-                for glob in ((globs,) if isinstance(globs, str) else globs)
-            )
-            return TrustRule(
-                name,
-                claims=claims,
-                grants=Grants(
-                    **{key: getattr(table, key) for key in _GrantsTable.__struct_fields__}
-                ),
-                lifetime_ms=_ms(table, "lifetime"),
-                leeway_ms=_ms(table, "leeway"),
-                **{field: getattr(table, key) for key, field in _RULE_KEYS.items()},
-            )
-
-
-def _service_of(table: ServiceTable, environment: Environment) -> DeclaredService:
-    calls = None if table.calls is UNSET else _calls_of(table.calls)
-    mtls = None if table.mtls is UNSET else table.mtls
-    service = DeclaredService(min_instances=table.min_instances, calls=calls, mtls=mtls)
-    if (rollout := table.rollout) is UNSET:
-        return service
-    plan = {key: value for key, value in asdict(rollout).items() if hasattr(_PLAN, key)}
-    plan |= {f"{key}_ms": _ms(rollout, key) for key in _PLAN_DURATIONS}
-    variables = dict[str, str]()
-    for field in WEBHOOKS:
-        if (variable := getattr(rollout, f"{field}_env")) is not UNSET:
-            if plan[field]:
-                raise Invalid(f"The table also has {field}_env. Remove one of them.", field=field)
-            variables[field], plan[field] = variable, environment.get(variable, "").strip()
-    return replace(
-        service, rollout=RolloutPlan(**plan), automatic=bool(rollout.automatic), variables=variables
-    )
-
-
-def _calls_of(table: CallsTable) -> CallSettings:
-    values = values_of(table)
-    for key in _CALL_DURATIONS:
-        if values.pop(key, None) is not None:
-            values[f"{key}_ms"] = _ms(table, key, "calls.")
-    return CallSettings(**values)
-
-
-def _ms(table: _Table, key: str, prefix: str = "") -> int:
-    try:
-        return round(parse_duration(getattr(table, key)) * 1000)
-    except ValueError as error:
-        raise Invalid(str(error), field=prefix + key) from None
-
-
-def table_of(entry: Entry) -> Table:
-    """Convert an entry to its table, which has no secret URLs."""
-    match entry:
-        case DeclaredService():
-            rollout = _rollout_table(entry.without_secrets)
-            calls = UNSET if entry.calls is None else calls_table(entry.calls)
-            return ServiceTable(
-                min_instances=entry.min_instances,
-                mtls=entry.mtls or UNSET,
-                rollout=rollout,
-                calls=calls,
-            )
-        case DeclaredWorker():
-            return DeclaredWorkerTable(**asdict(entry))
-        case DeclaredJob():
-            return DeclaredJobTable()
-        case Grants():
-            return IdentityTable(**asdict(entry))
-        case TrustRule():
-            globs = dict[str, _Names]()
-            for claim, glob in entry.globs:
-                globs[claim] = (*globs.get(claim, ()), glob)
-            return TrustTable(
-                claims={claim: each if each[1:] else each[0] for claim, each in globs.items()},
-                lifetime=_time_text(entry.lifetime_ms),
-                leeway=_time_text(entry.leeway_ms),
-                **{key: getattr(entry, field) for key, field in _RULE_KEYS.items()},
-                **{key: getattr(entry.grants, key) for key in _GrantsTable.__struct_fields__},
-            )
-
-
-def calls_table(calls: CallSettings) -> CallsTable:
-    """Convert call settings to their table."""
-    values = values_of(calls)
-    for key in _CALL_DURATIONS:
-        if (ms := values.pop(f"{key}_ms", None)) is not None:
-            values[key] = _time_text(ms)
-    return CallsTable(**values)
-
-
-def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:
-    if service.rollout is None:
-        return RolloutTable(automatic=True) if service.automatic else UNSET
-    values = asdict(service.rollout)
-    values |= {key: _time_text(values.pop(f"{key}_ms")) for key in _PLAN_DURATIONS}
-    values |= {f"{field}_env": variable for field, variable in service.variables.items()}
-    return RolloutTable(automatic=service.automatic or UNSET, **values)
+GRANT_KEYS: Final = _GrantsTable.__struct_fields__
+"""The keys that both an identity and a trust rule have."""
 
 
 def values_of(table: msgspec.Struct) -> dict[str, Any]:
     """Return the keys of a table that differ from their defaults, the required ones first."""
+    fields = sorted(msgspec.structs.fields(table), key=lambda field: not field.required)
+
     values = dict[str, Any]()
-    for field in sorted(msgspec.structs.fields(table), key=lambda field: not field.required):
-        if (value := getattr(table, field.name)) != field.default:
+    for field in fields:
+        value = getattr(table, field.name)
+        if value != field.default:
             values[field.name] = values_of(value) if isinstance(value, _Table) else value
     return values

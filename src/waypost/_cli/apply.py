@@ -8,15 +8,17 @@ The commands print text even in a pipe, because CI jobs log it.
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal
 
 import click
 
 from waypost._application import differences
-from waypost._application.files import entry_text, line_text, read_configuration, with_file
-from waypost._application.tables import TABLES, table_of, values_of
+from waypost._application.entries import table_of
+from waypost._application.files import Configuration, read_configuration, with_file
+from waypost._application.tables import TABLES, values_of
+from waypost._application.toml_text import entry_text, line_text
 from waypost._cli import exits, output
 from waypost._cli.client_calls import default_namespace, run
 from waypost._cli.options import (
@@ -33,8 +35,12 @@ from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmatio
 from waypost._os.terminal import visible, warn
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest, validate_header
-from waypost._protocol.native.declarations import NAMED_KINDS
+from waypost._protocol.native.configuration import (
+    ConfigurationRequest,
+    ConfigurationResult,
+    validate_header,
+)
+from waypost._protocol.native.declarations import NAMED_KINDS, EntryChange
 from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
@@ -116,78 +122,151 @@ async def _send(
         # An invalid file is reported even without a registry.
         read_configuration(path, "any", os.environ)
         raise
-    source, written, empty_files, *_ = read_configuration(path, namespace, os.environ)
-    if prune and empty_files:
-        raise Invalid(
-            f"{empty_files[0]} declares no entries, as if its template had failed. Repair or "
-            "delete the file, or add the line [services] if it is meant to be empty."
-        )
-    header = Apply(source, prunes=prune, namespace=namespace, takes_over=take_over)
-    wanted = header.with_entries({key: each.entry for key, each in written.items()})
-    validate_header(wanted)
+
+    configuration = read_configuration(path, namespace, os.environ)
+    wanted = _command_for(configuration, namespace, prune=prune, take_over=take_over)
     request = ConfigurationRequest(action, wanted, anyway)
     if len(wire.encode(request)) > REQUEST_BYTES_MAX:
         raise Invalid("The configuration is too large. Divide it, and apply each part.")
+
     try:
         result = await request_configuration(server, request)
     except (Denied, Invalid, Rejected) as error:
-        raise with_file(error, written) from None
-    has_changes = any(change.is_write for change in result.changes)
-    if is_json_chosen():
-        changes = differences.as_json(wanted, result)
-        output.print_json(
-            {"source": source, "namespace": namespace, "changed": has_changes, "changes": changes}
-        )
-    else:
-        for line in differences.as_lines(wanted, result, is_done=action == "apply"):
-            click.secho(visible(line), fg=_COLORS.get(line[0]))
+        raise with_file(error, configuration.entries) from None
+
+    _print_changes(wanted, result, is_done=action == "apply")
     for warning in result.warnings:
         warn(warning)
+
     if result.refusal:
         warn(result.refusal)
         return exits.REFUSED
-    if result.enforced:
-        warn(f"Waiting for the instances of {', '.join(result.enforced)} to confirm mutual TLS.")
-        states = await confirmed(server, result.enforced, CONFIRM_S)
-        results = [report_confirmation(each, states.get(each)) for each in result.enforced]
-        if not all(results):
-            return exits.NOT_AS_WANTED
-    return exits.NOT_AS_WANTED if has_changes and action == "diff" else exits.OK
+
+    if result.enforced and not await _wait_for_enforcement(server, result.enforced):
+        return exits.NOT_AS_WANTED
+
+    if action == "diff" and _has_changes(result):
+        return exits.NOT_AS_WANTED
+    return exits.OK
+
+
+def _command_for(
+    configuration: Configuration, namespace: str, *, prune: bool, take_over: bool
+) -> Apply:
+    """Return the command that applies a configuration, or raise ``Invalid``."""
+    if prune and configuration.empty_files:
+        file = configuration.empty_files[0]
+        raise Invalid(
+            f"{file} declares no entries, as if its template had failed. Repair or "
+            "delete the file, or add the line [services] if it is meant to be empty."
+        )
+
+    header = Apply(configuration.source, prunes=prune, namespace=namespace, takes_over=take_over)
+    entries = {key: written.entry for key, written in configuration.entries.items()}
+    command = header.with_entries(entries)
+    validate_header(command)
+    return command
+
+
+def _has_changes(result: ConfigurationResult) -> bool:
+    return any(change.is_write for change in result.changes)
+
+
+def _print_changes(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> None:
+    if is_json_chosen():
+        output.print_json(
+            {
+                "source": wanted.source,
+                "namespace": wanted.namespace,
+                "changed": _has_changes(result),
+                "changes": differences.as_json(wanted, result),
+            }
+        )
+        return
+
+    for line in differences.as_lines(wanted, result, is_done=is_done):
+        sign = line[0]
+        click.secho(visible(line), fg=_COLORS.get(sign))
+
+
+async def _wait_for_enforcement(server: str, services: Sequence[str]) -> bool:
+    """Wait for the instances to confirm mutual TLS, and return whether all of them have."""
+    warn(f"Waiting for the instances of {', '.join(services)} to confirm mutual TLS.")
+    states = await confirmed(server, services, CONFIRM_S)
+
+    confirmations = [report_confirmation(service, states.get(service)) for service in services]
+    return all(confirmations)
 
 
 async def _export(server: str, namespace: str | None) -> int:
     namespace = await default_namespace(server, namespace)
     request = ConfigurationRequest("export", Apply("", namespace=namespace))
     result = await request_configuration(server, request)
-    entries, document = result.stored.entries(), dict[str, dict[str, object]]()
-    sources = {change.owner.name for change in result.changes if change.owner}
-    # A file has only one source, so the entries of several get comments instead.
-    header = {"source": min(sources)} if len(sources) == 1 else {}
-    if header and not is_json_chosen():
-        click.echo(f"{line_text(('source',), header['source'])}\n".encode())
-    # The order of the trust rules is their priority, so it is kept.
-    for change in sorted(
-        result.changes,
-        key=lambda each: ([*TABLES].index(each.kind), "" if each.kind == "trust" else each.name),
-    ):
-        name, entry = change.name, entries[change.key]
-        if change.kind in NAMED_KINDS:
-            name = _written_name(name, namespace)
-        if is_json_chosen():
-            document.setdefault(change.kind, {})[name] = values_of(table_of(entry))
-            continue
-        if change.owner is not None and not header:
-            echo(f"# Source: {change.owner.name}")
-        # TOML is UTF-8, whatever the encoding of the terminal is.
-        click.echo(f"{entry_text((change.kind, name), entry)}\n".encode())
+
     if is_json_chosen():
-        output.print_json({**header, **document})
+        _export_json(result, namespace)
+    else:
+        _export_toml(result, namespace)
+
     for warning in result.warnings:
         warn(warning)
     return exits.OK
 
 
-def _written_name(service: str, namespace: str) -> str:
-    """Return the shortest name that stands for a service in a default namespace."""
-    names = service.removeprefix(f"{namespace}/"), service, f"/{service}"
-    return next(name for name in names if qualified(name, namespace) == service)
+def _export_json(result: ConfigurationResult, namespace: str) -> None:
+    document = dict[str, Any]()
+    source = _only_source(result)
+    if source is not None:
+        document["source"] = source
+
+    entries = result.stored.entries()
+    for change in sorted(result.changes, key=_export_position):
+        section = document.setdefault(change.kind, {})
+        name = _written_name(change, namespace)
+        section[name] = values_of(table_of(entries[change.key]))
+
+    output.print_json(document)
+
+
+def _export_toml(result: ConfigurationResult, namespace: str) -> None:
+    source = _only_source(result)
+    if source is not None:
+        _print_toml(line_text(("source",), source))
+
+    entries = result.stored.entries()
+    for change in sorted(result.changes, key=_export_position):
+        # A file has only one source, so the entries of several get comments instead.
+        if source is None and change.owner is not None:
+            echo(f"# Source: {change.owner.name}")
+
+        name = _written_name(change, namespace)
+        _print_toml(entry_text((change.kind, name), entries[change.key]))
+
+
+def _print_toml(text: str) -> None:
+    # TOML is UTF-8, whatever the encoding of the terminal is.
+    click.echo(f"{text}\n".encode())
+
+
+def _only_source(result: ConfigurationResult) -> str | None:
+    """Return the source of the exported entries, if they have exactly one."""
+    sources = {change.owner.name for change in result.changes if change.owner}
+    return sources.pop() if len(sources) == 1 else None
+
+
+def _export_position(change: EntryChange) -> tuple[int, str]:
+    """Return the key that sorts entries by kind, and then by name."""
+    section = list(TABLES).index(change.kind)
+    if change.kind == "trust":
+        return section, ""  # The order of the trust rules is their priority, so it is kept.
+    return section, change.name
+
+
+def _written_name(change: EntryChange, namespace: str) -> str:
+    """Return the shortest name that stands for an entry in a default namespace."""
+    full_name = change.name
+    if change.kind not in NAMED_KINDS:
+        return full_name
+
+    candidates = full_name.removeprefix(f"{namespace}/"), full_name, f"/{full_name}"
+    return next(name for name in candidates if qualified(name, namespace) == full_name)

@@ -92,7 +92,8 @@ class _RunCommand(GroupedCommand):
         ctx.params["command"] = command
 
         has_program = any(command[:1]) or ctx.params.get("file") is not None
-        if (rest or not has_program) and not ctx.resilient_parsing:
+        is_malformed = bool(rest) or not has_program
+        if is_malformed and not ctx.resilient_parsing:
             ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
         return rest
 
@@ -150,7 +151,8 @@ def run(
             program = replace(program, command=command)
 
         known = {**program.options, **connection}
-        return _run(name if program.kind == "service" else None, command, program, known)
+        service = name if program.kind == "service" else None
+        return _run(service, command, program, known)
     except Exception:
         _record_error(written, known)
         raise
@@ -173,7 +175,9 @@ def _run(
     stop_signal = _stop_signal_of(options)
     os.environ |= access_log_variables(options)  # This covers the proxy and the program.
     env = _environment(options)
-    if program is None and service is None and "upstream" not in options:
+
+    needs_parent = program is not None or service is not None or "upstream" in options
+    if not needs_parent:
         return _replace(command, env)
 
     if program is not None:
@@ -306,32 +310,41 @@ async def _follow_beside(proxy_ended: "Future[None]", follow: Awaitable[_T]) -> 
 
 def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]:
     """Open the proxy's ports, and add the variables that lead to them to ``env``."""
-    upstreams: list[Upstream] = []
     if texts:
         require_proxy()
+
+    upstreams: list[Upstream] = []
     waiting = list(dict.fromkeys(texts))
     while waiting:
-        text, known = waiting.pop(0), os.environ | env
+        text = waiting.pop(0)
         if "=" in text:
             raise click.UsageError(
                 "--upstream takes only the name of a variable. Set the variable before the "
                 "command, as in 'URL=http://orders.waypost waypost run --upstream URL -- CMD'."
             )
+
+        known = os.environ | env
+        is_followed_by_port = bool(waiting) and known.get(waiting[0], "").isdecimal()
         if ":" in text:
             upstreams.append(open_fixed(text))
-        elif waiting and known.get(waiting[0], "").isdecimal():
-            env[text], env[waiting[0]], pair = open_in_pair(text, waiting[0], known)
-            upstreams.append(pair)
-            del waiting[0]
+        elif is_followed_by_port:
+            port_variable = waiting.pop(0)
+            env[text], env[port_variable], upstream = open_in_pair(text, port_variable, known)
+            upstreams.append(upstream)
         else:
             env[text], opened = open_in_variable(text, known)
             upstreams += opened
-    for each in upstreams:
-        with suppress(OSError):
-            click.echo(announcement(each), err=True)
-        if each.warning:
-            warn(each.warning)
+
+    for upstream in upstreams:
+        _announce(upstream)
     return upstreams
+
+
+def _announce(upstream: Upstream) -> None:
+    with suppress(OSError):
+        click.echo(announcement(upstream), err=True)
+    if upstream.warning:
+        warn(upstream.warning)
 
 
 def _start_caller(
@@ -376,7 +389,9 @@ def _start_provider(
     listener, address = channel.listen()
     launch.env.update({"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name})
     launch.env.update(channel.variable_for(hook_key(settings.name), address))
-    start = _start(launch, filter(None, (*sockets, listener, ready_socket)))
+
+    own_sockets = filter(None, (*sockets, listener, ready_socket))
+    start = _start(launch, own_sockets)
 
     from waypost._cli.run.provider import RunCommand
     from waypost._supervisor.program_server import ProgramServer
@@ -404,6 +419,7 @@ def _start(launch: _Launch, sockets: _Sockets) -> "Start":
         from waypost._supervisor.windows import start_program
 
         return lambda _: start_program(*launch)
+
     supervisor = fork_supervisor(*launch, sockets)
 
     from waypost._supervisor.child import follow_program
@@ -440,6 +456,7 @@ def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:
             from waypost._supervisor.windows import run_in_foreground
 
             return run_in_foreground(command, env)
+
         for number in signal.SIGPIPE, signal.SIGXFSZ:  # Python ignores them, which is inherited.
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], list(command), {**os.environ, **env})
