@@ -1,6 +1,6 @@
 apiVersion: v2
 name: waypost
-description: A service registry with client-side load balancing.
+description: A service registry with which services call each other by name, with load balancing and retries, mutual TLS and automatic rollbacks.
 type: application
 version: 1.0.0
 appVersion: 1.0.0

@@ -204,7 +204,8 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
     help="Show the version and exit.",
 )
 def commands() -> None:
-    """Waypost is a service registry with client-side load balancing.
+    """Waypost is a service registry with which services call each other by name, with load
+    balancing and retries, mutual TLS and automatic rollbacks.
 
     Commands connect to the registry given by --server or $WAYPOST, or to 127.0.0.1:8300 by default.
     They print tables on a terminal and JSON when the output is piped.
