@@ -2,8 +2,9 @@
 
 A program's table takes three forms:
 
-1. ``files`` reads the TOML into the structs of ``tables``, and checks every constant value.
-2. ``programs`` turns a table into a ``FileProgram``, which is the same on every machine.
+1. ``files`` reads the TOML into the structs of ``tables``.
+2. ``programs`` checks a table's constant values, and turns the table into a ``FileProgram``, which
+   is the same on every machine.
 3. ``local_programs`` fills in the ``variables`` of one machine, which gives a ``LocalProgram``.
 
 ``options`` declares the options that a table shares with ``waypost run``, and validates them.

@@ -12,7 +12,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from waypost._application.entries import entry_of
-from waypost._application.programs import FileProgram, ProgramKind, program_of
+from waypost._application.programs import (
+    FileProgram,
+    ProgramKind,
+    check_constant_options,
+    program_of,
+)
 from waypost._application.table_errors import (
     invalid_key,
     invalid_table,
@@ -89,6 +94,7 @@ def read_configuration(
         for key, written in _entries_of(file, document, namespace, environment):
             _add_once(entries, key, written)
         for program in _programs_of(file, document):
+            check_constant_options(program)
             full_name = qualified(program.name, namespace).lower()
             _add_once(programs, full_name, program)
 
@@ -105,12 +111,16 @@ def read_configuration(
 
 
 def read_program(file: Path, name: str) -> FileProgram:
-    """Return one program of a file, or raise ``Invalid``."""
-    document = _parse(file)
-    programs = {program.name: program for program in _programs_of(file, document)}
-    if name in programs:
-        return programs[name]
+    """Return one program of a file, or raise ``Invalid``.
 
+    Its options are not checked yet, because flags may replace or complete them. A mistake in
+    another program's table does not keep this one from starting.
+    """
+    document = _parse(file)
+    for program in _programs_of(file, document, only=name):
+        return program
+
+    programs = [program.name for program in _programs_of(file, document)]
     problem = f"{file} has no program {name!r}." if name else "--file needs a NAME."
     fix = f" Choose from {', '.join(programs)}." if programs else " Add [services.NAME.run]."
     raise Invalid(problem + (did_you_mean(name, programs) or fix))
@@ -186,16 +196,19 @@ def _entries_of(
             yield (section, full_name), Written(entry, f"{file}: {key_text(key)}")
 
 
-def _programs_of(file: Path, document: dict[str, Any]) -> Iterator[FileProgram]:
+def _programs_of(
+    file: Path, document: dict[str, Any], only: str | None = None
+) -> Iterator[FileProgram]:
     for name, values in _tables_in(file, document, "services").items():
-        service = _convert(file, ("services", name), values, ServiceTable)
-        if service.run is not UNSET:
-            yield _program_at(file, ("services", name, "run"), service.run, service)
+        if only in (None, name):
+            service = _convert(file, ("services", name), values, ServiceTable)
+            if service.run is not UNSET:
+                yield _program_at(file, ("services", name, "run"), service.run, service)
 
     for section, table_type in CALLER_TABLES.items():
         for name, values in _tables_in(file, document, section).items():
             has_program = values != _without_program(cast("EntryKind", section), values)
-            if has_program:
+            if has_program and only in (None, name):
                 table = _convert(file, (section, name), values, table_type)
                 yield _program_at(file, (section, name), table)
 

@@ -8,13 +8,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from waypost._application import variables
-from waypost._application.options import OptionValues, flag_of, validate_options, value_of
+from waypost._application.options import OptionValues, validate_options, value_of, without_empty
 from waypost._application.programs import (
     FileProgram,
     check_schedule,
     option_texts,
     parse_texts,
-    spell_key,
 )
 from waypost._application.tables import REPLICAS_MAX
 from waypost._application.upstreams import names_a_service, outside_host, services_of_upstreams
@@ -96,20 +95,20 @@ def on_this_machine(
     Raises:
         Invalid: A variable is not set, or a value is invalid.
     """
+    flags = flags or {}
     from_env_file = _from_env_file(program, program.variable_names, environment)
     known = {**from_env_file, **environment}
 
     directory = _directory_of(program, known)
     replicas = _replicas_of(program, known)
-    options = _options_of(program, known, flags or {})
+    options = _options_of(program, known, flags)
 
     known["PWD"] = str(directory)
     outside = _outside_addresses(program, known, environment)
     upstreams = _upstreams_of(program, known)
-    options["upstream"] = *_proxied(program, upstreams, outside), *options.get("upstream", ())
-
-    options = {key: value for key, value in options.items() if value not in ("", ())}
-    _validate(program, options, flags or {})
+    if proxied := _proxied(program, upstreams, outside):
+        options["upstream"] = *proxied, *options.get("upstream", ())
+    _validate(program, options, flags)
 
     return LocalProgram(
         **msgspec.structs.asdict(program),
@@ -219,18 +218,18 @@ def _options_of(program: FileProgram, known: Environment, flags: OptionValues) -
         except Invalid as error:
             raise program.invalid(option.key, error.message) from None
 
-    return {**options, **flags}
+    return without_empty({**options, **flags})
 
 
 def _validate(program: FileProgram, options: OptionValues, flags: OptionValues) -> None:
-    def spell(key: str) -> str:
-        return flag_of(key) if key in flags else spell_key(key)
+    # An outside address may have replaced all upstreams, which is no mistake in the table.
+    unknown = ["upstream"] if program.table.upstreams else []
 
     try:
-        validate_options(options, has_name=True, spell=spell)
+        validate_options(options, has_name=True, flags=flags, unknown=unknown)
     except Invalid as error:
         if error.field in flags:
-            raise Invalid(f"{spell(error.field)}: {error.message}", field=error.field) from None
+            raise
         raise program.invalid(error.field, error.message) from None
 
 

@@ -6,8 +6,8 @@ all follow from that declaration. ``validate_options`` judges the values, wherev
 ``waypost run`` uses this module before it starts the program, so it must not import the client.
 """
 
-from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from waypost._application import value_types as types
 from waypost._client.settings.variables import (
@@ -50,8 +50,8 @@ class Option(NamedTuple):
     is_repeated: bool = False
     needs: str = ""
     """The option without which this one has no effect, or ``NAME``."""
-    also_for: tuple[str, ...] = ()
-    """The other users of the option: "register", "proxy", and "worker" for workers and jobs."""
+    also_for: tuple[Literal["register", "proxy", "worker"], ...] = ()
+    """The other commands that have the option. "worker" stands for workers and jobs."""
     worker_help: str = ""
     """The description for workers and jobs, if the option means something else for them."""
     is_key: bool = True
@@ -305,6 +305,8 @@ _KEYS_OF_FIELDS: Final = {
     "check.timeout": "check_timeout",
 }
 """The option for each field of an error that has another name."""
+_IN_FILES: Final = {"upstream": "upstreams", "mtls": "mtls in [services.NAME]"}
+"""The file's way to set each option that is not a key."""
 
 
 def flag_of(key: str) -> str:
@@ -322,11 +324,16 @@ def value_of(values: OptionValues, key: str) -> Any:
     return () if option.is_repeated else None
 
 
+def without_empty(values: OptionValues) -> dict[str, Any]:
+    """Drop the options whose value is an empty text, which means that they are not set."""
+    return {key: value for key, value in values.items() if value != ""}
+
+
 def validate_options(
     values: OptionValues,
     *,
     has_name: bool,
-    spell: Callable[[str], str],
+    flags: Collection[str] = (),
     unknown: Collection[str] = (),
 ) -> None:
     """Check that the options of a program can work together.
@@ -334,8 +341,8 @@ def validate_options(
     Args:
         values: The options whose values are known.
         has_name: Whether the program has a name.
-        spell: Returns the name under which the user knows an option.
-        unknown: The options that may be set, but whose values depend on a variable or a machine.
+        flags: The options that come from the command line. An error names those as flags.
+        unknown: The options that may be set, but whose values depend on a variable.
 
     Raises:
         Invalid: An option is invalid. Its key is the error's ``field``.
@@ -347,26 +354,41 @@ def validate_options(
     for key in values:
         needed = OPTIONS[key].needs
         if needed and needed not in available:
-            message = f"{spell(key)} requires {spell(needed)}. Add it, or remove {spell(key)}."
-            raise Invalid(message, field=key)
+            raise _missing_option(key, needed, is_flag=key in flags)
 
+    try:
+        _validate_values(values, has_name=has_name)
+    except Invalid as error:
+        key = _KEYS_OF_FIELDS.get(error.field) or error.field.partition(".")[0]
+        prefix = f"Invalid value for {flag_of(key)}: " if key in flags else ""
+        raise Invalid(prefix + error.message, field=key) from None
+
+
+def _missing_option(key: str, needed: str, *, is_flag: bool) -> Invalid:
+    name = flag_of(key) if is_flag else key
+    other = flag_of(needed) if is_flag else _IN_FILES.get(needed, needed)
+    return Invalid(f"{name} requires {other}. Add it, or remove {name}.", field=key)
+
+
+def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if values.get("ttl") == 0 and "mtls" in values:
-        message = f"A permanent instance would outlive mutual TLS. Remove {spell('ttl')}."
+        message = "A permanent instance would outlive mutual TLS. Use a ttl above 0."
         raise Invalid(message, field="ttl")
 
     pairs = value_of(values, "meta")
     if len(dict(pairs)) < len(set(pairs)):
         raise Invalid("A key has two values. Name each key once.", field="meta")
 
+    if not values.get("load_from", "/").lower().startswith(("/", "http://", "https://")):
+        raise Invalid("The value is not a path. Write one such as /metrics.", field="load_from")
+
     if has_name:
-        try:
-            _validate_instance(values)
-        except Invalid as error:
-            raise Invalid(error.message, field=_key_of_field(error.field)) from None
+        variables = {"version": values.get("version", "")}
+        validate_settings(InstanceSettings("any", instance_options(values), variables))
 
 
 def instance_options(values: OptionValues) -> dict[str, Any]:
-    """Return the ``options`` of an ``InstanceSettings``. They lack the version."""
+    """Return the ``options`` of an ``InstanceSettings``. The version is not included."""
     options = {key: values[key] for key in _INSTANCE_KEYS if key in values}
     if "tag" in values:
         options["tags"] = values["tag"]
@@ -401,15 +423,6 @@ def validate_settings(settings: InstanceSettings) -> None:
         complete_checks(checks, Instance("", "", "127.0.0.1", instance.port))
 
     settings.ready_port()
-
-
-def _validate_instance(values: OptionValues) -> None:
-    variables = {"version": values.get("version", "")}
-    validate_settings(InstanceSettings("any", instance_options(values), variables))
-
-
-def _key_of_field(field: str) -> str:
-    return _KEYS_OF_FIELDS.get(field) or field.partition(".")[0]
 
 
 def _check_of(text: str, values: OptionValues) -> "Check":

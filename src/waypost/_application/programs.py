@@ -40,8 +40,6 @@ _SCHEDULE: Final = re.compile(r"[\w *:,./~+-]*", re.ASCII)
 INVALID_SCHEDULE: Final = (
     'The schedule is invalid. Write a time such as "03:00" or "Mon *:00", as in systemd.time(7).'
 )
-_SPELLINGS: Final = {"upstream": "upstreams", "mtls": "mtls in the service's own table"}
-"""The file's way to set each option that is not a key."""
 
 ProgramKind = Literal["service", "worker", "job"]
 
@@ -115,7 +113,7 @@ def program_of(
     kind: ProgramKind,
     service: ServiceTable | None,
 ) -> FileProgram:
-    """Convert a table, and check its constant values.
+    """Convert a table, and check its constant values, apart from the options.
 
     Raises:
         Invalid: A value is invalid. The error's ``field`` is its key inside the table.
@@ -142,7 +140,6 @@ def program_of(
         upstream_services=_default_services(table),
     )
 
-    _check_constant_options(program)
     if not variables_in(program.schedule):
         check_schedule(program.schedule)
     return program
@@ -181,13 +178,34 @@ def parse_texts(option: Option, texts: Sequence[str]) -> dict[str, Any]:
     return {option.key: values if option.is_repeated else values[0]}
 
 
-def spell_key(key: str) -> str:
-    """Return the words with which an error names an option of a file."""
-    return _SPELLINGS.get(key, key)
+def check_constant_options(program: FileProgram) -> None:
+    """Raise ``Invalid`` if the options cannot work, whatever values the variables have."""
+    values = dict[str, Any]()
+    if program.mtls:
+        values["mtls"] = True
+
+    unknown = set[str]()
+    if program.table.upstreams:
+        unknown.add("upstream")
+
+    try:
+        for option, texts in option_texts(program.table):
+            constants = [variables.expanded(text, {}) for text in texts if not variables_in(text)]
+            if len(constants) < len(texts):
+                unknown.add(option.key)
+
+            if not option.type.is_path:
+                values |= parse_texts(option, constants)
+            elif any(constants):
+                values[option.key] = None  # It is set, but only the program's machine has the file.
+
+        validate_options(values, has_name=True, unknown=unknown)
+    except Invalid as error:
+        raise program.invalid(error.field, error.message) from None
 
 
 def check_schedule(schedule: str) -> None:
-    """Raise ``Invalid`` if a schedule has a character that does not belong into a timer."""
+    """Raise ``Invalid`` if a schedule has a character that does not belong in a timer."""
     if not _SCHEDULE.fullmatch(schedule):
         raise Invalid(INVALID_SCHEDULE, field="schedule")
 
@@ -267,28 +285,6 @@ def _check_calls(table: RunTable) -> None:
             validate_service(service)
     except Invalid as error:
         raise Invalid(error.message, field="calls") from None
-
-
-def _check_constant_options(program: FileProgram) -> None:
-    values = dict[str, Any]()
-    if program.mtls:
-        values["mtls"] = True
-
-    unknown = set[str]()
-    if program.table.upstreams:
-        unknown.add("upstream")
-
-    for option, texts in option_texts(program.table):
-        constants = [variables.expanded(text, {}) for text in texts if not variables_in(text)]
-        if len(constants) < len(texts):
-            unknown.add(option.key)
-
-        if not option.type.is_path:
-            values |= parse_texts(option, constants)
-        elif any(constants):
-            values[option.key] = None  # It is set, but only the program's machine has the file.
-
-    validate_options(values, has_name=True, spell=spell_key, unknown=unknown)
 
 
 def _default_services(table: RunTable) -> dict[str, list[str]]:

@@ -1,7 +1,7 @@
 """The variables in a program's table, and the ``.env`` file that may provide them.
 
 The syntax is the part of the POSIX shell's that Compose also has: ``$NAME``, ``${NAME}``,
-``${NAME:-DEFAULT}`` and ``$$``. No error shows a value, because it may be a secret.
+``${NAME:-DEFAULT}`` and ``$$``. The errors of this module show no value, as it may be a secret.
 """
 
 import io

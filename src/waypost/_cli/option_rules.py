@@ -62,6 +62,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
     "mtls": (Excludes("--back", "--enforce"), Needs("--anyway", "--enforce")),
     "override": (Excludes("--remove", "--weight --meta"),),
+    # With --ttl 0, this command exits at once, whereas 'waypost run' keeps its port open.
     "register": (Excludes("--ttl=0", "--ready-port"),),
     "secure": (Excludes("--back", "--enforce"),),
     "serve": (

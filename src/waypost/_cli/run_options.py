@@ -11,8 +11,8 @@ from waypost._application.options import (
     OPTIONS,
     Option,
     OptionValues,
-    flag_of,
     validate_options,
+    without_empty,
 )
 from waypost._cli.options import is_given, with_options
 from waypost.errors import Invalid
@@ -98,13 +98,9 @@ def given_flags(parameters: Mapping[str, Any]) -> OptionValues:
 
 def validated_flags(parameters: Mapping[str, Any], *, has_name: bool) -> OptionValues:
     """Return the options of a program that has no file, or raise a usage error."""
-    values = {key: value for key, value in given_flags(parameters).items() if value != ""}
-
+    values = without_empty(given_flags(parameters))
     try:
-        validate_options(values, has_name=has_name, spell=flag_of)
+        validate_options(values, has_name=has_name, flags=values)
     except Invalid as error:
-        flag = flag_of(error.field)
-        if flag in error.message:
-            raise click.UsageError(error.message) from None
-        raise click.BadParameter(error.message, param_hint=flag) from None
+        raise click.UsageError(error.message) from None
     return values

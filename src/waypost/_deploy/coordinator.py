@@ -138,7 +138,8 @@ class Deploy:
             self._attempt(lambda: self._fleet.lead.restore_registry([step.name for step in done]))
 
         source = self._fleet.lead_survey.source
-        sentences = describe_withdrawal(failed, done, source, is_complete=is_complete)
+        suspended = self._releaser.suspended
+        sentences = describe_withdrawal(failed, done, suspended, source, is_complete=is_complete)
         self._reporter.note(" ".join(sentences))
 
     def _attempt(self, action: Callable[[], None]) -> bool:

@@ -45,12 +45,6 @@ class Step(NamedTuple):
         return self.spec is not None and self.spec.has_data
 
     @property
-    def is_exclusive(self) -> bool:
-        """Whether the program must leave one machine before it starts on another."""
-        is_scheduled = self.spec is not None and self.spec.is_scheduled
-        return self.kind == "worker" or is_scheduled or self.has_data
-
-    @property
     def prerequisites(self) -> tuple[str, ...]:
         return () if self.spec is None else self.spec.prerequisites
 
@@ -159,7 +153,7 @@ def _is_rollback(surveys: Sequence[Survey]) -> bool:
                 return False
 
             later_versions = history[history.index(version) :]
-            if before.version in later_versions and not before.runs_once:  # A job keeps its latest.
+            if before.version in later_versions and not before.runs_once:  # A job never goes back.
                 goes_back = True
     return goes_back
 

@@ -67,6 +67,7 @@ class Releaser:
 
     Attributes:
         done: The steps whose new version at least one machine has accepted.
+        suspended: The programs that were stopped on the machines that they leave.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Releaser:
         self._shown_phase = ""
         self._shown_s = 0.0
         self.done = list[Step]()
+        self.suspended = set[str]()
 
     def perform(self, step: Step) -> None:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
@@ -116,7 +118,7 @@ class Releaser:
             instance_ids = self._start(step, batch)
             verdicts.append(self._await_verdict(step, version, instance_ids))
 
-        if step.has_data:  # An interruption between the two must not leave it on both machines.
+        if step.has_data:  # Remove it first, so that an interruption cannot make it run twice.
             self._remove_from_old_machines(step)
             self._accept(step, step.changing)
         else:
@@ -207,6 +209,7 @@ class Releaser:
 
     def _stop_on_old_machines(self, step: Step) -> None:
         for machine in step.leaving:
+            self.suspended.add(step.name)
             self._fleet.machines[machine].suspend(step.name)
 
     def _remove_from_old_machines(self, step: Step) -> None:

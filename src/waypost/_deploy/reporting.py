@@ -1,6 +1,6 @@
 """The lines in which a deploy describes its steps."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Protocol
 
 from waypost._deploy.plan import Step, listed
@@ -55,29 +55,35 @@ def report_intention(reporter: Reporter, step: Step) -> None:
 
 
 def describe_withdrawal(
-    failed: Step | None, done: Sequence[Step], source: str, *, is_complete: bool
+    failed: Step | None,
+    done: Sequence[Step],
+    suspended: Collection[str],
+    source: str,
+    *,
+    is_complete: bool,
 ) -> Iterator[str]:
     """Yield one sentence for each thing that the operator must know after a failure.
 
     Args:
         failed: The step that has failed, or None if none had begun.
         done: The steps whose new version at least one machine has accepted.
+        suspended: The programs that were stopped on the machines that they leave.
         source: The name of the application.
         is_complete: Whether all machines have returned to their accepted versions.
     """
-    unfinished = [] if failed is None or failed in done else [failed]
-
-    for step in unfinished:
-        if is_complete and step.old and not step.runs_once:
-            has_stopped = step.stops_first or (step.is_exclusive and bool(step.leaving))
+    begun = list(done)
+    if failed is not None and failed not in done:
+        begun.append(failed)
+        if is_complete and failed.old and not failed.runs_once:
+            has_stopped = failed.stops_first or failed.name in suspended
             verb = "runs again" if has_stopped else "still runs"
-            yield f"{step.name} {listed(step.old_versions)} {verb}."
+            yield f"{failed.name} {listed(failed.old_versions)} {verb}."
 
     updated = [step.name for step in done if not step.runs_once]
     if updated:
         yield f"These programs are already new: {', '.join(updated)}."
 
-    jobs = [step.name for step in (*done, *unfinished) if step.runs_once]
+    jobs = [step.name for step in begun if step.runs_once]
     if jobs:
         yield f"Nothing undoes the work of {', '.join(jobs)}."
 

@@ -155,6 +155,7 @@ def _spec_of(program: FileProgram, prerequisites: Collection[str]) -> ProgramSpe
 def _digest_of(program: LocalProgram, folder: Path) -> str:
     """Hash everything whose change makes a new version."""
     table = dict[str, object]()
+    # The keys are sorted, so that the order of their declaration cannot change a version.
     for key, value in sorted(msgspec.structs.asdict(program.table).items()):
         if key not in _NOT_HASHED and value is not msgspec.UNSET:
             table[key] = value

@@ -44,6 +44,7 @@ def _read(folder: Path, table: str, lines: str) -> None:
         (SERVICE, 'version = "a\\nb"', "run.version: The version"),
         pytest.param(SERVICE, f"tag = '{'a' * (TAGS_CHARS_MAX + 1)}'", "run.tag: ", id="tag"),
         (SERVICE, 'meta."waypost-mtls" = "1"', "run.meta: The metadata key"),
+        (SERVICE, 'load_from = "metrics"', "run.load_from: The value is not a path."),
         (SERVICE, 'ttl = "1ms"', "run.ttl: The ttl must be between"),
         (SERVICE, 'check = "/health"', "run.check: '/health' is not a valid health check."),
         (SERVICE, 'check = "http=health"', "run.check: "),
@@ -51,7 +52,7 @@ def _read(folder: Path, table: str, lines: str) -> None:
         (SERVICE, 'check_timeout = "1s"', "run.check_timeout: check_timeout requires check."),
         (SERVICE, "port = 80\nready_port = 80", "run.ready_port: The readiness port cannot be"),
         (SERVICE, 'ready_port = 81\ncheck = "http=:81/"', "run.check: A health check requests"),
-        (SERVICE, 'open = "/metrics"', "run.open: open requires mtls in the service's own table."),
+        (SERVICE, 'open = "/metrics"', "run.open: open requires mtls in [services.NAME]."),
         (PROTECTED, 'open = "/a/*"', "run.open: '/a/*' is not a path."),
         (PROTECTED, "mtls_port = 65536", "run.mtls_port: 65536 is not a port."),
         (PROTECTED, 'ttl = "0"', "run.ttl: A permanent instance would outlive mutual TLS."),
@@ -83,7 +84,6 @@ def test_valid_or_unknown_value_is_accepted(tmp_path: Path, lines: str) -> None:
     _read(tmp_path, PROTECTED, lines)
 
 
-def test_declarations_are_consistent() -> None:
+def test_options_need_only_existing_options() -> None:
     for option in OPTIONS.values():
         assert option.needs in ("", NAME, *OPTIONS), option.key
-        assert set(option.also_for) <= {"register", "proxy", "worker"}, option.key

@@ -134,8 +134,24 @@ def test_flag_replaces_its_key_and_the_variables_in_it() -> None:
     assert options == {"drain": 3.0, "tag": ("b",), "upstream": ("b:9000", "c:9001")}
 
 
+def test_flag_completes_or_corrects_the_table() -> None:
+    program = _written('check_interval = "1s"\ndrain = "ten"')
+
+    options = on_this_machine(program, {}, {"check": ("tcp",), "drain": 3.0}).options
+
+    assert options == {"check": ("tcp",), "check_interval": 1.0, "drain": 3.0}
+
+
+def test_mistake_of_another_program_does_not_keep_one_from_starting() -> None:
+    assert _local('[workers.b]\ncommand = "b"\nunknown = 1').command == ("a",)
+
+
+def test_outside_address_leaves_the_options_of_the_proxy_valid() -> None:
+    assert _local(f'{DATABASE}\nallow_host = "a"', URL="pg://pg.example.com").outside
+
+
 def test_invalid_flag_is_not_blamed_on_the_file() -> None:
-    with pytest.raises(Invalid, match=r"^--weight: The weight must be"):
+    with pytest.raises(Invalid, match=r"^Invalid value for --weight: The weight must be"):
         on_this_machine(_written(""), {}, {"weight": -1.0})
 
 

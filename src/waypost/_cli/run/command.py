@@ -144,17 +144,17 @@ def run(
     from waypost._application.files import read_program
 
     written = read_program(file, name or "")
-    known = {**given_flags(flags), **connection}
+    options = given_flags(flags)
     try:
-        program = _on_this_machine(written, given_flags(flags))
+        program = _on_this_machine(written, options)
         if command:
             program = replace(program, command=command)
 
-        known = {**program.options, **connection}
+        options = program.options
         service = name if program.kind == "service" else None
-        return _run(service, command, program, known)
+        return _run(service, command, program, {**options, **connection})
     except Exception:
-        _record_error(written, known)
+        _record_error(written, {**options, **connection})
         raise
 
 
