@@ -7,6 +7,7 @@ import msgspec
 from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.health_checks import CheckState, NodeName
+from waypost._protocol.native.applications import ApplicationRecord
 from waypost._protocol.native.commands import ActFor, Command, Outcome, Suspect
 from waypost._protocol.native.declarations import Entry, EntryChange
 from waypost._protocol.routing.rules import RoutingRule
@@ -55,6 +56,14 @@ class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
     why: str
     at_ms: int
     owner: str
+
+
+class StoredApplication(msgspec.Struct, frozen=True, array_like=True):
+    """The record of a deployed application."""
+
+    record: ApplicationRecord
+    written_ms: int
+    """The cluster time of the latest write."""
 
 
 class Applied(msgspec.Struct):
@@ -151,6 +160,8 @@ class Catalog:
         """The services whose last instance has crashed, oldest first."""
         self.rule_history = RuleHistory()
         self.declarations = DeclarationTable()
+        self.applications: dict[str, StoredApplication] = {}
+        """The records of the deployed applications, by their sources."""
         self.enforced: dict[ServiceName, Revision] = {}
         """The services that enforce mutual TLS, each with the revision of that change."""
         self.keys = KeyTable()
