@@ -17,6 +17,7 @@ _LATER_REQUESTS = (
     wire.SIGN,
     wire.ADMISSION,
     wire.PROTECTION,
+    wire.APPLICATION,
     wire.AGENT_RESULTS,
     wire.AGENT_ENTRIES,
     wire.AGENT_ACCOUNT,

@@ -21,6 +21,7 @@ RESPONSES = {
     wire.SIGN: {wire.PIECE},
     wire.ADMISSION: {wire.PIECE},
     wire.PROTECTION: {wire.PIECE},
+    wire.APPLICATION: {wire.PIECE},
     wire.ROLLOUT: {wire.PIECE},
     wire.CONFIGURE: {wire.PIECE},
     wire.HELLO: {wire.WELCOME},

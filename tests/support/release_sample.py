@@ -17,6 +17,7 @@ from waypost._client.admin import read_backup
 from waypost._protocol.access.identities import OPERATOR, Grants, sha256_of
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import commands as c
+from waypost._protocol.native.applications import ApplicationRecord
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule
@@ -67,6 +68,7 @@ def _commands(part: str) -> list[c.Command]:
         ),
         c.RecordRun(f"{part}-mail", "running", "m1", "1", session=part),
         c.RecordRun(f"{part}-report", "failed", "m1", exit_code=3, failure="exited with code 3"),
+        c.PutApplication(ApplicationRecord(source=part, deploy=1), after=0),
         c.SetRouting(part, RoutingRule({"1": 90, "2": 10})),
         c.SetRouting(f"{part}-canary", RoutingRule(rollout=rollout, rejected=("0",)), cas=0),
         c.OpenLockSession(part, part, part, 0, "release", 0),

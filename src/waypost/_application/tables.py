@@ -22,6 +22,7 @@ from waypost._protocol.calls.call_settings import (
     PolicyName,
 )
 from waypost._protocol.durations import DURATION_PATTERN, format_duration
+from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX
 from waypost._protocol.native.configuration import VARIABLE_PATTERN
 from waypost._protocol.native.declarations import (
     DeclaredService,
@@ -46,8 +47,7 @@ _RUN_DURATIONS: Final = [
 ]
 DURATIONS: Final = (*PLAN_DURATIONS, *CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
 """The keys whose values are durations."""
-REPLICAS_MAX: Final = 50
-"""The number of replicas above which a value is probably a mistake, because each needs 30 MB."""
+REPLICAS_MAX: Final = MACHINE_REPLICAS_MAX
 _TYPE_NAMES: Final[dict[type, str]] = {bool: "a boolean", float: "a number", int: "an integer"}
 TYPED_KEYS: Final = {"replicas": "an integer"} | {
     option.key: _TYPE_NAMES[option.type.in_file]

@@ -5,7 +5,7 @@ no sessions, watches or retries, so the operator controls which node handles a r
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 import msgspec
@@ -18,6 +18,12 @@ from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.identities import Whoami
 from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest, decode_protection
 from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.application_requests import (
+    decode_application_state,
+    validate_put_application,
+)
+from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
+from waypost._protocol.native.commands import PutApplication
 from waypost._protocol.native.configuration import (
     ConfigurationRequest,
     ConfigurationResult,
@@ -62,6 +68,33 @@ async def request_protection(server: str, request: ProtectionRequest) -> Protect
     """Read or change whether a service enforces mutual TLS."""
     see = f"waypost mtls {request.service}"
     return decode_protection(await _request(server, wire.PROTECTION, request, see=see))
+
+
+async def read_application(server: str, source: str) -> ApplicationState:
+    """Return the latest record of an application, and the machines on which it is alive."""
+    body = await _request(server, wire.APPLICATION, source, see="waypost ps")
+    return decode_application_state(body)
+
+
+async def write_application(
+    server: str, record: ApplicationRecord, after: int, departures: Sequence[Departure]
+) -> None:
+    """Store the record of an application. The same write can safely be repeated.
+
+    Args:
+        server: The connection string of an admin.
+        record: The new record.
+        after: The number of the latest deploy that the caller knew when it began.
+        departures: The programs whose tokens and instances on a machine end.
+
+    Raises:
+        Invalid: The record is malformed or too large.
+        Rejected: Another deploy has begun, or the registry has too many records.
+        Unavailable: The registry is unreachable, or has no quorum.
+    """
+    command = PutApplication(record, after, tuple(departures))
+    validate_put_application(command)  # A node would reject a huge frame without naming the cause.
+    await _request(server, wire.APPLICATION, command, see="waypost ps")
 
 
 async def read_whoami(server: str) -> Whoami:

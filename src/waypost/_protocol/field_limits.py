@@ -18,6 +18,7 @@ from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING
 
 _LENGTHS: Final = {
     "crash": _limits.WHY_CHARS_MAX // 2,  # The catalog adds a prefix.
+    "departures": 1_500,  # 30 programs can leave 50 machines at once.
     "external": _limits.NOTES_CHARS_MAX,
     "failure": _limits.TEXT_CHARS_MAX,
     **dict.fromkeys(("identities", "services", "workers", "jobs"), _limits.ENTRIES_MAX),

@@ -34,6 +34,7 @@ from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
+from waypost._server.features.applications import ApplicationOperations
 from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.probe import Probes
@@ -182,6 +183,7 @@ def build_features(
         attempts=AttemptReports(traffic, addresses),
         load_rounds=load_rounds,
         diagnostics=diagnostics,
+        applications=ApplicationOperations(registry),
         keys=KeyOperations(registry),
         overrides=OverrideOperations(registry),
     )

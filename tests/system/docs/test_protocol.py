@@ -23,6 +23,7 @@ from waypost._protocol.access import mutual_tls
 from waypost._protocol.native import (
     admin_wire,
     agent_wire,
+    applications,
     commands,
     configuration,
     declarations,
@@ -60,6 +61,7 @@ INTERNAL = {
     model.WatchEvent,  # The client derives it from changes and rules.
     *(rollouts.RolloutList, rollouts.VersionShare),  # The HTTP reference describes this JSON.
     *(mutual_tls.Protection, mutual_tls.SeenCaller),
+    *(applications.ApplicationRecord, applications.Departure),  # The page refers to their module.
     # Only nodes write these, so they never appear in a client's frame.
     commands.PurgeRevoked,
     commands.RemoveMachine,

@@ -8,7 +8,8 @@ import pytest
 
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Program
-from waypost._client.admin import request_configuration
+from waypost._client.admin import read_application, request_configuration, write_application
+from waypost._protocol.native.applications import ApplicationRecord, RecordedProgram
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
@@ -26,7 +27,7 @@ class Recorded(Program):
         first = deployment.nodes[0]
         server = deployment.operator_at(first).replace(first.address, addresses)
         self._arguments = name, "worker" if name == "mail" else "job"
-        self._options = {"server": server, "namespace": None, "version": "r1"}
+        self._options = {"server": server, "namespace": None, "version": "r1-abcdef"}
         self.failure, self.ending_s = "", 0.0
         deployment.programs.append(self)
 
@@ -92,6 +93,25 @@ async def test_lost_worker_and_job_are_problems_within_30_s(
     await lost[1].end()
     await advance(1)
     assert not problems(deployment)
+
+
+@pytest.mark.parametrize("has_leader", [False, True])
+async def test_lost_machine_is_not_alive_after_15_s(
+    deployment: Deployment, has_leader: bool
+) -> None:
+    await deployment.start_cluster()
+    await declare(deployment)
+    operator = deployment.operator_at(deployment.followers[0])
+    programs = {"mail": RecordedProgram(service="mail", kind="worker")}
+    await write_application(operator, ApplicationRecord(source="git", programs=programs), 0, [])
+
+    lost = await started(deployment, "mail", deployment.leader.machine if has_leader else "m1")
+    await started(deployment, "mail", "m2")
+    assert len((await read_application(operator, "git")).alive) == 2
+
+    with deployment.powered_off(lost):
+        await advance(15)
+        assert (await read_application(operator, "git")).alive == {"m2": ("mail",)}
 
 
 async def test_quick_retry_of_a_killed_job_ends_its_failure(deployment: Deployment) -> None:

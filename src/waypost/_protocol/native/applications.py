@@ -19,6 +19,8 @@ RECORD_BYTES_MAX: Final = 512 << 10
 """The size of an encoded record, which fits 30 programs on 50 machines with their histories."""
 APPLICATIONS_MAX: Final = 256
 """The number of records, which together stay below 128 MiB."""
+MACHINE_REPLICAS_MAX: Final = 50
+"""The number of a program's replicas on one machine. More are probably a mistake, at 30 MB each."""
 WRITE_INTERVAL_S: Final = 30.0
 """How often a deploy writes its record while it waits, which shows that it is still running."""
 VERSION_DIGITS: Final = 6

@@ -21,6 +21,7 @@ from waypost._protocol.access.identities import Grants, Quota
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.generated_ids import is_generated
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
+from waypost._protocol.native.applications import ApplicationRecord, Departure
 from waypost._protocol.native.declarations import (
     DeclaredJob,
     DeclaredService,
@@ -758,6 +759,19 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
         return msgspec.structs.replace(self, **tables)
 
 
+class PutApplication(msgspec.Struct, frozen=True, array_like=True, tag=75, gc=False):
+    """Store the record of an application, unless another deploy has begun.
+
+    The command returns 0 if it has changed nothing but the record's serial number, and otherwise 1.
+    """
+
+    record: ApplicationRecord
+    after: int
+    """The number of the latest deploy that the writer knew when it began."""
+    departures: tuple[Departure, ...] = ()
+    """The programs whose tokens and instances on a machine end with this write."""
+
+
 ServiceCommand = Deregister | SetHealth | Override | SetRouting
 """The commands with a ``service`` field that any client may send through ``ClientCore.write``."""
 Command = (
@@ -780,6 +794,7 @@ Command = (
     | RaiseVersion
     | MarkRestored
     | Apply
+    | PutApplication
     | SetMutualTls
     | RecordRun
     | ActFor

@@ -147,6 +147,12 @@ PROTECTION: Final = 99
 
 The body is a ``ProtectionRequest``. The response is a ``PIECE`` frame with the ``Protection``.
 """
+APPLICATION: Final = 100
+"""The frame kind with which an admin reads or writes the record of a deployed application.
+
+The body is a source or a ``PutApplication``. The response is a ``PIECE`` frame with the
+``ApplicationState``, or with nil after a write.
+"""
 
 # Frames sent by either side
 PING: Final = 16

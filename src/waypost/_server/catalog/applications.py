@@ -1,17 +1,32 @@
 """Store the records of the deployed applications, and find the replicas that they describe."""
 
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
+from waypost._protocol.access.identities import Credential
 from waypost._protocol.native.applications import (
+    APPLICATIONS_MAX,
+    Departure,
     RecordedProgram,
     is_deployed_version,
     machine_of_instance,
     short_name,
 )
+from waypost._protocol.native.commands import Outcome, PutApplication, Refused
+from waypost._server.catalog.holders import without_tokens
+from waypost._server.catalog.identities import access_changed
+from waypost._server.catalog.instances import remove
 from waypost._server.catalog.runs import split_runs
-from waypost._server.catalog.state import Catalog
-from waypost.model import Health
+from waypost._server.catalog.state import Catalog, StoredApplication
+from waypost.errors import Rejected
+from waypost.model import Health, ServiceName
+
+WHY_DEPARTED: Final = "a deploy has removed the program from its machine"
+
+_Holder = tuple[str, bool]
+"""The name of a token's holder, and whether the token is delegated."""
 
 
 class Replica(NamedTuple):
@@ -24,6 +39,84 @@ class Replica(NamedTuple):
     is_silent: bool
     since_ms: int
     """The cluster time at which the process got its present health."""
+
+
+def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
+    record = command.record
+    stored = catalog.applications.get(record.source)
+    before = None if stored is None else stored.record
+
+    if before is None:
+        if len(catalog.applications) >= APPLICATIONS_MAX:
+            return Refused(
+                Rejected.code,
+                f"The registry already has the records of {APPLICATIONS_MAX} applications. Reuse "
+                "the source of an application that you no longer need.",
+            )
+    elif before.deploy == record.deploy:
+        if before.serial > record.serial:
+            return 0  # A later write of the same deploy has overtaken this one.
+    elif before.deploy > command.after:
+        return Refused(
+            Rejected.code,
+            f"Another deploy of {record.source!r} has begun in the meantime. Run the command "
+            "again when it has ended.",
+        )
+
+    catalog.applications[record.source] = StoredApplication(record, catalog.now_ms)
+    has_ended_tokens = _end_tokens(catalog, command.departures)
+    has_removed_instances = _remove_instances(catalog, command.departures)
+
+    is_same_record = before is not None and replace(before, serial=record.serial) == record
+    return int(has_ended_tokens or has_removed_instances or not is_same_record)
+
+
+def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:
+    """End the tokens that machines hold of departed programs. Return True if there were any."""
+    holders = dict[str, set[_Holder]]()
+    for departure in departures:
+        holder = (departure.holder, True) if departure.holder else (departure.machine, False)
+        holders.setdefault(departure.program, set()).add(holder)
+
+    has_ended = False
+    for name, departed in holders.items():
+        has_ended |= _end_tokens_of(catalog, name, departed)
+
+    if has_ended:
+        access_changed(catalog)
+    return has_ended
+
+
+def _end_tokens_of(catalog: Catalog, name: str, holders: set[_Holder]) -> bool:
+    """End some holders' tokens of one identity. Return True if there were any."""
+    before = catalog.identities.by_name.get(name)
+    if before is None:
+        return False
+
+    def is_ended(token: Credential) -> bool:
+        return (token.holder, token.is_delegated) in holders
+
+    after = without_tokens(before, is_ended)
+    if after == before:
+        return False
+
+    # The stamp stays, because a new one would end the certificates of the other machines.
+    catalog.identities.put(replace(after, generation=catalog.next_serial()))
+    return True
+
+
+def _remove_instances(catalog: Catalog, departures: Sequence[Departure]) -> bool:
+    """Remove the instances of the departed programs. Return True if there were any."""
+    machines = dict[ServiceName, set[str]]()
+    for departure in departures:
+        machines.setdefault(departure.service, set()).add(departure.machine)
+
+    count_before = catalog.services.instance_count
+    for service, departed in machines.items():
+        for record in catalog.records(service):
+            if machine_of_instance(record.instance.id, record.instance.version) in departed:
+                remove(catalog, catalog.services.by_name[service], record, WHY_DEPARTED)
+    return catalog.services.instance_count < count_before
 
 
 def replicas_of(catalog: Catalog, program: RecordedProgram) -> Iterator[Replica]:

@@ -19,6 +19,7 @@ from waypost._protocol.native.commands import (
     Refused,
 )
 from waypost._server.catalog import (
+    applications,
     checks,
     crashes,
     declarations,
@@ -147,6 +148,7 @@ _HANDLERS: Final[tuple[_Handler, ...]] = (
     overrides.override,
     declarations.apply,
     runs.record_run,
+    applications.put_application,
     routing.set_routing,
     enforcement.set_mutual_tls,
     instance_commands.deregister,

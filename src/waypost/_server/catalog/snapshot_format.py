@@ -43,6 +43,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     50 Jobs     [50, [[job, declaration], ...]]
     51 Runs     [51, [[worker or job, [[id, host, version, session, exit code, failure,
                  cluster time, Unix time], ...]], ...]]
+    52 Applications [52, [[source, [record, cluster time of its latest write]]]]
 
 The frames appear in this order:
 
@@ -87,7 +88,7 @@ from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
 from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History
 from waypost._server.catalog.rows import pack
-from waypost._server.catalog.state import Catalog, Crash
+from waypost._server.catalog.state import Catalog, Crash, StoredApplication
 from waypost._server.catalog.tables.checks import CheckedInstance, States
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.catalog.tables.events import UserEvent
@@ -253,6 +254,10 @@ class _Runs(msgspec.Struct, frozen=True, array_like=True, tag=51, gc=False):
     rows: list[tuple[ServiceName, tuple[Run, ...]]]
 
 
+class _Applications(msgspec.Struct, frozen=True, array_like=True, tag=52, gc=False):
+    rows: list[tuple[str, StoredApplication]]
+
+
 class _Crashes(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
     rows: list[tuple[ServiceName, Crash]]
 
@@ -341,6 +346,7 @@ _TableFrame = (
     | _Workers
     | _Jobs
     | _Runs
+    | _Applications
     | _Crashes
     | _Enforced
     | _Restored
@@ -358,6 +364,7 @@ _PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any,
     _Workers: (lambda catalog: catalog.declarations.workers, _ROWS_PER_FRAME),
     _Jobs: (lambda catalog: catalog.declarations.jobs, _ROWS_PER_FRAME),
     _Runs: (lambda catalog: catalog.declarations.runs, _PROGRAMS_PER_FRAME),
+    _Applications: (lambda catalog: catalog.applications, 1),  # A record can exceed a chunk.
 }
 """The dict and the rows per frame of each table without an index, in the order of a snapshot."""
 

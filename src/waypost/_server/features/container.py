@@ -8,6 +8,7 @@ from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
+from waypost._server.features.applications import ApplicationOperations
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
@@ -49,5 +50,6 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     load_rounds: LoadRounds
 
     diagnostics: Diagnostics
+    applications: ApplicationOperations
     keys: KeyOperations
     overrides: OverrideOperations

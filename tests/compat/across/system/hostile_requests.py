@@ -447,6 +447,7 @@ NATIVE: dict[int, list[object]] = {
     wire.PONG: [None],
     wire.CLUSTER: [admin_wire.ClusterRequest("status")],
     wire.BACKUP: ["begin"],
+    wire.APPLICATION: ["odd", (75, {"source": "odd", "deploy": 1}, 0)],
     wire.ACCESS: [admin_wire.AccessRequest("allow", "odd", Grants(admin=True), replaces=True)],
     wire.AUDIT: [0],
     wire.ACCESS_LOG: [0],
@@ -548,7 +549,7 @@ DENIED = {
     *(f"PUT /v1/session/{to}/{{rest}}" for to in ("destroy", "renew")),
     *("POST /v1/acl/logout", "GET /v1/acl/token/self"),
     *("command PutNode", "command DropNode"),
-    *(f"native {kind}" for kind in (wire.CLUSTER, wire.BACKUP, wire.ACCESS)),
+    *(f"native {kind}" for kind in (wire.CLUSTER, wire.BACKUP, wire.ACCESS, wire.APPLICATION)),
     *(f"native {kind}" for kind in (wire.AUDIT, wire.ACCESS_LOG)),
 }
 """The operations whose requests are all denied. Every other operation needs an authorized one."""

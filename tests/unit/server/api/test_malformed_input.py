@@ -281,6 +281,11 @@ NATIVE_CHECK = ["c", "", "http", "http://127.0.0.1:9/", 9_000, 0, 0, "GET", {"a"
         (wire.CONFIGURE, ["diff", [71, "git", {}, {}, True, {"a": [["web"]]}, {}, "a", True]]),
         (wire.ACCESS, ["allow", "a", [["web"]], b"x" * 32, 1, True]),
         (wire.ACCESS, ["rotate", "a", [], b"y" * 32, 1]),
+        (wire.APPLICATION, "shop"),
+        (
+            wire.APPLICATION,
+            [75, {"source": "a", "programs": {"web": {"service": "web", "kind": "job"}}}, 0, []],
+        ),
         (wire.AUDIT, 1),
         (wire.CERTIFICATE, b"x"),
         (wire.SIGN, [b"x", "web"]),

@@ -19,6 +19,7 @@ REQUESTS: dict[int, set[str]] = {
     **{kind: {"agent orders"} for kind in (wire.AGENT_REPORT, wire.AGENT_DNS, wire.AGENT_TUNNEL)},
     wire.CLUSTER: set(),
     wire.BACKUP: set(),
+    wire.APPLICATION: set(),
     wire.ACCESS: set(),
     wire.AUDIT: set(),
     wire.ACCESS_LOG: set(),

@@ -23,6 +23,7 @@ from waypost._protocol.access.identities import (
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import wire
+from waypost._protocol.native.applications import ApplicationRecord
 from waypost._protocol.native.commands import (
     ActFor,
     AddCredential,
@@ -57,6 +58,7 @@ from waypost._protocol.native.commands import (
     OperatorValues,
     Override,
     PurgeRevoked,
+    PutApplication,
     PutCheck,
     PutIdentity,
     PutInvite,
@@ -139,6 +141,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     PutIdentity: (PutIdentity("me", Grants(admin=True), b""), set()),
     AddCredential: (AddCredential("ann", b"", 0), set()),
     ObtainToken: (ObtainToken("api", b"", "m1"), set()),  # See test_holders.py for the grant.
+    PutApplication: (PutApplication(ApplicationRecord(source="shop"), 0), set()),
     RevokeIdentity: (RevokeIdentity("ann"), set()),
     PutTrustRule: (PutTrustRule(RULE), set()),
     DropTrustRule: (DropTrustRule("prod"), set()),

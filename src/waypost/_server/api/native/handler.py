@@ -32,6 +32,7 @@ from waypost._protocol.access.mutual_tls import (
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check, validate_node_name
 from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
+from waypost._protocol.native.application_requests import decode_application_request
 from waypost._protocol.native.commands import (
     Command,
     Deregister,
@@ -110,6 +111,7 @@ _ADMIN_ACTIONS: Final = {
     wire.ACCESS: "manage identities and authentication",
     wire.AUDIT: "read the audit log",
     wire.ACCESS_LOG: "read the access log",
+    wire.APPLICATION: "read or write the record of an application",
 }
 """A description of each admin-only request, for use in "permission denied" messages."""
 _AGENT_REQUESTS: Final = (
@@ -394,6 +396,9 @@ class RequestHandler:
                 )
             case wire.CONFIGURE:
                 self._configure(frame_id, body)
+            case wire.APPLICATION:
+                work = partial(self._features.applications.handle, decode_application_request(body))
+                self._respond_later(frame_id, wire.PIECE, work, len(body))
             case wire.AUDIT | wire.ACCESS_LOG:
                 ago_ms = wire.decode_number(body)
                 self._respond_later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))

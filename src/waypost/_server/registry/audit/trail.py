@@ -7,7 +7,7 @@ snapshot skipped.
 A write is recorded if its log entry names a principal. This is the case for every client that sends
 a token, and for all clients while authentication is enforced. The steps that a node takes in a
 rollout are recorded with an empty identity. Key values, token hashes and the URLs of webhooks are
-never recorded.
+never recorded. Neither are the writes with which a waiting deploy only shows that it still runs.
 
 Logins, rejected requests and key reads do not pass through the replicated log. Each node records
 them in a separate *access log*, aggregated per identity and minute so that clients cannot flood it.
@@ -38,6 +38,7 @@ from waypost._protocol.native.commands import (
     Operation,
     Outcome,
     Override,
+    PutApplication,
     Refused,
     Register,
     SetRouting,
@@ -160,6 +161,8 @@ class AuditTrail:
             time = time_text(applied.entry.wall_ms)
             lines: list[_Line] = []
             for by, commands, outcomes in applied.attributed:
+                if outcomes == [0] and type(commands[0]) is PutApplication:
+                    continue
                 did = [*map(_describe, commands, outcomes)]
                 lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
             for author, source, change, entry in applied.configured:
@@ -372,11 +375,22 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
         fields |= _rule_fields(command.rule)
     elif isinstance(command, Apply):
         fields["source"] = command.source
+    elif isinstance(command, PutApplication):
+        fields |= _application_fields(command)
     elif isinstance(command, ObtainToken):
         fields["holder"] = command.holder
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)
+
+
+def _application_fields(command: PutApplication) -> dict[str, Any]:
+    fields: dict[str, Any] = {"source": command.record.source, "deploy": command.record.deploy}
+    if command.departures:
+        fields["departures"] = [
+            f"{departure.program} on {departure.machine}" for departure in command.departures
+        ]
+    return fields
 
 
 def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict[str, Any]:

@@ -1,0 +1,79 @@
+"""Let an admin read and write the record of a deployed application."""
+
+from typing import Final
+
+from waypost._protocol.native.application_requests import validate_put_application
+from waypost._protocol.native.applications import ApplicationRecord, ApplicationState
+from waypost._protocol.native.commands import PutApplication
+from waypost._protocol.native.configuration import validate_source
+from waypost._server.catalog.applications import replicas_of
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Denied
+from waypost.model import TTL_MS_DEFAULT
+
+_RECONNECT_MS: Final = TTL_MS_DEFAULT
+"""How long after a restore a silent instance counts as alive.
+
+A restore makes every instance silent, and a running provider returns within the default lease.
+"""
+
+
+class ApplicationOperations:
+    """The operations behind an ``APPLICATION`` request."""
+
+    def __init__(self, registry: NodeRegistry) -> None:
+        self._registry = registry
+        self._node = registry.node
+
+    async def handle(self, request: str | PutApplication) -> ApplicationState | None:
+        """Return the state of a source's application, or write a record.
+
+        Raises:
+            Denied: The principal is not an admin.
+            Invalid: The request is malformed or too large.
+            Rejected: Another deploy has begun, or the registry has too many records.
+        """
+        self._require_admin()
+        await self._node.barrier()
+        self._require_admin()  # The first check may have used stale data.
+
+        if isinstance(request, str):
+            return await self._read(validate_source(request))
+
+        done = await self._registry.write_setting([validate_put_application(request)])
+        unwrap(done.outcomes[0])
+        return None
+
+    async def _read(self, source: str) -> ApplicationState:
+        stored = self._node.catalog.applications.get(source)
+        if stored is None:
+            return ApplicationState(record=None)
+        return ApplicationState(record=stored.record, alive=await self._alive(stored.record))
+
+    async def _alive(self, record: ApplicationRecord) -> dict[str, tuple[str, ...]]:
+        """Return the programs that still renew their leases, by machine."""
+        catalog = self._node.catalog
+        since_restore_ms = self._node.writes.cluster_ms(self._node.clock()) - catalog.restored_ms
+        is_just_restored = bool(catalog.restored_as) and since_restore_ms < _RECONNECT_MS
+
+        alive = dict[str, set[str]]()
+        for name, program in record.programs.items():
+            async for replica in cooperatively(replicas_of(catalog, program)):
+                if is_just_restored or not replica.is_silent:
+                    alive.setdefault(replica.machine, set()).add(name)
+        return {machine: tuple(sorted(names)) for machine, names in alive.items()}
+
+    def _require_admin(self) -> None:
+        principal = PRINCIPAL.get()
+        if principal is not None:
+            principal.refresh()
+
+        catalog = self._node.catalog
+        is_unprotected = catalog.mode == "open" and not catalog.identities.has_admin
+        if not (is_unprotected or identity_grants(principal).admin):
+            raise Denied(
+                "Only an admin may read or write the record of an application. Use an admin token."
+            )
