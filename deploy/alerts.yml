@@ -104,6 +104,16 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "The latest run of the job {{ $labels.program }} has failed.", runbook: "docs/reference/runbook.md#waypostjobfailed"}
+      - alert: WaypostReplicaMissing
+        expr: max by (job) (waypost_problems{kind="ReplicaMissing"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "A deployed program lacks a replica on one of its machines.", runbook: "docs/reference/runbook.md#waypostreplicamissing"}
+      - alert: WaypostReplicaUnrecorded
+        expr: max by (job) (waypost_problems{kind="ReplicaUnrecorded"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "A deployed program runs in a version or on a machine that its record does not have.", runbook: "docs/reference/runbook.md#waypostreplicaunrecorded"}
       # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostRolloutRolledBack
         expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutRolledBack"} unless on (job, instance) waypost_hears_majority == 0)

@@ -18,6 +18,7 @@ VIEWS = (
     "overview",
     "service?service=orders",
     "instance?service=orders&id=orders-1",
+    "applications",
     "history",
     "dependencies",
     "cluster",

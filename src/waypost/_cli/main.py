@@ -34,6 +34,7 @@ GROUPS: Final = {
         "deploy": Command(
             "deploy:deploy", "Release that file on machines with systemd, or roll back."
         ),
+        "ps": Command("ps:ps", "Show what should run on each machine, and what does."),
         "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
         "run": Command("run.command:run", "Run a program that serves or calls services."),
         "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),

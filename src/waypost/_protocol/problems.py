@@ -31,6 +31,8 @@ KINDS: Final = (
     "WorkerDown",
     "WorkerDegraded",
     "JobFailed",
+    "ReplicaMissing",
+    "ReplicaUnrecorded",
     "RolloutRolledBack",
     "RolloutPaused",
     "RolloutStuck",

@@ -215,6 +215,7 @@ def _build_diagnostics(
         states,
         monitor.services,
         monitor.programs,
+        monitor.placements,
         protection.state_if_used,
     )
 

@@ -9,6 +9,17 @@ import httpx2
 from playwright.sync_api import Page, Route, expect
 
 import waypost
+from tests.support.applications import (
+    BUILD,
+    CURRENT,
+    DECLARATIONS,
+    FOLDER,
+    OLD,
+    api_replica,
+    placed,
+    shop,
+    store_record,
+)
 from tests.support.browser import VIEWS, chromium, demo, faults_of, launched
 from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
@@ -244,6 +255,28 @@ def test_overview_of_one_node_shows_workers_and_jobs_but_no_consensus() -> None:
         expect(page.get_by_role("row", name="migrate")).to_contain_text(re.compile("failed.*r3m1"))
         expect(page.get_by_role("row", name="mail")).to_contain_text("0, needs 1")
         expect(page.locator(".tile")).to_have_text([re.compile("^Services")] * 3)
+
+
+def test_applications_show_what_should_run_and_what_does() -> None:
+    replicas = api_replica("m1"), api_replica("m3", OLD)
+    with server_in_thread() as node, chromium() as page:
+        node.submit(node.server.registry.write([DECLARATIONS, *replicas])).result()
+        node.submit(store_record(node.server, shop(placed("api", "m1", "m2")))).result()
+
+        page.goto(f"http://{node.server.http_address}/")
+        page.get_by_role("link", name="Applications").click()
+
+        expect(page.get_by_role("heading", name="shop")).to_be_visible()
+        expect(page.locator("tbody tr")).to_contain_text(
+            [
+                f"{CURRENT}1 passinghealthy",
+                f"missing\N{EN DASH}{FOLDER}{BUILD}",
+                f"({OLD})unrecorded",
+            ]
+        )
+        for width in 1400, 700, 390:
+            page.set_viewport_size({"width": width, "height": 800})
+            assert faults_of(page) == [], width
 
 
 def test_overview_begins_with_the_problems_and_cuts_no_note() -> None:

@@ -441,6 +441,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "service",
         "bundle",
         "programs",
+        "applications",
     ]
     service: ServiceName = ""
     id: InstanceId = ""

@@ -543,7 +543,7 @@ DNS: dict[type, list[str]] = {
 
 DENIED = {
     *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
-    "GET /api/v1/cluster",
+    *("GET /api/v1/applications", "GET /api/v1/cluster"),
     *("PUT /v1/agent/leave", "PUT /v1/agent/force-leave/{rest}"),
     *("PUT /v1/agent/maintenance", "PUT /v1/event/fire/{rest}"),
     *(f"PUT /v1/session/{to}/{{rest}}" for to in ("destroy", "renew")),

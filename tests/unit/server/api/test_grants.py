@@ -135,7 +135,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     },
     **{
         f"GET /api/v1/{page}": [Attempt("change", f"/api/v1/{page}")]
-        for page in ("cluster", "consensus", "identities", "audit")
+        for page in ("applications", "cluster", "consensus", "identities", "audit")
     },
     "GET /api/v1/session": [Attempt("open", "/api/v1/session")],
     "POST /api/v1/session": [],  # A login needs no grant. See rest/test_login.py.

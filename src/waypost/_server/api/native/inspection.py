@@ -56,6 +56,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(await node_bundle(features.registry, features.config))
         case "programs":
             return msgspec.json.encode(await diagnostics.programs(request.service))
+        case "applications":
+            return msgspec.json.encode(await diagnostics.applications())
         case "states":
             return msgspec.json.encode(await diagnostics.states())
         case "service":

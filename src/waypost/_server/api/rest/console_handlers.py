@@ -199,6 +199,10 @@ async def programs(call: Call) -> Response:
     return json_response(await call.features.diagnostics.programs(namespace=_namespace(call)))
 
 
+async def applications(call: Call) -> Response:
+    return json_response(await call.features.diagnostics.applications())
+
+
 async def history(call: Call) -> Response:
     query, service = call.query, call.query.one("service")
     request = Inspect(

@@ -8,6 +8,7 @@ from typing import Final
 
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.native.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
+from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.overrides import OverrideList
@@ -181,6 +182,13 @@ _CONSOLE_OPERATIONS: Final = (
             _SERVICE_OR_EMPTY,
         ),
         _IN_NAMESPACE,
+    ),
+    _read(
+        "/api/v1/applications",
+        console.applications,
+        "List what each deployed application should run on each machine, and what it runs",
+        Access.VIEWER,
+        ApplicationList,
     ),
     _read(
         "/api/v1/history",

@@ -14,6 +14,7 @@ from waypost._os.open_files import files_max
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.agents.survey import AgentSurvey
 from waypost._server.features.diagnostics.missing import MissingServices
+from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
@@ -89,6 +90,7 @@ class Monitor:
         self.agents = AgentSurvey(node)
         self.services = ServiceProblems(node, traffic)
         self.programs = ProgramStates(node)
+        self.placements = PlacementStates(node)
         self._rollouts, self._states = rollouts, states
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""
@@ -146,6 +148,7 @@ class Monitor:
             self._changed.update(self._states.candidates(), self.services.judgments)
             yield from self.services.update_dependencies()
             yield from self.programs.update()
+            yield from self.placements.update()
             yield from self.agents.update()
             yield from self._rollouts.update()
         finally:

@@ -23,6 +23,7 @@ from waypost._protocol.native.diagnostics import (
     TrafficFigures,
     TrafficList,
 )
+from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.routing.rules import split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
@@ -36,6 +37,7 @@ from waypost._server.features.diagnostics.node_reports import (
     NodeReport,
     NodeReports,
 )
+from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.ranking import ORDERS, causes_first, has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
@@ -126,10 +128,12 @@ class Diagnostics:
         states: ServiceStates,
         problems: ServiceProblems,
         programs: ProgramStates,
+        placements: PlacementStates,
         protection_of: Callable[[str], Awaitable[Protection | None]],
     ) -> None:
         self._protection_of, self._programs = protection_of, programs
         self._missing, self._states, self._problems = missing, states, problems
+        self._placements = placements
         self._registry = registry
         self._node = registry.node
         self._reports = reports
@@ -289,6 +293,12 @@ class Diagnostics:
             return ProgramList(await self._programs.listed(shows))
         health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
         return ProgramList([health] if health else [])
+
+    async def applications(self) -> ApplicationList:
+        """Return the programs of all deployed applications, by machine."""
+        self._node.admit("list")
+        require_request(wire.CLUSTER, "view the deployed applications")
+        return await in_slices(self._placements.listed())
 
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""

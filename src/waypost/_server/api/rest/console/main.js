@@ -4,6 +4,7 @@
 
 import * as access from "./access.js";
 import { ALL_NAMESPACES, get, link, may, namespace, NO_NAMESPACE, place, refresh, session } from "./api.js";
+import * as applications from "./applications.js";
 import * as balancing from "./balancing.js";
 import * as cluster from "./cluster.js";
 import * as consensus from "./consensus.js";
@@ -19,8 +20,8 @@ import * as service from "./service.js";
 import * as site from "./site.js";
 import { t, timeText } from "./words.js";
 
-const LISTED = { overview: overviewView, history, dependencies, cluster, keys, access };
-const IS_ALLOWED = { cluster: may.viewAll, keys: may.readKeys, access: may.viewAll };
+const LISTED = { overview: overviewView, applications, history, dependencies, cluster, keys, access };
+const IS_ALLOWED = { applications: may.viewAll, cluster: may.viewAll, keys: may.readKeys, access: may.viewAll };
 const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site, balancing, consensus }));
 const BY_NAMESPACE = ["overview", "history", "dependencies", "keys"];
 const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.

@@ -41,6 +41,14 @@ const STATES = {
   succeeded: "成功",
   failed: "失败",
   "never ran": "从未运行",
+  missing: "缺失",
+  unrecorded: "未记录",
+  deploying: "部署中",
+  healthy: "健康",
+  unhealthy: "不健康",
+  silent: "失联",
+  scheduled: "已排期",
+  done: "已完成",
 };
 export const stateWord = (state) => t(state.replace("_", " "), STATES[state] ?? state);
 

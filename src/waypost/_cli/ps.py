@@ -1,0 +1,118 @@
+"""The ``waypost ps`` command, which shows what should run on each machine, and what does."""
+
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import output
+from waypost._cli.client_calls import client_command
+from waypost._client.registry import core_of
+from waypost._protocol.native.placements import (
+    ApplicationHealth,
+    ApplicationList,
+    PlacementHealth,
+    PlacementState,
+)
+from waypost._protocol.native.wire import Inspect
+from waypost.errors import Invalid
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+_HEADINGS: Final = ("MACHINE", "PROGRAM", "SHOULD RUN", "RUNS", "STATE", "AGE", "FOLDER", "BUILD")
+_STYLES: Final[dict[PlacementState, str]] = {
+    "healthy": "green",
+    "running": "green",
+    "succeeded": "green",
+    "unrecorded": "yellow",
+    "missing": "red",
+    "unhealthy": "red",
+    "failed": "red",
+    "lost": "red",
+}
+_AGE_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000}
+
+
+@click.command()
+@click.argument("application", default="")
+@client_command("list the deployed programs", has_namespace=False)
+async def ps(registry: "waypost.Registry", application: str) -> None:
+    """Show the deployed programs of APPLICATION, or of all applications, by machine.
+
+    Each row compares what 'waypost deploy' has recorded with what runs. The folder and the build of
+    Waypost are those of the version that should run. The age is the time since a replica last
+    started or changed its health. A job that is not running shows its latest run.
+
+    The command needs a viewer's or an admin's token, and no SSH.
+    """
+    body = await core_of(registry).inspect(Inspect("applications"))
+    found = msgspec.json.decode(body, type=ApplicationList)
+    if application:
+        found = _only(application, found)
+
+    if not output.is_for_people():
+        output.print_json(found)
+        return
+
+    if found.is_cut_off:
+        output.print_warning("This node is cut off from its cluster, so its view may be outdated.")
+    if not found.applications:
+        output.echo("The registry has no record of an application. Run 'waypost deploy'.")
+    for number, health in enumerate(found.applications):
+        if number:
+            output.echo("")
+        _print_application(health)
+
+
+def _only(name: str, found: ApplicationList) -> ApplicationList:
+    chosen = [health for health in found.applications if health.name == name]
+    if not chosen:
+        raise Invalid(
+            f"The registry has no record of the application {name!r}. Run 'waypost ps' to see all "
+            "applications."
+        )
+    return ApplicationList(chosen, found.is_cut_off)
+
+
+def _print_application(application: ApplicationHealth) -> None:
+    note = "(a deploy is running)" if application.is_deploying else ""
+    output.print_line(output.styled(application.name, "bold"), note)
+
+    if application.placements:
+        output.print_table(_HEADINGS, map(_row_of, application.placements))
+    else:
+        output.echo("It has no deployed programs.")
+
+
+def _row_of(placement: PlacementHealth) -> "list[str | Text]":
+    count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
+    return [
+        placement.machine,
+        placement.program,
+        f"{count}{placement.version}" or "-",
+        _replicas_text(placement),
+        output.styled(placement.state, _STYLES.get(placement.state, "")),
+        _age_text(placement.age_ms),
+        placement.folder or "-",
+        placement.build or "-",
+    ]
+
+
+def _replicas_text(placement: PlacementHealth) -> str:
+    """Count the replicas by their state, and name each version that should not run."""
+    parts = list[str]()
+    for group in placement.replicas:
+        version = "" if group.version == placement.version else f" ({group.version})"
+        parts.append(f"{group.count} {group.state}{version}")
+    return ", ".join(parts) or "-"
+
+
+def _age_text(age_ms: int | None) -> str:
+    if age_ms is None:
+        return "-"
+    for unit, unit_ms in _AGE_UNITS_MS.items():
+        if age_ms >= unit_ms:
+            return f"{age_ms // unit_ms} {unit}"
+    return f"{age_ms // 1000} s"

@@ -1,0 +1,82 @@
+"""What should run on each machine and what does, as the diagnostic requests return it."""
+
+from typing import Literal
+
+import msgspec
+
+from waypost.model import Health
+
+ReplicaState = Health | Literal["running", "silent"]
+PlacementState = Literal[
+    "missing",
+    "unrecorded",
+    "deploying",
+    "unhealthy",
+    "starting",
+    "draining",
+    "healthy",
+    "running",
+    "succeeded",
+    "failed",
+    "lost",
+    "scheduled",
+    "done",
+]
+
+
+class ReplicaGroup(msgspec.Struct, frozen=True, gc=False):
+    """The replicas of a program on one machine that have the same version and state."""
+
+    version: str
+    state: ReplicaState
+    """The health of a service's instances, ``silent``, or ``running`` for a worker or a job."""
+    count: int
+
+
+class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a deployed program on one machine."""
+
+    machine: str
+    program: str
+    kind: Literal["service", "worker", "job"]
+    state: PlacementState
+    """The first that applies of ``missing``, ``unrecorded``, ``deploying`` and the health.
+
+    A job that is not running has the result of its latest run on this machine. If the registry
+    has no such run, the job is ``scheduled``, or ``done`` if it runs once.
+    """
+    version: str
+    """The version that should run, or "" if the program should not run on this machine."""
+    wanted: int
+    """The number of replicas that should always run, which is 0 for a job."""
+    missing: int
+    """The number of wanted replicas that do not run, or are silent."""
+    unrecorded: int
+    """The number of active replicas whose version or machine is not in the record."""
+    replicas: list[ReplicaGroup]
+    """The replicas that the registry knows, in any version."""
+    age_ms: int | None
+    """The time since a replica last started or changed its health, or since a job's latest run."""
+    folder: str
+    """The folder of the version that should run, or ""."""
+    build: str
+    """The build of Waypost with which that version was deployed, or ""."""
+
+
+class ApplicationHealth(msgspec.Struct, frozen=True):
+    """The programs of a deployed application."""
+
+    name: str
+    is_deploying: bool
+    """Whether a deploy is running."""
+    placements: list[PlacementHealth]
+    """The programs in the order of their machines, and then of their names."""
+
+
+class ApplicationList(msgspec.Struct, frozen=True):
+    """The deployed applications."""
+
+    applications: list[ApplicationHealth]
+    """The applications in the order of their names."""
+    is_cut_off: bool
+    """Whether the node is cut off from its cluster, so that the states may be outdated."""

@@ -1,0 +1,61 @@
+// The programs of the deployed applications by machine, as `waypost ps` shows them.
+
+import { get } from "./api.js";
+import { h } from "./dom.js";
+import { badge, card, paged, table } from "./parts.js";
+import { durationText, stateWord, t } from "./words.js";
+
+const TONES = {
+  healthy: "good",
+  running: "good",
+  succeeded: "good",
+  unrecorded: "warn",
+  missing: "bad",
+  unhealthy: "bad",
+  failed: "bad",
+  lost: "bad",
+};
+
+export const title = () => t("Applications", "应用");
+
+export async function show() {
+  const { applications } = await get("applications");
+  const none = t("The registry has no record of an application. Try: ", "注册中心还没有应用的记录。试试：") + "waypost deploy";
+  return [h("h1", title()), applications.length ? applications.map(applicationCard) : h("section", h("p.soft", none))];
+}
+
+function applicationCard({ name, is_deploying: isDeploying, placements }) {
+  const [page, pager] = paged(placements, `offset.${name}`);
+  const headings = [
+    t("Machine", "机器"),
+    t("Program", "程序"),
+    t("Should run", "应运行"),
+    t("Runs", "实际运行"),
+    t("State", "状态"),
+    t("Age", "时长"),
+    t("Folder", "目录"),
+    t("Build", "Waypost 版本"),
+  ];
+  const none = t("It has no deployed programs.", "没有已部署的程序。");
+  return card([name, " ", isDeploying && badge("deploying")], table(headings, page.map(row), none), pager);
+}
+
+function row({ machine, program, state, version, wanted, replicas, age_ms: ageMs, folder, build }) {
+  const groupText = (group) => {
+    const otherVersion = group.version === version ? "" : ` (${group.version})`;
+    return `${group.count} ${wordOf(group.state)}${otherVersion}`;
+  };
+  return [
+    machine,
+    h("strong", program),
+    wanted ? `${wanted} × ${version}` : version || "–",
+    replicas.map(groupText).join(", ") || "–",
+    h(`span.badge.${TONES[state] ?? "soft"}`, wordOf(state)),
+    ageMs === null ? "–" : durationText(ageMs / 1000),
+    folder || "–",
+    build || "–",
+  ];
+}
+
+// The shared translation of "running" describes a rollout.
+const wordOf = (state) => (state === "running" ? t(state, "运行中") : stateWord(state));

@@ -1,0 +1,58 @@
+"""Records of deployed applications, and the commands that imitate their replicas."""
+
+from typing import Any, Literal
+
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    Placement,
+    RecordedProgram,
+    instance_id_of,
+)
+from waypost._protocol.native.commands import Apply, Register
+from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
+from waypost._server.app import Server
+from waypost._server.catalog.state import StoredApplication
+from waypost.model import Health, Instance
+
+OLD = "r11-0a1b2c"
+CURRENT = "r12-67607c"
+FOLDER = "/srv/shop/releases/r12"
+BUILD = "1.0.0+g1a2b3c4d"
+DECLARATIONS = Apply(
+    "shop",
+    services={"api": DeclaredService(min_instances=0)},
+    workers={"mail": DeclaredWorker(min_instances=0)},
+    jobs={"backup": DeclaredJob()},
+)
+"""The programs of the application "shop". Without a minimum, they cause no other problems."""
+_KINDS: dict[str, Literal["service", "worker", "job"]] = {
+    "api": "service",
+    "mail": "worker",
+    "backup": "job",
+}
+
+
+def placed(name: str, *machines: str, replicas: int = 1, **fields: Any) -> RecordedProgram:
+    """Return one of the declared programs, whose current version should run on some machines."""
+    placement = Placement(version=CURRENT, folder=FOLDER, replicas=replicas, build=BUILD, deploy=1)
+    placements = dict.fromkeys(machines, placement)
+    return RecordedProgram(service=name, kind=_KINDS[name], machines=placements, **fields)
+
+
+def shop(*programs: RecordedProgram, deploy: int = 1, **fields: Any) -> ApplicationRecord:
+    by_name = {program.service: program for program in programs}
+    return ApplicationRecord(source="shop", deploy=deploy, programs=by_name, **fields)
+
+
+def api_replica(
+    machine: str, version: str = CURRENT, number: int = 1, health: Health = "passing"
+) -> Register:
+    instance_id = instance_id_of(machine, version, number)
+    return Register(Instance("api", instance_id, "127.0.0.1", 1, version=version), health=health)
+
+
+async def store_record(server: Server, record: ApplicationRecord) -> None:
+    """Give a node the record of an application."""
+    node = server.node
+    now_ms = node.writes.cluster_ms(node.clock())
+    node.catalog.applications[record.source] = StoredApplication(record, now_ms)

@@ -1,0 +1,285 @@
+"""A node compares the records of deployed applications with their replicas."""
+
+from collections.abc import AsyncIterator
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from tests.support.applications import (
+    BUILD,
+    CURRENT,
+    DECLARATIONS,
+    FOLDER,
+    OLD,
+    api_replica,
+    placed,
+    shop,
+    store_record,
+)
+from tests.support.nodes import LocalServer, running_server
+from tests.unit.server.api.tokens import act_as, enforce
+from tests.virtual.deployment import advance
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.commands import (
+    Apply,
+    Attach,
+    Command,
+    Deregister,
+    Detach,
+    RecordRun,
+    Refused,
+    Suspect,
+)
+from waypost._protocol.native.placements import PlacementHealth, ReplicaGroup
+from waypost._server.features.diagnostics.placements import DEPLOY_SILENCE_MS
+from waypost._server.registry.node import Node
+from waypost.errors import Denied
+from waypost.model import Health
+
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
+
+PAST_GRACE_S = 18
+SESSION = Attach("session", "elsewhere", 600_000, 600_000)
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[LocalServer]:
+    async with running_server() as server:
+        await write(server, DECLARATIONS)
+        yield server
+
+
+async def write(server: LocalServer, *commands: Command) -> None:
+    done = await server.registry.write(list(commands))
+    assert not any(isinstance(outcome, Refused) for outcome in done.outcomes), done
+
+
+def run_of(name: str, host: str, version: str = CURRENT) -> RecordRun:
+    return RecordRun(name, f"{host}-{version}", host, version, SESSION.session)
+
+
+async def placements(server: LocalServer) -> list[PlacementHealth]:
+    found = await server.features.diagnostics.applications()
+    return found.applications[0].placements
+
+
+async def states(server: LocalServer) -> list[str]:
+    return [f"{row.machine} {row.program} {row.state}" for row in await placements(server)]
+
+
+def problems(server: LocalServer) -> dict[str, str]:
+    found = server.node.problems.current()
+    return {problem.kind: problem.message for problem in found if "Replica" in problem.kind}
+
+
+async def lasting_problems(server: LocalServer) -> dict[str, str]:
+    await advance(PAST_GRACE_S)
+    return problems(server)
+
+
+async def test_placement_has_its_record_and_its_replicas(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1", replicas=3)))
+    await write(server, api_replica("m1", OLD))
+    await advance(20)
+    await write(server, api_replica("m1"), api_replica("m1", number=2))
+    await advance(5)
+
+    [placement] = await placements(server)
+
+    assert placement.age_ms == pytest.approx(5_000, abs=500)
+    assert replace(placement, age_ms=None) == PlacementHealth(
+        machine="m1",
+        program="api",
+        kind="service",
+        state="missing",
+        version=CURRENT,
+        wanted=3,
+        missing=1,
+        unrecorded=1,
+        replicas=[ReplicaGroup(OLD, "passing", 1), ReplicaGroup(CURRENT, "passing", 2)],
+        age_ms=None,
+        folder=FOLDER,
+        build=BUILD,
+    )
+
+
+@pytest.mark.parametrize(
+    ("health", "state"),
+    [("passing", "healthy"), ("critical", "unhealthy"), ("draining", "draining")],
+)
+async def test_replica_is_present_in_any_health(
+    server: LocalServer, health: Health, state: str
+) -> None:
+    await store_record(server, shop(placed("api", "m1", replicas=2)))
+    await write(server, api_replica("m1"), api_replica("m1", number=2, health=health))
+
+    assert await states(server) == [f"m1 api {state}"]
+    assert not await lasting_problems(server)
+
+
+async def test_lost_machine_is_one_problem_until_it_is_left_out(server: LocalServer) -> None:
+    api = placed("api", "m1", "m2")
+    await store_record(server, shop(api, placed("mail", "m1", "m2"), placed("backup", "m2")))
+    await write(server, SESSION, api_replica("m1"), run_of("mail", "M1.example.com"))
+
+    await advance(14)
+    assert not problems(server)
+    await advance(4)
+    assert "lacks replicas on m2 (api, mail). " in problems(server)["ReplicaMissing"]
+    await advance(minutes=2)
+    assert problems(server).keys() == {"ReplicaMissing"}
+
+    without = placed("api", "m1", retired={"m2": api.machines["m2"]})
+    await store_record(server, shop(without, placed("mail", "m1"), deploy=2))
+    await advance(2)
+    assert not problems(server)
+    assert await states(server) == ["m1 api healthy", "m1 mail running"]
+
+
+async def test_silent_replica_is_missing_and_never_unrecorded(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    replicas = [replace(api_replica(name), session=SESSION.session) for name in ("m1", "m2")]
+    done = await server.registry.write([SESSION, *replicas])
+    attachment = done.outcomes[0]
+    assert isinstance(attachment, int)
+
+    await write(server, Suspect(SESSION.session, attachment))
+
+    assert (await lasting_problems(server)).keys() == {"ReplicaMissing"}
+    assert await states(server) == ["m1 api missing", "m2 api lost"]
+
+
+async def test_crash_loop_is_one_lasting_problem(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    replica = api_replica("m1")
+    seen = list[bool]()
+
+    for _ in range(6):
+        for command in replica, Deregister("api", replica.instance.id):
+            await write(server, command)
+            await advance(3)
+            seen.append(bool(problems(server)))
+
+    assert all(seen[-5:])
+    await write(server, replica)
+    await advance(12)
+    assert not problems(server)
+
+
+async def test_slow_restart_is_no_problem(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    await advance(12)
+    await write(server, api_replica("m1"))
+
+    assert not await lasting_problems(server)
+    assert not server.node.problems.recent(server.node.clock())
+
+
+@pytest.mark.parametrize(("machine", "version"), [("m1", OLD), ("m2", CURRENT)])
+async def test_other_version_or_machine_is_a_problem_until_it_drains(
+    server: LocalServer, machine: str, version: str
+) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    await write(server, api_replica("m1"), api_replica(machine, version))
+
+    await advance(14)
+    assert not problems(server)
+    await advance(4)
+    assert f"on {machine} (api) that" in problems(server)["ReplicaUnrecorded"]
+    assert f"{machine} api unrecorded" in await states(server)
+
+    await write(server, api_replica(machine, version, health="draining"))
+    await advance(2)
+    assert not problems(server)
+
+
+async def test_deploy_excuses_other_versions_until_it_falls_silent(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1"), is_deploying=True))
+    await write(server, api_replica("m1", OLD), api_replica("m2"))
+
+    await advance(DEPLOY_SILENCE_MS / 1000 - 1)
+    assert not problems(server)
+    assert await states(server) == ["m1 api deploying", "m2 api deploying"]
+
+    await advance(1)
+    assert (await lasting_problems(server)).keys() == {"ReplicaMissing", "ReplicaUnrecorded"}
+
+
+async def test_job_shows_its_latest_run_on_each_machine(server: LocalServer) -> None:
+    machines = "m1", "m2", "m3", "m4", "m5"
+    await store_record(server, shop(placed("backup", *machines, is_scheduled=True)))
+    await write(
+        server,
+        SESSION,
+        RecordRun("backup", "1", "m1", CURRENT, exit_code=1, failure="exited with code 1"),
+        RecordRun("backup", "2", "m1", CURRENT, exit_code=0),
+        RecordRun("backup", "3", "m2", CURRENT, exit_code=1, failure="exited with code 1"),
+        run_of("backup", "m3"),
+        replace(SESSION, session="killed"),
+        RecordRun("backup", "4", "m4", CURRENT, "killed"),
+        Detach("killed"),
+    )
+
+    found = [placement.state for placement in await placements(server)]
+
+    assert found == ["succeeded", "failed", "running", "lost", "scheduled"]
+    assert not await lasting_problems(server)
+
+
+async def test_one_time_job_without_a_run_is_done(server: LocalServer) -> None:
+    await store_record(server, shop(placed("backup", "m1")))
+
+    assert await states(server) == ["m1 backup done"]
+
+
+async def test_job_may_finish_in_an_earlier_version(server: LocalServer) -> None:
+    await write(server, SESSION, run_of("backup", "m1", "r1-000000"))
+    await store_record(server, shop(placed("backup", "m1", history=(OLD, CURRENT))))
+    await advance(1)
+    await write(server, run_of("backup", "m2", OLD))  # As after a reconnection.
+    assert not await lasting_problems(server)
+
+    await write(server, run_of("backup", "m1", "r13-ffffff"))
+    assert (await lasting_problems(server)).keys() == {"ReplicaUnrecorded"}
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+async def test_program_that_left_its_source_is_skipped(server: LocalServer, is_taken: bool) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    await write(server, Apply("shop", prunes=True))
+    if is_taken:
+        await write(server, replace(DECLARATIONS, source="other"))
+
+    assert not await placements(server)
+    assert not await lasting_problems(server)
+
+
+async def test_cut_off_node_reports_nothing_and_begins_a_new_grace(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    assert await lasting_problems(server)
+
+    with patch.object(Node, "is_cut_off", True):
+        assert not problems(server)
+        assert (await server.features.diagnostics.applications()).is_cut_off
+        await advance(2)
+
+    await advance(13)
+    assert not problems(server)
+    assert await lasting_problems(server)
+
+
+async def test_only_viewers_see_applications_and_their_problems(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    await enforce(server, {"viewer": Grants(viewer=True), "caller": Grants(resolve=("*",))})
+    assert await lasting_problems(server)
+
+    public = server.node.problems.current(with_private=False)
+    assert "ReplicaMissing" not in {problem.kind for problem in public}
+
+    act_as(server, "viewer")
+    assert await states(server) == ["m1 api missing"]
+
+    act_as(server, "caller")
+    with pytest.raises(Denied, match="view the deployed applications"):
+        await states(server)
