@@ -3,6 +3,7 @@
 A scenario causes its failure, yields the node that must report it, and then repairs the failure.
 """
 
+import asyncio
 import contextlib
 import json
 import os
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,7 @@ import httpx2
 import pytest
 
 import waypost
+from tests.support.applications import CURRENT, OLD, api_replica, placed, shop
 from tests.support.etcd import ETCDCTL, EtcdServer
 from tests.support.mutual_tls import PROGRAM
 from tests.support.next_release import build_next_release
@@ -28,6 +31,7 @@ from tests.support.paths import SAMPLES
 from tests.support.ports import free_port, free_ports
 from tests.support.processes import NodeProcess, Process
 from tests.support.waiting import poll_until
+from waypost._client.admin import write_application
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
@@ -396,6 +400,39 @@ def fail_a_job(lab: Lab) -> Iterator[NodeProcess]:
     yield node
     (lab.folder / "repaired").touch()
     assert start("migrate").wait().code == 0
+
+
+def _deploy_api(lab: Lab) -> NodeProcess:
+    """Start a node whose record says that the service "api" should run on the machine "m1"."""
+    node, _ = _declare(lab, 'source = "shop"\n[services.api]\nmin_instances = 0')
+    write = write_application(node.address, shop(placed("api", "m1")), after=0, departures=())
+    # The browser's event loop occupies this thread.
+    with ThreadPoolExecutor() as pool:
+        pool.submit(asyncio.run, write).result()
+    return node
+
+
+def _start_api(lab: Lab, node: NodeProcess, version: str) -> str:
+    """Register a replica on the machine "m1", and return its id."""
+    instance_id = api_replica("m1", version).instance.id
+    lab.register(node, "api", instance_id, version=version)
+    return instance_id
+
+
+@causes("ReplicaMissing", "warning")
+def record_a_replica(lab: Lab) -> Iterator[NodeProcess]:
+    node = _deploy_api(lab)
+    yield node
+    _start_api(lab, node, CURRENT)
+
+
+@causes("ReplicaUnrecorded", "warning")
+def start_an_old_version(lab: Lab) -> Iterator[NodeProcess]:
+    node = _deploy_api(lab)
+    _start_api(lab, node, CURRENT)
+    old_id = _start_api(lab, node, OLD)
+    yield node
+    lab.request(node, "DELETE", f"/api/v1/services/api/instances/{old_id}").raise_for_status()
 
 
 @causes("CallsFailing", "error")
