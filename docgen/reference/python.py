@@ -64,7 +64,7 @@ PAGES = {
         "The data that the client accepts and returns.",
         "Instance Record Change ResolveResult ServiceList ServiceSummary Drained Checked "
         "CheckState LoadReport Choice Candidate Split SplitList Rollout RolloutPlan "
-        "WatchEvent RolloutStatus RolloutList VersionFigures InstanceOverride "
+        "WatchEvent RolloutStatus RolloutList VersionFigures InstanceOverride HostDrain "
         "OverrideList NodeStatus NodeProblem SiteStatus Build Cause Silence SilenceSource "
         "AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
         "OverrideField PolicyName RegistrationState RolloutFailureAction RolloutLabel RolloutState "

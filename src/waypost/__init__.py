@@ -57,6 +57,7 @@ _HOMES = {
     "CheckStatus": "waypost._protocol.health_checks",
     "AuthMode": "waypost._protocol.access.credentials",
     "OverrideField": "waypost._protocol.native.commands",
+    "HostDrain": "waypost._protocol.overrides",
     "InstanceOverride": "waypost._protocol.overrides",
     "OverrideList": "waypost._protocol.overrides",
     "Rollout": "waypost._protocol.routing.rules",

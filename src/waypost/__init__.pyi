@@ -22,7 +22,7 @@ from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.native.commands import OverrideField
 from waypost._protocol.native.provider_wire import Checked, Drained
 from waypost._protocol.native.wire import Consistency, NodeStatus, ServiceSummary, SiteStatus
-from waypost._protocol.overrides import InstanceOverride, OverrideList
+from waypost._protocol.overrides import HostDrain, InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.reports.traffic import TrafficSource
 from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
@@ -113,6 +113,7 @@ __all__ = [
     "Drained",
     "Health",
     "HealthFilter",
+    "HostDrain",
     "Instance",
     "InstanceOverride",
     "Invalid",

@@ -10,11 +10,12 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
 from waypost._cli.describe import details_of
 from waypost._cli.options import duration
-from waypost._cli.overrides import UNDO_DRAIN, instance_command
+from waypost._cli.overrides import UNDO_DRAIN, hosts_in_namespace, instance_command, undo_of_host
 from waypost._client.registry import core_of
 from waypost._os.terminal import warn
-from waypost._protocol.native.commands import Deregister
-from waypost.errors import Rejected, UnknownInstance, UnknownService, WaypostError
+from waypost._protocol.native.commands import Deregister, DrainHost
+from waypost._protocol.overrides import HostDrain, OverrideList
+from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey, is_pickable
 
 _NO_INCARNATION: Final = 2**53 - 1
@@ -95,7 +96,7 @@ def _drain_action(arguments: dict[str, Any]) -> str:
 @click.option(
     "--host",
     metavar="ADDRESS",
-    help="Select all instances that are registered with this host, instead of NAME and ID.",
+    help="Select all present and future instances at this host, instead of NAME and ID.",
 )
 @click.option("--reason", default="", help="The reason to show to other operators.")
 @click.option(
@@ -122,6 +123,11 @@ async def drain(
     or when the instance has not been registered for 24 hours. A deployment does not need this
     command, because a provider drains itself when it stops.
 
+    With --host, new instances at that address start drained too, until --undo --host, or until it
+    has had no drained instance for 24 hours. Unless the token may operate all services of the
+    searched namespaces, that covers only the services that run there now. --undo NAME ID returns
+    one instance, but not its successors.
+
     The command waits for clients of the native protocol, /api/v1/watch and xDS. It cannot wait for
     clients that poll or cache, such as DNS, Prometheus, Consul, Eureka and Spring clients, so allow
     extra time for those (see docs/how-to/rollouts.md).
@@ -130,20 +136,17 @@ async def drain(
     Exit codes: 0 success, 1 unknown instance or host,
     5 some consumers did not confirm the drain before the deadline, or a node was unreachable.
     """
-    if host and undo:
-        keys = await _drained_at(registry, host)
-    elif host:
-        keys = await _registered_at(registry, host)
-    elif instance_id:
-        keys = [(name, instance_id)]
-    else:
+    if not (host or instance_id):
         raise click.UsageError("No instance was named. Pass NAME and ID, or --host.")
-    if not undo:
-        return max([await _drain(registry, *key, deadline, reason) for key in keys])
-    for key in keys:
-        await registry.undrain(*key)
-        words = f"{'/'.join(key)} is no longer drained by an operator. It gets calls if healthy."
-        output.print_event(words, "undrained", service=key[0], id=key[1])
+
+    if host and undo:
+        await _undrain_host(registry, host)
+    elif host:
+        return await _drain_host(registry, host, deadline, reason)
+    elif undo:
+        await _undrain(registry, name, instance_id)
+    else:
+        return await _drain(registry, name, instance_id, deadline, reason)
     return exits.OK
 
 
@@ -153,36 +156,111 @@ def _warn_of_namespace(registry: "waypost.Registry") -> None:
         warn(note)
 
 
-async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
-    listed = await registry.services()
+async def _drain_host(registry: "waypost.Registry", host: str, deadline: float, reason: str) -> int:
+    keys = await _registered_at(registry, host)
     _warn_of_namespace(registry)
-    keys = [
-        (each.service, record.instance.id)
-        for each in in_namespace(registry, listed.services)
-        for record in (await registry.resolve(each.service, health="any")).records
-        if record.instance.host == host and not record.site
-    ]
     if not keys:
         raise UnknownInstance(
             "No instance is registered with this host. Use the address that 'waypost describe' "
             "shows, without the port."
         )
-    return keys
+
+    await _drain_arrivals(registry, host, {service for service, _ in keys}, reason)
+
+    # Search again, because an instance may have arrived just before the host was drained.
+    keys = await _registered_at(registry, host)
+    codes = [await _drain(registry, *key, deadline, reason) for key in keys]
+    return max(codes, default=exits.OK)
 
 
-async def _drained_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
-    """Return a host's drained instances, even if they are not running yet."""
+async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
+    listed = await registry.services()
+    return [
+        (each.service, record.instance.id)
+        for each in in_namespace(registry, listed.services)
+        for record in (await registry.resolve(each.service, health="any")).records
+        if record.instance.host == host and not record.site
+    ]
+
+
+async def _drain_arrivals(
+    registry: "waypost.Registry", host: str, services: set[str], reason: str
+) -> None:
+    """Make a host's new instances start drained, for as many services as the token allows."""
+    namespace = core_of(registry).namespace.name
+    try:
+        await _write_host_drain(registry, DrainHost(host, namespace, why=reason))
+    except Denied:
+        for service in sorted(services):
+            await _write_host_drain(registry, DrainHost(host, service=service, why=reason))
+        warn(
+            "This token may not operate all services, so a service that is new on this host will "
+            "get calls. To prevent that, repeat the command as an admin."
+        )
+
+
+async def _write_host_drain(registry: "waypost.Registry", command: DrainHost) -> None:
+    await core_of(registry).drain_host(command)
+
+    subject = f"New instances of {command.service}" if command.service else "New instances"
+    words = f"{subject} at {command.host} start drained. Undo: {undo_of_host(command.host)}"
+    output.print_event(words, "host-drained", host=command.host, service=command.service)
+
+
+async def _undrain_host(registry: "waypost.Registry", host: str) -> None:
+    listed = await _all_overrides(registry)
+    _warn_of_namespace(registry)
+    drains = [drain for drain in hosts_in_namespace(registry, listed.hosts) if drain.host == host]
+    for drain in drains:
+        await _undrain_arrivals(registry, drain)
+
+    # Search again, because an instance may have arrived just before the host's drain ended.
+    listed = await _all_overrides(registry)
+    drained = [
+        override
+        for override in in_namespace(registry, listed.overrides)
+        if override.host == host and override.enabled is False
+    ]
+    if not (drains or drained):
+        raise UnknownInstance("Nothing is drained on this host. See 'waypost list overrides'.")
+
+    for override in drained:
+        with suppress(UnknownService, UnknownInstance):  # Its drain has ended with the instance.
+            await _undrain(registry, override.service, override.id)
+
+    is_still_drained = any(override.is_host_drained for override in drained)
+    if is_still_drained or any(drain in listed.hosts for drain in drains):
+        warn(
+            f"New instances at {host} may still start drained, because its drain covers other "
+            "services too. Repeat the command as an admin, with --namespace /."
+        )
+
+
+async def _all_overrides(registry: "waypost.Registry") -> OverrideList:
     listed = await registry.overrides()
     if listed.has_more:
         raise Rejected("There are too many overrides to search. Pass NAME and ID instead.")
-    _warn_of_namespace(registry)
-    visible = in_namespace(registry, listed.overrides)
-    keys = [
-        (each.service, each.id) for each in visible if each.host == host and each.enabled is False
-    ]
-    if not keys:
-        raise UnknownInstance("Nothing is drained on this host. See 'waypost list overrides'.")
-    return keys
+    return listed
+
+
+async def _undrain_arrivals(registry: "waypost.Registry", drain: HostDrain) -> None:
+    """End the drain of a host, unless it covers more than the namespace or the token does."""
+    core = core_of(registry)
+    if drain.covers_all and core.namespace.name:
+        return
+
+    with suppress(Denied):
+        await core.drain_host(
+            DrainHost(drain.host, drain.namespace, drain.service, is_drained=False)
+        )
+        words = f"Ended the drain of new instances at {drain.host}."
+        output.print_event(words, "host-undrained", host=drain.host)
+
+
+async def _undrain(registry: "waypost.Registry", name: str, instance_id: str) -> None:
+    await registry.undrain(name, instance_id)
+    words = f"{name}/{instance_id} is no longer drained by an operator. It gets calls if healthy."
+    output.print_event(words, "undrained", service=name, id=instance_id)
 
 
 async def _drain(

@@ -12,8 +12,8 @@ from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.options import distinct_keys, pair
 from waypost._client.registry import core_of
 from waypost._os.terminal import warn
-from waypost._protocol.overrides import InstanceOverride
-from waypost.model._names import command_argument
+from waypost._protocol.overrides import HostDrain, InstanceOverride
+from waypost.model._names import command_argument, namespace_of
 
 UNDO_DRAIN: Final = "drain --undo"
 _REMOVE: Final = "override --remove"
@@ -74,15 +74,48 @@ async def change_override(
 async def list_overrides(registry: "waypost.Registry", name: str) -> None:
     """List the drains, weights and metadata that operators have set for NAME, or for all services.
 
-    The list includes instances that are not registered at the moment.
+    The list includes drained hosts, and instances that are not registered at the moment.
     """
     listed = await registry.overrides(name)
     if not name:
-        listed = replace(listed, overrides=in_namespace(registry, listed.overrides))
-    lines = [override_text(each) for each in listed.overrides]
+        overrides = in_namespace(registry, listed.overrides)
+        listed = replace(
+            listed, overrides=overrides, hosts=hosts_in_namespace(registry, listed.hosts)
+        )
+
+    lines = [*map(_host_text, listed.hosts), *map(override_text, listed.overrides)]
     output.print_result(listed, *lines or ["There are no overrides."])
     if listed.has_more:
         warn("The list was too long and is incomplete. List the overrides of one service.")
+
+
+def hosts_in_namespace(registry: "waypost.Registry", drains: list[HostDrain]) -> list[HostDrain]:
+    """Return the drains that affect the default namespace, or all if there is none."""
+    namespace = core_of(registry).namespace.name
+    if not namespace:
+        return drains
+
+    affecting = list[HostDrain]()
+    for drain in drains:
+        covered = drain.namespace or namespace_of(drain.service)
+        if drain.covers_all or covered == namespace:
+            affecting.append(drain)
+    return affecting
+
+
+def _host_text(drain: HostDrain) -> str:
+    scope = drain.service or "all services"
+    if drain.namespace:
+        scope = f"the namespace {drain.namespace}"
+
+    reason = f" ({drain.why})" if drain.why else ""
+    undo = undo_of_host(drain.host)
+    return f"{drain.host}: new instances of {scope} start drained{reason}. Undo: {undo}"
+
+
+def undo_of_host(host: str) -> str:
+    """Return the command line that ends the drain of a host."""
+    return f"waypost {UNDO_DRAIN} --host {shlex.quote(host)}"
 
 
 def override_text(override: InstanceOverride) -> str:
@@ -92,12 +125,17 @@ def override_text(override: InstanceOverride) -> str:
         values.append(f"weight {override.weight:g}")
     if override.enabled:
         values.append("enabled")
+    is_drained_with_host = override.enabled is False and override.is_host_drained
     if override.enabled is False:
-        values.append(f"drained ({override.why})" if override.why else "drained")
+        state = "drained with its host" if is_drained_with_host else "drained"
+        values.append(f"{state} ({override.why})" if override.why else state)
     if override.expires_in_ms is not None:
         values.append(f"not registered, expires {output.expiry_text(override.expires_in_ms)}")
+
     command = _REMOVE if override.enabled is None else UNDO_DRAIN
     undo = instance_command(command, override.service, override.id)
+    if is_drained_with_host:
+        undo = undo_of_host(override.host)
     return f"{override.service}/{override.id} at {override.host}: {', '.join(values)}. Undo: {undo}"
 
 

@@ -22,7 +22,7 @@ from waypost._os.client_thread import ClientLoop, on_client_loop, open_client
 from waypost._os.loop_watchdog import LoopWatchdog
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import Refused, ServiceCommand
+from waypost._protocol.native.commands import DrainHost, Refused, ServiceCommand
 from waypost._protocol.native.programs import ProgramHealth, ProgramList
 from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.routing.readiness import ReadyRequest, ReadyStatus, decode_ready_status
@@ -74,6 +74,14 @@ class ClientCore(ConsumerCore):
         if isinstance(written.outcome, Refused):
             raise error_of(written.outcome)
         await self.session.show(command.service)
+
+    @on_client_loop
+    async def drain_host(self, command: DrainHost) -> None:
+        """Begin or end the drain of a host's future instances. The names must be full names."""
+        self.requests.check_open()
+        written = await self.writes.write(command, self.timeout_s)
+        if isinstance(written.outcome, Refused):
+            raise error_of(written.outcome)
 
     @on_client_loop
     async def inspect(self, request: wire.Inspect) -> bytes:

@@ -32,6 +32,26 @@ class InstanceOverride(msgspec.Struct, frozen=True):
     """The pairs that are added to the provider's metadata."""
     expires_in_ms: int | None
     """The time until the override is removed, or None while the instance is registered."""
+    is_host_drained: bool = False
+    """True if the service's new instances at this host also start drained."""
+
+
+class HostDrain(msgspec.Struct, frozen=True):
+    """A host at which new instances start drained."""
+
+    host: str
+    """The host, as instances register it."""
+    namespace: str
+    """The only namespace that the drain covers, or ""."""
+    service: ServiceName
+    """The only service that the drain covers, or ""."""
+    why: str
+    """The reason for the drain."""
+
+    @property
+    def covers_all(self) -> bool:
+        """Whether the drain covers the services of all namespaces."""
+        return not (self.namespace or self.service)
 
 
 class OverrideList(msgspec.Struct, frozen=True):
@@ -41,6 +61,8 @@ class OverrideList(msgspec.Struct, frozen=True):
     """The override of each instance that has one."""
     has_more: bool
     """True if the list was truncated because it exceeded 1 MiB."""
+    hosts: list[HostDrain] = []
+    """The drained hosts."""
 
 
 def maintenance_why(reason: str) -> str:

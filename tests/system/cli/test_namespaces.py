@@ -21,6 +21,30 @@ def admin(cli: Cli) -> Iterator[str]:
         yield cli.run("allow", "ann", "--admin", "--data-dir", str(data), "--json").json["waypost"]
 
 
+def test_host_drain_is_limited_by_the_token_and_the_namespace(cli: Cli, admin: str) -> None:
+    def drained_scopes(server: str) -> list[str]:
+        listed = cli.run("list", "overrides", "--json", server=server).json
+        return [drain["namespace"] or drain["service"] for drain in listed["hosts"]]
+
+    host = "--host", "127.1.9.7"
+    tenant = cli.run("allow", "cart", "--namespace", "eu", "--json", server=admin).json["waypost"]
+    registered = cli.spawn("register", "cart", *host, "--port", "1", "--ttl", "0", server=tenant)
+    assert registered.code == 0
+
+    assert "may not operate all services" in cli.run("drain", *host, server=tenant).err
+    assert cli.run("drain", *host, "--namespace", "eu", server=admin).code == 0
+    assert cli.run("drain", *host, server=admin).code == 0
+    assert drained_scopes(admin) == ["", "eu/cart", "eu"]
+    assert drained_scopes(tenant) == ["eu/cart"]
+
+    assert "may still start drained" in cli.run("drain", "--undo", *host, server=tenant).err
+    assert drained_scopes(admin) == ["", "eu"]
+    assert cli.run("drain", "--undo", *host, "--namespace", "eu", server=admin).code == 0
+    assert drained_scopes(admin) == [""]
+    assert cli.run("drain", "--undo", *host, server=admin).code == 0
+    assert drained_scopes(admin) == []
+
+
 def test_namespace_qualifies_names_and_filters_lists(cli: Cli, admin: str) -> None:
     created = cli.run("allow", "ratings", "--namespace", "staging", "--json", server=admin)
     rotated = cli.run("rotate", "ratings", "--json", server=admin)

@@ -129,6 +129,7 @@ def test_overrides_are_shown_with_the_command_that_undoes_them(
     undo()
     assert cli.run("list", "overrides", "tuned", server=server).json == {
         "overrides": [],
+        "hosts": [],
         "has_more": False,
     }
 
@@ -217,10 +218,18 @@ def test_host_is_drained_and_returned(cli: Cli, server: str, registry: BlockingR
     assert "vm-b" not in drained.err
     assert usable() == ["c"]
 
+    registry.register("vm-b", id="d", host="127.1.9.1", port=3, ttl=0)
+    registry.register("vm-new", id="e", host="127.1.9.1", port=4, ttl=0)
+    assert usable() == ["c"]
+    undo = "Undo: waypost drain --undo --host 127.1.9.1"
+    listed = cli.show("list", "overrides", server=server).out
+    assert f"127.1.9.1: new instances of all services start drained. {undo}" in listed
+    assert f"vm-new/e at 127.1.9.1: drained with its host. {undo}" in listed
+
     registry.deregister("vm-a", "a")  # This instance returns only after the undo.
     assert cli.run("drain", "--undo", "--host", "127.1.9.1", server=server).code == 0
     registry.register("vm-a", id="a", host="127.1.9.1", port=1, ttl=0)
-    assert usable() == ["a", "b", "c"]
+    assert usable() == ["a", "b", "c", "d"]
 
 
 def test_service_with_instances_is_not_deregistered(

@@ -100,6 +100,8 @@ class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE."""
     is_lasting: bool = False
     """Whether the values outlive their instance for long enough to reboot its machine."""
+    is_inherited: bool = False
+    """Whether the drain comes from ``DrainHost``. Only the catalog sets this field."""
 
 
 OverrideField = Literal["weight", "enabled", "meta"]
@@ -116,6 +118,20 @@ class Override(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
     id: InstanceId
     values: OperatorValues
     reset: tuple[OverrideField, ...] = ()
+
+
+class DrainHost(msgspec.Struct, frozen=True, array_like=True, tag=77, gc=False):
+    """Make the instances that arrive at a host start drained, or end that. The command returns 0.
+
+    It covers one service, one namespace or, if both are empty, all services. It does not change the
+    instances that are already there.
+    """
+
+    host: str
+    namespace: str = ""
+    service: ServiceName = ""
+    why: str = ""
+    is_drained: bool = True
 
 
 class SetRouting(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
@@ -777,6 +793,7 @@ ServiceCommand = Deregister | SetHealth | Override | SetRouting
 Command = (
     Register
     | ServiceCommand
+    | DrainHost
     | Attach
     | Detach
     | Suspect
@@ -801,7 +818,7 @@ Command = (
 )
 SINCE_VERSION: Final[dict[type[Command], int]] = {}
 """The cluster version that introduced each command. The commands of version 1 are not listed."""
-ClientCommand = Register | RegisterChecked | ServiceCommand | CheckCommand | RecordRun
+ClientCommand = Register | RegisterChecked | ServiceCommand | DrainHost | CheckCommand | RecordRun
 """The commands that a client may send. All other commands are created by nodes."""
 InternalCommand = (
     Suspect

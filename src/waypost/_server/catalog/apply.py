@@ -27,6 +27,7 @@ from waypost._server.catalog import (
     draft,
     enforcement,
     events,
+    host_drains,
     leases,
     lock_sessions,
     nodes,
@@ -74,6 +75,8 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         catalog.now_ms = batch.stamp_ms
     if catalog.overrides.gone:
         overrides.expire(catalog)
+    if catalog.overrides.hosts:
+        host_drains.expire(catalog, before_ms)
     if batch.wall_ms:
         catalog.wall_ms = batch.wall_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
@@ -146,6 +149,7 @@ _HANDLERS: Final[tuple[_Handler, ...]] = (
     instance_commands.register_checked,
     instance_commands.set_health,
     overrides.override,
+    host_drains.drain_host,
     declarations.apply,
     runs.record_run,
     applications.put_application,

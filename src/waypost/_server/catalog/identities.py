@@ -47,7 +47,7 @@ from waypost._protocol.native.commands import (
     RevokeIdentity,
     SetAccess,
 )
-from waypost._server.catalog import overrides
+from waypost._server.catalog import host_drains, overrides
 from waypost._server.catalog.holders import may_have_holders, review_holders, without_tokens
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
@@ -284,6 +284,7 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
         if kind == SESSION and resource_id.startswith(session_of(name, "")):
             detach(catalog, Detach(resource_id))
     overrides.drop_unused(catalog, resources)
+    host_drains.drop_owned(catalog, resources)
 
 
 def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:

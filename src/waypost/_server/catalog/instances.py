@@ -55,7 +55,8 @@ The upper half of the range stays free, so that a client cannot exhaust the coun
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
-    if not catalog.overrides.layers or not (values := overrides.values_for(catalog, command)):
+    table = catalog.overrides
+    if not (table.layers or table.hosts) or not (values := overrides.values_for(catalog, command)):
         return _register(catalog, command)
     outcome = _register(catalog, overridden(command, values))
     if not isinstance(outcome, Refused):

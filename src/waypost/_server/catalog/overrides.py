@@ -5,7 +5,7 @@ the instance metadata of Nacos 2, which also outlives its instance for a short t
 
 The weight and the maintenance of a default id are copied to its secondary ids, because their
 records lead to the same address. No quota covers a copy, so it has no metadata, and ends with its
-instance.
+instance. For the same reason, a drain that is inherited from a host ends with its instance.
 """
 
 from itertools import islice, takewhile
@@ -29,7 +29,7 @@ from waypost._server.catalog.tables.overrides import NO_VALUES, Layer, overridde
 from waypost._server.catalog.tables.ownership import OVERRIDE, Resource, override_resource
 from waypost._server.catalog.tables.services import key_of, not_registered
 from waypost.errors import Invalid
-from waypost.model import InstanceKey, Record
+from waypost.model import Instance, InstanceKey, Record
 
 RETAINED_MS: Final = 120_000
 """How long an override outlives its instance.
@@ -111,7 +111,41 @@ def _provided(catalog: Catalog, record: Record) -> Register:
 
 def values_for(catalog: Catalog, command: Register) -> OperatorValues | None:
     """Return the operator's values that apply to a registration, if any."""
-    service, instance_id = key = command.instance.service, command.instance.id
+    instance = command.instance
+    values = _stored_values(catalog, (instance.service, instance.id))
+    is_inherited = values is not None and values.is_inherited
+    if not (catalog.overrides.hosts or is_inherited):
+        return values
+
+    before = catalog.find(instance.service, instance.id)
+    if before is not None and before.instance.host == instance.host:
+        return values
+    return _on_arrival(catalog, instance, values)
+
+
+def _on_arrival(
+    catalog: Catalog, instance: Instance, values: OperatorValues | None
+) -> OperatorValues | None:
+    """Return the values of an instance that is new at its host, with the drain of that host."""
+    table = catalog.overrides
+    if values is not None:
+        values = _without_inherited(values)
+        if values.enabled is False:
+            return values
+
+    drains = table.drains_of(instance.host, instance.service)
+    if not drains:
+        return values
+    why = table.hosts[drains[0]].why
+    return replace(values or NO_VALUES, enabled=False, why=why, is_inherited=True)
+
+
+def _without_inherited(values: OperatorValues) -> OperatorValues:
+    return OperatorValues(values.weight, meta=values.meta) if values.is_inherited else values
+
+
+def _stored_values(catalog: Catalog, key: InstanceKey) -> OperatorValues | None:
+    service, instance_id = key
     if (layer := catalog.overrides.layers.get(key)) is not None:
         return layer.values
     layer = catalog.overrides.layers.get((service, primary_id(instance_id)))
@@ -125,7 +159,7 @@ def note_registered(catalog: Catalog, command: Register, values: OperatorValues)
     own = command
     if is_maintenance(command.cause):  # The command was built from the record, not by the provider.
         own = layer.provided or Register(command.instance)
-    _store(catalog, key, layer.values, replace(own, instance=command.instance, session=""))
+    _store(catalog, key, values, replace(own, instance=command.instance, session=""))
     catalog.overrides.gone.pop(key, None)
 
 
@@ -144,6 +178,8 @@ def note_removed(catalog: Catalog, key: InstanceKey) -> None:
     elif (layer := catalog.overrides.layers.get(key)) is not None:
         catalog.overrides.layers[key] = replace(layer, provided=None, removed_ms=catalog.now_ms)
         catalog.overrides.gone[key] = catalog.now_ms
+        if layer.values.is_inherited:
+            _store(catalog, key, _without_inherited(layer.values), None)
 
 
 def as_provided(catalog: Catalog, record: Record) -> Record:

@@ -28,6 +28,7 @@ from waypost._protocol.native.commands import (
     Apply,
     Attach,
     Command,
+    DrainHost,
     DropCheck,
     OnCheck,
     OnNode,
@@ -59,6 +60,7 @@ from waypost._server.catalog.tables.ownership import (
     SESSION,
     Resource,
     Share,
+    host_resource,
     override_resource,
 )
 from waypost._server.tenants import describe, fair_room, tenant_of
@@ -273,6 +275,9 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
             share = Share(name, bytes=_ROW_BYTES + len(_encode((key, values))))
             # Removing a value must succeed even if the identity has reached its quota.
             return {} if command.values == NO_VALUES else {override_resource(key): share}
+        case DrainHost(host, namespace, service, is_drained=True):
+            size = _ROW_BYTES + len(_encode(command))
+            return {host_resource(host, namespace, service): Share(name, bytes=size)}
         case SetRouting(service, rule) if rule is not None:
             active = catalog.rule_of(service).active_rollout
             # Pausing or aborting a rollout must succeed even if the identity has reached its quota.

@@ -38,6 +38,7 @@ from waypost._protocol.native.commands import (
     Command,
     Deregister,
     Detach,
+    DrainHost,
     DropCheck,
     DropKey,
     DropNode,
@@ -309,6 +310,15 @@ def _may_override(identity: Identity, command: Override) -> bool:
     return may_register(grants, command.service)
 
 
+def _may_drain_host(identity: Identity, command: DrainHost) -> bool:
+    grants = identity.grants
+    if command.service:
+        return _may_change(grants, command.service)
+    if command.namespace:
+        return covers_namespace(grants.operate, command.namespace)
+    return EVERYTHING in grants.operate
+
+
 def may_declare(grants: Grants, key: EntryKey) -> bool:
     """Return True if the grants allow changing or pruning an entry of a configuration."""
     kind, name = key
@@ -442,6 +452,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
     Deregister: Rule("deregister instances of {}", _may_change_service),
     SetHealth: Rule("change the health of {}", _may_change_service),
     Override: Rule("override the weight, state or metadata of {}", _may_override),
+    DrainHost: Rule("drain this host for these services, or undo that", _may_drain_host),
     SetRouting: Rule("change the split or the rollout of {}", _may_operate_service),
     SetMutualTls: Rule("start or end the enforcement of mutual TLS for {}", _may_operate_service),
     RecordRun: Rule("record the runs of {}", _may_record_run),

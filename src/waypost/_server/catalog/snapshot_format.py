@@ -31,6 +31,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     9 Arrivals  [9, [[node, [revision, [service, ...]]], ...]]
     33 Layers   [33, [[[service, id], [operator's values, provider's values or nil]], ...]]
     34 Gone     [34, [[[service, id], time at which the overridden instance was removed], ...]]
+    55 Hosts    [55, [[[drained host, namespace, service], [reason, time of last use]], ...]]
     35 Rules    [35, [[service, routing rule], ...]]
     36 Rerouted [36, floor revision, floor time, [change to a routing rule, ...]]
     37 Restored [37, [[cluster id, cluster time]]], if the registry was ever restored
@@ -52,7 +53,7 @@ The frames appear in this order:
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows and Bulk.
 5. Records. A large service spans consecutive frames.
-6. Checked, Checks, Nodes, Revisions, Arrivals, Layers, Gone, Rules and Restored.
+6. Checked, Checks, Nodes, Revisions, Arrivals, Layers, Gone, Hosts, Rules and Restored.
 7. The history, which consists of Rerouted and Block frames and one Latest.
 
 Sessions, clients, services, instances and checks are written in catalog order. That order
@@ -96,7 +97,7 @@ from waypost._server.catalog.tables.identities import ConsoleSession
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.tables.nodes import Arrivals
-from waypost._server.catalog.tables.overrides import Layer
+from waypost._server.catalog.tables.overrides import DrainedHost, HostKey, Layer
 from waypost._server.catalog.tables.ownership import Resource, Share
 from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
@@ -230,6 +231,10 @@ class _Gone(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
     rows: list[tuple[InstanceKey, int]]
 
 
+class _Hosts(msgspec.Struct, frozen=True, array_like=True, tag=55, gc=False):
+    rows: list[tuple[HostKey, DrainedHost]]
+
+
 class _Rules(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     rows: list[tuple[ServiceName, RoutingRule]]
 
@@ -340,6 +345,7 @@ _TableFrame = (
     | _Arrivals
     | _Layers
     | _Gone
+    | _Hosts
     | _Rules
     | _Declared
     | _Sources
@@ -356,6 +362,7 @@ _PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any,
     _Arrivals: (lambda catalog: catalog.nodes.arrivals, _ROWS_PER_FRAME),
     _Layers: (lambda catalog: catalog.overrides.layers, _CHECKED_PER_FRAME),
     _Gone: (lambda catalog: catalog.overrides.gone, _ROWS_PER_FRAME),
+    _Hosts: (lambda catalog: catalog.overrides.hosts, _CHECKED_PER_FRAME),
     _Rules: (lambda catalog: catalog.routing_rules, _CHECKED_PER_FRAME),
     _Declared: (lambda catalog: catalog.declarations.services, _CHECKED_PER_FRAME),
     _Sources: (lambda catalog: catalog.declarations.sources, _ROWS_PER_FRAME),

@@ -5,14 +5,17 @@ a provider sends it for itself before it stops. Only the operator's request may 
 because the provider does not undo its request after a restart.
 """
 
+from collections.abc import AsyncIterator
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.access.credentials import ANYONE
 from waypost._protocol.access.identities import OPERATOR
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import (
+    DrainHost,
     OperatorValues,
     Override,
     OverrideField,
@@ -21,11 +24,12 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.overrides import (
     REASON_CHARS_MAX,
+    HostDrain,
     InstanceOverride,
     OverrideList,
 )
 from waypost._server.catalog.overrides import expiry_ms
-from waypost._server.catalog.permissions import may_operate
+from waypost._server.catalog.permissions import may, may_operate, may_request
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
 from waypost._server.registry.auth.principals import (
@@ -49,8 +53,11 @@ from waypost.model import (
     Instance,
     InstanceKey,
     Revision,
+    validate_host,
     validate_instance,
+    validate_service,
 )
+from waypost.model._names import validate_namespace
 
 LISTED_BYTES_MAX: Final = 1 << 20
 """The maximum size of a list. It fits about 8,000 overrides without metadata."""
@@ -132,24 +139,47 @@ class OverrideOperations:
             async for key in cooperatively(list(table.layers))
             if service in ("", key[0]) and shows(key[0])
         ]
-        overrides, size = list[InstanceOverride](), 0
+
+        hosts = list[HostDrain]()
+        size = 0
+        async for drain in self._visible_hosts(service):
+            if (size := size + len(msgspec.json.encode(drain))) > LISTED_BYTES_MAX:
+                return OverrideList([], has_more=True, hosts=hosts)
+            hosts.append(drain)
+
+        overrides = list[InstanceOverride]()
         async for key in cooperatively(await sorted_cooperatively(keys)):
             values, left_ms = table.values_of(key), self._left_ms(key)
             if values == NO_VALUES or left_ms == 0:
                 continue
+            host = table.layers[key].host
             override = InstanceOverride(
                 *key,
-                table.layers[key].host,
+                host,
                 values.weight,
                 values.enabled,
                 values.why,
                 dict(values.meta),
                 left_ms,
+                is_host_drained=bool(table.drains_of(host, key[0])),
             )
             if (size := size + len(msgspec.json.encode(override))) > LISTED_BYTES_MAX:
-                return OverrideList(overrides, has_more=True)
+                return OverrideList(overrides, has_more=True, hosts=hosts)
             overrides.append(override)
-        return OverrideList(overrides, has_more=False)
+        return OverrideList(overrides, has_more=False, hosts=hosts)
+
+    async def _visible_hosts(self, service: str) -> AsyncIterator[HostDrain]:
+        """Yield the drains of hosts that cover a service, or all of them if the name is empty."""
+        table = self._node.catalog.overrides
+        identity = effective_identity(PRINCIPAL.get())
+
+        async for key in cooperatively(await sorted_cooperatively(list(table.hosts))):
+            drain = table.hosts.get(key)
+            if drain is None or (service and key not in table.drains_of(key[0], service)):
+                continue
+            # A drain reveals an address, which may belong to the instances of another tenant.
+            if may_request(identity, wire.RESOLVE, key[2]) or may(identity, DrainHost(*key)):
+                yield HostDrain(*key, drain.why)
 
     def _left_ms(self, key: InstanceKey) -> int | None:
         """Return the time until an override expires, or None while its instance is registered.
@@ -173,17 +203,35 @@ def validate_override(catalog: Catalog, command: Override) -> None:
             "Only a disabled instance has a reason. Set 'enabled' to false, or omit 'why'.",
             field="why",
         )
-    if len(values.why) > REASON_CHARS_MAX:
-        raise Invalid(
-            f"The reason has {len(values.why)} characters, but the limit is {REASON_CHARS_MAX}. "
-            "Shorten it.",
-            field="why",
-        )
+    _validate_reason(values.why)
     record = catalog.find(command.service, command.id)
     placeholder = Instance(command.service, command.id, "localhost", NO_PORT)
     validate_instance(
         overridden(Register(placeholder if record is None else record.instance), values).instance
     )
+
+
+def validate_host_drain(command: DrainHost) -> DrainHost:
+    """Return a command with canonical names, or raise ``Invalid``."""
+    validate_host(command.host)
+    _validate_reason(command.why)
+    if command.namespace and command.service:
+        raise Invalid(
+            "The drain names both a namespace and a service. Omit one of them.", field="namespace"
+        )
+
+    namespace = command.namespace and validate_namespace(command.namespace)
+    service = command.service and validate_service(command.service)
+    return replace(command, namespace=namespace, service=service)
+
+
+def _validate_reason(why: str) -> None:
+    if len(why) > REASON_CHARS_MAX:
+        raise Invalid(
+            f"The reason has {len(why)} characters, but the limit is {REASON_CHARS_MAX}. "
+            "Shorten it.",
+            field="why",
+        )
 
 
 def _may_operate(service: str) -> bool:

@@ -23,6 +23,7 @@ from waypost._protocol.native.commands import (
     Apply,
     ClientCommand,
     Deregister,
+    DrainHost,
     DropCheck,
     DropNode,
     OperatorValues,
@@ -359,6 +360,11 @@ COMMANDS: dict[type, list[ClientCommand]] = {
         Override("odd", ID, OperatorValues(5e-324, enabled=False, why="\0" * 480)),
         Override("odd", ID, OperatorValues(meta={"nacos.alias": "orders"})),
         Override("odd", ID, OperatorValues(float("nan")), ("weight",) * 1_000),
+    ],
+    DrainHost: [
+        DrainHost(HOST, service="odd", why="\0" * 480),
+        DrainHost(HOST, service="odd", is_drained=False),
+        DrainHost(HOST),
     ],
     RecordRun: [
         RecordRun("odd", ID, "h" * 253, "v" * 253, exit_code=NUMBER_MAX, failure="{0}" * 80),

@@ -204,7 +204,7 @@ def test_nodes_and_transactions_count_until_they_are_removed(
 def test_every_client_command_is_charged_or_known_to_be_free() -> None:
     """``_charges`` treats an unknown command as free, so a tenant could fill its table."""
     charged = {"Register", "RegisterChecked", "Override", "SetRouting", "PutKey", "OpenLockSession"}
-    charged |= {"PutCheck", "DropCheck", "PutNode"}
+    charged |= {"PutCheck", "DropCheck", "PutNode", "DrainHost"}
     # These remove data, replace a bounded field, or write to a buffer of fixed size.
     free = {"Deregister", "DropKey", "DropNode", "CloseLockSession"}
     free |= {"SetHealth", "ReportCheck", "FireEvent"}

@@ -11,6 +11,7 @@ from waypost._protocol.native.commands import (
     CheckCommand,
     ClientCommand,
     Deregister,
+    DrainHost,
     DropCheck,
     DropNode,
     Override,
@@ -27,7 +28,7 @@ from waypost._protocol.native.commands import (
 )
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.features.checks.operations import validate_check_command
-from waypost._server.features.overrides import validate_override
+from waypost._server.features.overrides import validate_host_drain, validate_override
 from waypost._server.features.traffic.routing import validate_split
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import prepare_takeover
@@ -78,6 +79,9 @@ def prepare_commands(
             is_registering = True
             validate_check_command(command)
             commands[place] = _check_command(command, checks_from)
+        elif isinstance(command, DrainHost):
+            is_registering = True
+            commands[place] = validate_host_drain(command)
         elif isinstance(command, RecordRun):
             is_registering = True
             commands[place] = _run_record(command, session)

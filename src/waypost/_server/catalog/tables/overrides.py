@@ -8,9 +8,20 @@ from msgspec.structs import replace
 from waypost._protocol.native.commands import OperatorValues, Override, Register
 from waypost._protocol.overrides import maintenance_why, weight_in
 from waypost._server.catalog.overlay import overlay
-from waypost.model import InstanceKey
+from waypost.model import InstanceKey, ServiceName, namespace_of
 
 NO_VALUES: Final = OperatorValues()
+
+HostKey = tuple[str, str, ServiceName]
+"""The host, namespace and service of a ``DrainHost``."""
+
+
+class DrainedHost(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The drain of a host, which the instances that arrive there inherit."""
+
+    why: str
+    used_ms: int
+    """The cluster time at which the drain began, or was last seen with a drained instance."""
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -34,17 +45,24 @@ class OverrideTable:
     - ``gone`` contains exactly the layers whose instance is not registered, oldest first.
     """
 
-    __slots__ = ("gone", "layers")
+    __slots__ = ("gone", "hosts", "layers")
 
     def __init__(self) -> None:
         self.layers: dict[InstanceKey, Layer] = {}
         self.gone: dict[InstanceKey, int] = {}
         """The cluster time at which each instance was removed, or its retention was extended."""
+        self.hosts: dict[HostKey, DrainedHost] = {}
 
     def overlaid(self) -> "OverrideTable":
         copy = OverrideTable()
         copy.layers, copy.gone = overlay(self.layers), overlay(self.gone)
+        copy.hosts = self.hosts  # A transaction only reads them.
         return copy
+
+    def drains_of(self, host: str, service: ServiceName) -> list[HostKey]:
+        """Return the drains of a host that cover a service, beginning with the narrowest."""
+        keys = (host, "", service), (host, namespace_of(service), ""), (host, "", "")
+        return [key for key in keys if key in self.hosts]
 
     def values_of(self, key: InstanceKey) -> OperatorValues:
         layer = self.layers.get(key)
@@ -63,6 +81,7 @@ class OverrideTable:
             flag.why if flag.enabled is False else "",
             flag.is_down and flag.enabled is False,
             (held.is_lasting or given.is_lasting) and flag.enabled is False,
+            held.is_inherited and given.enabled is None and held.enabled is False,
         )
 
 

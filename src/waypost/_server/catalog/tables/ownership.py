@@ -25,6 +25,7 @@ KEY: Final = "\0key"
 SESSION: Final = "\0session"
 LOCK_SESSION: Final = "\0lock session"
 OVERRIDE: Final = "\0override"
+HOST_DRAIN: Final = "\0host drain"
 ROUTING: Final = "\0routing"
 DECLARATION: Final = "\0declaration"
 _CAPPED: Final = frozenset((KEY, LOCK_SESSION, NODE))
@@ -34,6 +35,11 @@ _CAPPED: Final = frozenset((KEY, LOCK_SESSION, NODE))
 def override_resource(key: InstanceKey) -> Resource:
     """Return the identifier of an instance's override. An instance id contains no slash."""
     return OVERRIDE, "/".join(key)
+
+
+def host_resource(host: str, namespace: str, service: str) -> Resource:
+    """Return the identifier of a host's drain. Only the service can contain a slash."""
+    return HOST_DRAIN, f"{host}/{namespace}/{service}"
 
 
 class Share(msgspec.Struct, array_like=True, gc=False):

@@ -87,6 +87,7 @@ _LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
     *("subject", "issuer", "audience", "claims", "failure"),
+    *("namespace", "is_drained"),
 }
 """The command fields that are written to the audit log. These fields contain no secrets."""
 _WITH_FURTHER: Final = ("register", "instance", "entry", "trust_rule")
@@ -445,6 +446,6 @@ def _fields(value: msgspec.Struct) -> dict[str, Any]:
         inner = getattr(value, name)
         if name in _WITH_FURTHER and inner is not None:
             found |= _fields(inner)
-        elif name in _LOGGED_FIELDS and (inner or name == "is_enforced"):
+        elif name in _LOGGED_FIELDS and (inner or name in ("is_enforced", "is_drained")):
             found[name] = _granted(inner) if isinstance(inner, Grants) else inner
     return found

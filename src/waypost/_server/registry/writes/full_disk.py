@@ -43,6 +43,7 @@ _ESSENTIAL: Final = (
     commands.ActFor,
     commands.Attach,
     commands.CloseLockSession,
+    commands.DrainHost,
     commands.DropCheck,
     commands.DropTrustRule,
     commands.EndLogin,
