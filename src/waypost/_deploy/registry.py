@@ -24,6 +24,7 @@ from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollouts import RolloutStatus
@@ -250,9 +251,13 @@ async def _verdict_on(
     states = set[str]()
     for instance_id in ids or [""]:
         readiness = await core_of(registry).readiness(ReadyRequest(service, version, instance_id))
-        if readiness.state not in ("canary", "ready", "rejected"):
+        if readiness.state in ("canary", "ready", "rejected"):
+            states.add(readiness.state)
+        elif not await _is_drained_but_working(registry, service, version, instance_id):
             return Verdict("unhealthy", await _obstacle(registry, service, instance_id))
-        states.add(readiness.state)
+
+    if not states:
+        return Verdict("accepted", "It is drained, so it only had to pass its checks.")
 
     rollout = await _rollout_of(registry, service, version)
     if "rejected" in states:
@@ -260,6 +265,30 @@ async def _verdict_on(
     if "canary" in states:
         return _progress(rollout) if rollout else Verdict("canary")
     return Verdict("accepted", rollout.why, rollout.label) if rollout else Verdict("accepted")
+
+
+async def _is_drained_but_working(
+    registry: "waypost.Registry", service: str, version: str, instance_id: str
+) -> bool:
+    """Return True if an instance is drained by an operator, is not silent, and passes its checks.
+
+    An empty id stands for any instance of the version.
+    """
+    try:
+        records = (await registry.resolve(service, health="any")).records
+        # A check is critical until its first result.
+        checks = (await registry.checks(service)).checks
+    except UnknownService:
+        return False
+
+    failing = {check.id for check in checks if check.status == "critical"}
+    for record in records:
+        instance = record.instance
+        is_meant = instance.version == version and instance_id in ("", instance.id)
+        is_working = not record.suspect and instance.id not in failing
+        if is_meant and is_working and is_maintenance(record.cause):
+            return True
+    return False
 
 
 async def _rollout_of(

@@ -27,7 +27,16 @@ from waypost._deploy import registry as registry_module
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.registry import DeployRegistry
 from waypost._deploy.survey import ReleaseFolder
-from waypost._protocol.native.commands import Apply, RecordRun
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import (
+    Apply,
+    DrainHost,
+    OperatorValues,
+    Override,
+    PutCheck,
+    RecordRun,
+    ReportCheck,
+)
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.routing.rollouts import VersionFigures
 from waypost._supervisor.records import Recorder
@@ -47,6 +56,8 @@ jobs."eu/migrate".command = "a"
 identities.ann.admin = true
 """
 ENFORCED = 'services."eu/api" = { min_instances = 3, mtls = "enforced", run.command = "a" }'
+
+DRAINED = Verdict("accepted", "It is drained, so it only had to pass its checks.")
 
 
 def _registry(
@@ -90,6 +101,16 @@ class _Shop:
         await self.server.register(
             "eu/api", instance_id, host="127.0.0.1", version=version, **fields
         )
+
+    async def drain_host(self, *instance_ids: str) -> None:
+        """Drain the host that ``run`` uses, and the given instances."""
+        await self.server.registry.write_as_node([DrainHost("127.0.0.1")])
+        for instance_id in instance_ids:
+            drain = Override("eu/api", instance_id, OperatorValues(enabled=False))
+            await self.server.registry.write_as_node([drain])
+
+    async def judge(self, version: str, *ids: str) -> Verdict:
+        return replace(await self.registry().verdict("eu.api", version, ids), loopback="")
 
     async def end_job(self, version: str, failure: str) -> None:
         exit_code = 1 if failure else 0
@@ -476,6 +497,88 @@ async def test_abort_spares_other_and_completed_rollouts(
     await client.promote_rollout("eu/api")
     await shop.registry().abort("eu.api", "2")
     assert (await client.rollout("eu/api")).state == "completed"
+
+
+@pytest.mark.parametrize("ids", [[], ["new"]])
+async def test_drained_instance_only_has_to_pass_its_checks(shop: _Shop, ids: list[str]) -> None:
+    write = shop.server.registry.write_as_node
+    await shop.drain_host()
+    await shop.run("new", "2")
+    await write([PutCheck("eu/api", "new", "", Check("c", kind="manual"))])
+    assert (await shop.judge("2", *ids)).why == "The check of new fails: no result yet"
+
+    await write([ReportCheck("eu/api", "new", "", "c", "passing")])
+
+    assert await shop.judge("2", *ids) == DRAINED
+    assert (await shop.judge("3", *ids)).state == "unhealthy"
+    assert (await shop.judge("2", *ids, "missing")).state == "unhealthy"
+
+
+async def test_drained_instance_is_probed(shop: _Shop, client: waypost.Registry) -> None:
+    async def is_accepted() -> bool:
+        return await shop.judge("2", "new") == DRAINED
+
+    await shop.drain_host()
+    port = int(shop.address.rpartition(":")[2])
+    checks = [waypost.Check(tcp=True)]
+    await client.register(
+        "eu/api", id="new", host="127.0.0.1", port=port, version="2", checks=checks
+    )
+
+    await wait_until(is_accepted)
+
+
+async def test_silent_drained_instance_is_unhealthy(shop: _Shop) -> None:
+    await shop.drain_host()
+    instance = waypost.Instance("eu/api", "new", "127.0.0.1", 1, version="2")
+    await shop.server.registry.register(instance, ttl_ms=60_000, suspect_ms=5_000)
+    assert await shop.judge("2", "new") == DRAINED
+
+    await wait_until(lambda: shop.server.node.catalog.services.record(("eu/api", "new")).suspect)
+
+    assert (await shop.judge("2", "new")).state == "unhealthy"
+
+
+async def test_instance_that_drains_itself_is_unhealthy(shop: _Shop) -> None:
+    await shop.run("new", "2", health="draining")
+
+    assert (await shop.judge("2", "new")).state == "unhealthy"
+
+
+async def test_canary_is_judged_on_the_machine_that_is_not_drained(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    await shop.begin(FIRST)
+    await shop.server.register("eu/api", "old", host="127.0.0.2", version="1")
+    await shop.drain_host()
+    await shop.run("drained", "2")
+    await shop.server.register("eu/api", "new", host="127.0.0.2", version="2")
+
+    assert await shop.judge("2", "drained") == DRAINED
+    assert (await shop.judge("2", "drained", "new")).state == "canary"
+    assert (await shop.judge("2")).state == "canary"
+
+    await client.abort_rollout("eu/api")
+    assert (await shop.judge("2", "drained")).state == "rejected"
+
+
+async def test_release_on_drained_machines_gets_the_calls_afterward(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    await shop.begin(FIRST)
+    old = await client.register("eu/api", id="old", host="127.0.0.1", port=1, version="1")
+    await shop.drain_host("old")
+    await shop.run("new", "2")
+    assert await shop.judge("2", "new") == DRAINED
+
+    began_s = time.monotonic()
+    await old.drain()
+    await old.deregister()
+    assert time.monotonic() - began_s < 1
+
+    await client.undrain("eu/api", "new")
+    assert await shop.judge("2", "new") == Verdict("accepted")
+    assert [instance.id for instance in (await client.resolve("eu/api")).instances] == ["new"]
 
 
 async def test_verdict_is_unknown_during_an_outage(shop: _Shop) -> None:
