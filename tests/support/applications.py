@@ -8,10 +8,9 @@ from waypost._protocol.native.applications import (
     RecordedProgram,
     instance_id_of,
 )
-from waypost._protocol.native.commands import Apply, Register
+from waypost._protocol.native.commands import Apply, PutApplication, Register
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._server.app import Server
-from waypost._server.catalog.state import StoredApplication
 from waypost.model import Health, Instance
 
 OLD = "r11-0a1b2c"
@@ -53,6 +52,4 @@ def api_replica(
 
 async def store_record(server: Server, record: ApplicationRecord) -> None:
     """Give a node the record of an application."""
-    node = server.node
-    now_ms = node.writes.cluster_ms(node.clock())
-    node.catalog.applications[record.source] = StoredApplication(record, now_ms)
+    await server.registry.write([PutApplication(record, record.deploy)])

@@ -1,5 +1,8 @@
 """The ``waypost deploy`` command. It prints text even in a pipe, because pipelines log it."""
 
+import getpass
+import os
+import socket
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -10,10 +13,17 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.options import duration, is_json_chosen, json_option
 from waypost._deploy import connection
-from waypost._deploy.coordinator import Deploy
+from waypost._deploy.coordinator import Deploy, DeployOptions
 from waypost._os.terminal import visible, warn
+from waypost._protocol.native.applications import short_name
 
-_COLORS: Final = {"accepted": "green", "done": "green", "failed": "red", "rejected": "red"}
+_COLORS: Final = {
+    "accepted": "green",
+    "done": "green",
+    "failed": "red",
+    "not healthy": "red",
+    "rejected": "red",
+}
 
 
 class _Printer:
@@ -60,8 +70,19 @@ class _Printer:
     "--leave-data",
     multiple=True,
     metavar="NAME",
-    help="Let a program with data = true move to other machines, or end. Its data is neither "
-    "copied nor deleted. Can be repeated.",
+    help="Let a program with data = true move to other machines, end, or start although its data "
+    "is gone. No data is copied or deleted. Can be repeated.",
+)
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="MACHINE",
+    help="Stop the programs of a machine that still runs, but that --ssh omits. Can be repeated.",
+)
+@click.option(
+    "--anyway",
+    is_flag=True,
+    help="Run a folder whose files have changed since it was deployed. Its jobs do not run again.",
 )
 @click.option(
     "--timeout",
@@ -78,6 +99,8 @@ def deploy(
     targets: str,
     dry_run: bool,
     leave_data: tuple[str, ...],
+    without: tuple[str, ...],
+    anyway: bool,
     timeout: float,
     is_machine: bool,
 ) -> int:
@@ -88,7 +111,7 @@ def deploy(
     interruption, run the command again. See docs/how-to/deploy.md.
 
     \b
-    Exit codes: 0 deployed, 5 rejected, failed, interrupted or not enforced.
+    Exit codes: 0 deployed, 5 rejected, failed, not healthy, interrupted or not enforced.
     Before any change: 3 a machine is unreachable, 4 refused, 64 invalid file.
     """
     if is_machine:
@@ -104,9 +127,16 @@ def deploy(
     with ExitStack() as stack:
         machines = [stack.enter_context(connection.connect(name)) for name in names or [""]]
         path = folder if names else str(Path(folder).absolute())
-        run = Deploy(
-            machines, path, _Printer(), is_dry=dry_run, leaves_data=leave_data, timeout_s=timeout
+        options = DeployOptions(
+            timeout_s=timeout,
+            holder=f"{path} by {_user_name()} on {socket.gethostname()}",
+            is_dry=dry_run,
+            leaves_data=leave_data,
+            without=[short_name(name) for name in without],
+            anyway=anyway,
         )
+
+        run = Deploy(machines, path, _Printer(), options)
         if dry_run:
             run.describe()
             return exits.OK
@@ -116,3 +146,9 @@ def deploy(
         except KeyboardInterrupt:
             warn("The machines remove the versions that are not accepted. Run the command again.")
             raise
+
+
+def _user_name() -> str:
+    with suppress(KeyError, OSError):  # A container's user may have no name.
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    return "an unknown user"

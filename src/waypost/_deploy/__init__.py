@@ -4,10 +4,12 @@
 ``Machine`` through ``connection``. Only these processes use the release folder, systemd and the
 registry. ``messages`` has the values that they exchange.
 
-On the user's side, ``coordinator`` has the course of a whole deploy. ``plan`` turns the machines'
-surveys into one step for each program, ``release`` performs a step, and ``reporting`` describes it.
+On the user's side, ``coordinator`` has the course of a whole deploy. ``fleet`` locks and surveys
+the machines, and ``record`` reads the application's history. ``plan`` turns both into one step for
+each program. ``release`` performs a step, which ``record_writer`` records and ``reporting`` shows.
 
-On a machine, ``survey`` reads and checks the release folder. ``installation`` manages the ``units``
-through ``systemctl`` and ``systemd_host``. ``registry`` applies the file in the stages of
-``stages``, and waits for the ``enforcement`` of mutual TLS.
+On a machine, ``survey`` reads and checks the release folder, and ``manifests`` notices when its
+files change. ``installation`` manages the ``units`` through ``systemctl`` and ``systemd_host``.
+``state`` has the machine's other files, and ``locks`` keeps deploys apart. ``registry`` applies the
+file in the stages of ``stages``, and waits for the ``enforcement`` of mutual TLS.
 """

@@ -26,8 +26,8 @@ from waypost._deploy.machine import Machine
 from waypost.errors import Invalid, Rejected, Unavailable, WaypostError
 
 SERVE_OPTION: Final = "--as-machine"
-_HEARTBEAT_S: Final = 5.0
-"""The time between two empty lines, of which many may be late before a machine gives up."""
+_HEARTBEAT_S: Final = 0.5
+"""The time between two empty lines. A second deploy waits for a few of them before it gives up."""
 _SILENCE_S: Final = 60.0
 """How long a machine waits for a heartbeat. A laptop that changes its network needs less."""
 _GREETING: Final = f"waypost deploy {waypost.__version__}\n".encode()
@@ -128,8 +128,9 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
     lines = queue.SimpleQueue[bytes | None]()
 
     def read() -> None:
-        with suppress(OSError):
+        with suppress(OSError, ValueError):  # The lock's file may have been closed.
             for line in requests:
+                machine.note_heartbeat()
                 lines.put(line.strip())
         lines.put(None)
 
@@ -141,7 +142,7 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
                 if line:
                     _send(responses, msgspec.json.encode(_respond(machine, line)) + b"\n")
     finally:
-        machine.withdraw()
+        machine.close()
 
 
 def serve_standard_streams() -> None:

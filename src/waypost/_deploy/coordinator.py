@@ -2,12 +2,37 @@
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
 
+from waypost._deploy.fleet import survey_fleet
 from waypost._deploy.machine import Machine
+from waypost._deploy.messages import Beginning
 from waypost._deploy.plan import Step, listed, make_plan
-from waypost._deploy.release import Clock, Failed, Fleet, Releaser
+from waypost._deploy.record import machines_of, repaired
+from waypost._deploy.record_writer import RecordWriter
+from waypost._deploy.release import Clock, Failed, Releaser
 from waypost._deploy.reporting import Reporter, describe_withdrawal, report_intention
+from waypost._protocol.native.applications import ApplicationRecord
 from waypost.errors import Rejected, WaypostError
+
+_SILENCE_S: Final = 30.0
+"""How long a lost machine's programs may take to fall silent, which is three default leases."""
+_POLL_S: Final = 1.0
+"""The pause between two looks during that wait."""
+
+
+class DeployOptions(NamedTuple):
+    """The choices of the user."""
+
+    timeout_s: float
+    holder: str = ""
+    """The user and the folder, as another deploy should name them."""
+    is_dry: bool = False
+    leaves_data: Collection[str] = ()
+    without: Collection[str] = ()
+    """The machines that may be left out although they still run."""
+    anyway: bool = False
 
 
 class Deploy:
@@ -18,32 +43,34 @@ class Deploy:
         machines: Sequence[Machine],
         folder: str,
         reporter: Reporter,
-        *,
-        is_dry: bool,
-        leaves_data: Collection[str],
-        timeout_s: float,
+        options: DeployOptions,
         clock: Clock = Clock(),  # noqa: B008  (it is immutable)
     ) -> None:
-        surveys = [machine.survey(folder, is_dry, list(leaves_data)) for machine in machines]
-        if not surveys[0].key:
-            raise Rejected(
-                f"{surveys[0].machine} has no node, so it cannot apply the file. Begin --ssh with "
-                "a machine that has one."
-            )
-
-        names = [survey.machine for survey in surveys]
-        self._fleet = Fleet(
-            machines=dict(zip(names, machines, strict=True)),
-            surveys=dict(zip(names, surveys, strict=True)),
-        )
-        self._plan = make_plan(surveys, leaves_data)
-        self._differences = self._check_registry()
         self._reporter = reporter
-        self._releaser = Releaser(self._fleet, self._plan, reporter, timeout_s, clock)
+        self._clock = clock
+
+        holder = None if options.is_dry else options.holder
+        self._fleet = survey_fleet(machines, folder, options.leaves_data, holder)
+
+        source = self._fleet.lead_survey.source
+        stored = self._fleet.lead.read_record().record or ApplicationRecord(source=source)
+        copies = [self._fleet.surveys[name].copy for name in self._fleet.trusted]
+        record = repaired(stored, filter(None, copies))
+
+        self._plan = make_plan(self._fleet, record, options.leaves_data, anyway=options.anyway)
+        self._differences = self._check_registry()
+
+        self._record = RecordWriter(self._fleet, self._plan, stored.deploy, clock.now)
+        self._record.stopping = self._check_absent_machines(options.without)
+        self._releaser = Releaser(
+            self._fleet, self._plan, self._record, reporter, options.timeout_s, clock
+        )
 
         for warning in self._plan.warnings:
             reporter.warning(warning)
-        if self._plan.is_rollback:
+        if record.deploy > stored.deploy:
+            reporter.note("The registry's record is out of date, so a machine's copy replaces it.")
+        if self._plan.attempt.is_rollback:
             reporter.note(
                 "This is an earlier release, so the callers switch first, without a canary."
             )
@@ -58,13 +85,79 @@ class Deploy:
 
     def run(self) -> bool:
         """Deploy the release, and return True if it runs as its file says."""
+        self._record.open()
+        try:
+            return self._perform_steps() and self._finish()
+        finally:
+            with suppress(WaypostError):  # The registry also notices the end of the writes.
+                self._record.close()
+
+    # Before the first change
+
+    def _check_registry(self) -> list[str]:
+        """Raise the registry's objections, or return the lines that describe its changes."""
+        rejected = dict[str, list[str]]()
+        without_mtls = list[str]()
+
+        for step in self._plan.steps:
+            if step.kind != "service" or not step.batches:
+                continue
+
+            new_versions = {step.versions[name] for name in step.changing}
+            seen_rejections = self._plan.record.rejections.get(step.name, ())
+            rejected[step.name] = sorted(new_versions.intersection(seen_rejections))
+
+            surveys = [self._fleet.surveys[name] for name in step.changing]
+            if not all(survey.local[step.name].has_mtls for survey in surveys):
+                without_mtls.append(step.name)
+
+        return self._fleet.lead.check_registry(rejected, without_mtls)
+
+    def _check_absent_machines(self, without: Collection[str]) -> set[str]:
+        """Return the machines that are left out on purpose and still run, or raise ``Rejected``."""
+        if named := self._fleet.machines.keys() & without:
+            raise Rejected(f"{listed(named)} is in this deploy. Remove it from --ssh or --without.")
+
+        programs = machines_of(self._plan.record)
+        absent = programs.keys() - self._fleet.machines.keys()
+        if not absent:
+            return set()
+
+        deadline_s = self._clock.now() + _SILENCE_S
+        alive = absent.intersection(self._fleet.lead.read_record().alive)
+        if unconfirmed := alive.difference(without):
+            self._reporter.progress(
+                f"{listed(unconfirmed)}: Waiting up to {_SILENCE_S:g} s for its programs to fall "
+                "silent, because it is not in this deploy."
+            )
+
+        while unconfirmed := alive.difference(without):
+            if self._clock.now() > deadline_s:
+                machine = min(unconfirmed)
+                raise Rejected(
+                    f"{machine} still runs {listed(programs[machine])}, but is not in this deploy. "
+                    f"Add it to --ssh. To stop its programs instead, add --without {machine}."
+                )
+            self._clock.sleep(_POLL_S)
+            alive = absent.intersection(self._fleet.lead.read_record().alive)
+
+        for machine in sorted(absent):
+            self._reporter.warning(
+                f"{machine} is left out, so it will no longer run {listed(programs[machine])}. To "
+                "bring it back later, deploy with it."
+            )
+        return alive
+
+    # The steps
+
+    def _perform_steps(self) -> bool:
+        """Return True if all steps succeed. Otherwise, return to the accepted versions."""
         canaries = [step.name for step in self._plan.steps if step.is_canary]
         self._fleet.lead.prepare_registry(canaries)
 
         step = None
         try:
-            for machine in self._fleet.machines.values():
-                machine.begin()
+            self._begin()
             for step in self._plan.steps:
                 self._releaser.perform(step)
         except Failed as failure:
@@ -77,30 +170,23 @@ class Deploy:
             self._reporter.warning(error.message)
             self._withdraw(step)
             return False
+        return True
 
-        try:
-            return self._finish()
-        except WaypostError as error:
-            self._reporter.warning(
-                f"The release runs, but its file is not applied. {error.message}"
+    def _begin(self) -> None:
+        """Let each machine undo an interrupted deploy, and confirm the programs that stay."""
+        releases = sorted(self._record.record.releases, key=lambda release: release.is_accepted)
+
+        for name, machine in self._fleet.machines.items():
+            beginning = Beginning(
+                deploy=self._record.number,
+                revision=self._plan.attempt.release.revision,
+                confirmed=tuple(step.name for step in self._plan.steps if name in step.confirmed),
+                folders=tuple(release.folder for release in releases),
             )
-            return False
+            for program, cause in machine.begin(beginning).items():
+                self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
 
-    def _check_registry(self) -> list[str]:
-        """Raise the registry's objections, or return the lines that describe its changes."""
-        new_versions = dict[str, list[str]]()
-        without_mtls = list[str]()
-
-        for step in self._plan.steps:
-            if step.kind != "service" or not step.batches:
-                continue
-
-            new_versions[step.name] = sorted({step.versions[name] for name in step.changing})
-            surveys = [self._fleet.surveys[name] for name in step.changing]
-            if not all(survey.local[step.name].has_mtls for survey in surveys):
-                without_mtls.append(step.name)
-
-        return self._fleet.lead.check_registry(new_versions, without_mtls)
+        self._record.adopt()
 
     def _report_failure(self, step: Step, failure: Failed) -> None:
         self._reporter.result(step.name, failure.version, failure.result, failure.why)
@@ -133,14 +219,30 @@ class Deploy:
         is_complete = all(results)
 
         if is_complete:  # Otherwise, a trial might run on, which needs its grants and its canary.
-            for machine in machines:
-                self._attempt(machine.resume)
+            for step in self._plan.steps:
+                self._attempt(partial(self._resume, step))
             self._attempt(lambda: self._fleet.lead.restore_registry([step.name for step in done]))
 
         source = self._fleet.lead_survey.source
         suspended = self._releaser.suspended
         sentences = describe_withdrawal(failed, done, suspended, source, is_complete=is_complete)
         self._reporter.note(" ".join(sentences))
+
+        recorded = failed and self._record.record.programs.get(failed.name)
+        if failed and recorded and recorded.data and not recorded.machines:
+            self._reporter.warning(
+                f"{failed.name} stays stopped until the next deploy, so that it never runs twice."
+            )
+
+    def _resume(self, step: Step) -> None:
+        """Run a program with data on its old machines again, unless it has left them."""
+        if step.name in self._releaser.removed:
+            return
+
+        for machine in step.leaving:
+            if step.old[machine].has_data and machine not in step.superseded:
+                self._fleet.machines[machine].resume([step.name])
+                self._record.put_back(step, machine)
 
     def _attempt(self, action: Callable[[], None]) -> bool:
         """Return True if an action succeeds. Otherwise, show its error."""
@@ -152,6 +254,30 @@ class Deploy:
         return True
 
     def _finish(self) -> bool:
+        """Accept the release, and return True if everything is as its file says."""
+        try:
+            self._record.complete()
+            self._end_absent_machines()
+            are_healthy = self._releaser.check_doubtful()
+            return self._apply_file() and are_healthy
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The release runs, but its file is not applied. {error.message}"
+            )
+            return False
+
+    def _end_absent_machines(self) -> None:
+        """End the tokens on the machines that are left out, once their programs have drained."""
+        programs = self._record.record.programs
+        retired = [name for name, program in programs.items() if program.retired]
+        if not retired:
+            return
+
+        if late := self._releaser.await_stop(retired):
+            self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
+        self._record.end_tokens(retired)
+
+    def _apply_file(self) -> bool:
         """Apply the exact file, and return True if all of it is in force."""
         outcome = self._fleet.lead.finish_registry(self._job_versions())
         for warning in outcome.warnings:
@@ -178,8 +304,7 @@ class Deploy:
 
             versions = set(step.versions.values())
             # A timer's failure stays until a run succeeds, unless its release is abandoned.
-            if step.spec.is_scheduled and not self._plan.is_rollback:
-                for accepted in step.old.values():
-                    versions.update(accepted.history)
+            if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
+                versions.update(self._record.record.programs[step.name].history)
             jobs[step.name] = sorted(versions)
         return jobs

@@ -7,10 +7,11 @@ begins by removing the units that are not accepted, so an interrupted one needs 
 import os
 import sys
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from waypost._application import program_checks
 from waypost._application.files import DEFAULT_FILE
@@ -18,20 +19,20 @@ from waypost._application.programs import INVALID_SCHEDULE
 from waypost._application.variables import ENV_FILE, env_file_text
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
-from waypost._deploy.messages import AcceptedVersion, Trial
-from waypost._deploy.survey import ReleaseFolder, local_spec_of, variables_of
+from waypost._deploy.locks import machine_lock
+from waypost._deploy.messages import STEADY_S, AcceptedVersion, Beginning, LocalSpec, Trial
+from waypost._deploy.state import STATE_NAME, MachineState
+from waypost._deploy.survey import ReleaseFolder, local_spec_of, stops_first, variables_of
 from waypost._deploy.systemctl import reload_units, states_of, systemctl
 from waypost._deploy.units import Mark, UnitSpec
+from waypost._protocol.exact_version import exact_version
+from waypost._protocol.native.applications import Confirmation, instance_id_of
 from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)
 """The ports for replicas, which are below those that Linux gives to outgoing connections."""
-_HISTORY_MAX: Final = 100
-"""The number of versions to which a rollback is recognized. Teams keep far fewer folders."""
 _LOG_LINES: Final = 15
 """The number of lines that are shown after a failure, which fits the end of a traceback."""
-_PRIVATE: Final = "var/lib/waypost-deploy"
-_NamesByProgram = dict[str, tuple[str, ...]]
 
 
 class _Candidate(NamedTuple):
@@ -52,30 +53,41 @@ class Installation:
 
         self._root = root
         self._units = root / "etc/systemd/system"
-        self._private = root / _PRIVATE / release.source
+        self.state = MachineState(root, release.source)
 
         self._trials = dict[str, _Candidate]()
         self._moving = set[str]()
         """The programs with data that leave this machine."""
+        self._deploy = 0
+        self._revision = 0
+        self._damaged_folders: tuple[str, ...] = ()
 
     # Reading
 
     def accepted(self) -> dict[str, AcceptedVersion]:
         return {mark.program: mark.accepted for mark in self._marks().values() if mark.accepted}
 
-    def histories(self) -> _NamesByProgram:
-        current = {name: accepted.history for name, accepted in self.accepted().items()}
-        return self.note("removed") | current
+    def confirmed(self) -> dict[str, int]:
+        """Return the number of the deploy that last confirmed each accepted program."""
+        numbers = dict[str, int]()
+        for name, accepted in self.accepted().items():
+            if confirmation := self.state.confirmation(name, accepted.version):
+                numbers[name] = confirmation.deploy
+        return numbers
 
-    def key(self) -> str:
-        return self._read("key")
+    def folders(self) -> list[str]:
+        """Return the release folders that a boot needs."""
+        versions = self.accepted().values()
+        return sorted({accepted.folder for accepted in versions if not accepted.runs_once})
 
-    def token(self, name: str) -> str:
-        return self._read(f"{name}.token").removeprefix("WAYPOST=").strip()
+    def damaged_folders(self) -> tuple[str, ...]:
+        """Return those of the folders that no longer hold their releases."""
+        manifests = self.state.manifests
+        return tuple(path for path in self.folders() if not manifests.holds_release(Path(path)))
 
-    def note(self, topic: str) -> _NamesByProgram:
-        """Return the names that ``store_note`` has saved for each program."""
-        return msgspec.json.decode(self._read(f"{topic}.json") or "{}", type=_NamesByProgram)
+    def local_spec(self, name: str) -> LocalSpec:
+        has_data_folder = self._exists(units.data_folder(self._account(name)))
+        return local_spec_of(self._release, name, has_data_folder=has_data_folder)
 
     def check(self, leaves_data: Collection[str]) -> None:
         """Raise an error if a program would take a name or a port that is not its own."""
@@ -105,6 +117,19 @@ class Installation:
             return Trial("done" if are_active else "running")
         return Trial("running" if are_active else "waiting")
 
+    def fault(self, name: str) -> str:
+        """Return what is wrong with an accepted version's units, as a predicate, or ""."""
+        accepted = self.accepted()[name]
+        for state in states_of(self._booted_units(name, accepted)).values():
+            if not state.is_active:
+                return state.ending
+
+            # The registry shows whether a service has started, but not whether it keeps crashing.
+            must_stay_up = accepted.kind == "worker" or state.restarts > 0
+            if must_stay_up and state.uptime_s < STEADY_S:
+                return "keeps restarting" if state.restarts else "is starting"
+        return ""
+
     def last_output(self, name: str) -> list[str]:
         """Return the log of a new replica, preferably of one that has ended."""
         states = states_of(self._trials[name].units)
@@ -116,12 +141,16 @@ class Installation:
 
     # Changing
 
-    def begin(self, key: str) -> None:
-        """Create the users, keep ``.env`` from them, and undo an interrupted deploy."""
-        for folder in self._private.parent, self._private:
-            folder.mkdir(0o700, exist_ok=True)
-        if key:
-            host.write_file(self._private / "key", key, 0o600)
+    def begin(self, beginning: Beginning, key: str) -> None:
+        """Create the users, undo an interrupted deploy, and confirm the programs that stay."""
+        self._deploy = beginning.deploy
+        self._revision = beginning.revision
+        self._damaged_folders = self.damaged_folders()
+
+        self.state.create(key)
+        self.state.manifests.store(self._release.path, beginning.revision)
+        known_folders = *beginning.folders, *self.folders(), str(self._release.path)
+        self.state.manifests.prune(list(dict.fromkeys(map(Path, known_folders))))
 
         env_file = self._release.path / ENV_FILE
         if env_file.is_file():
@@ -136,53 +165,61 @@ class Installation:
         self._moving = with_data.difference(self._release.programs)
 
         self._remove_leftovers(None)
-        self._start_accepted(self._release.programs)
 
-    def store_token(self, name: str, connection_string: str, *, is_new: bool) -> None:
-        host.write_file(self._token_file(name), f"WAYPOST={connection_string}\n", 0o600)
+        accepted = self.accepted()
+        for name in beginning.confirmed:
+            self._confirm(name, accepted[name])
 
-        accepted = self.accepted().get(name)
-        if is_new and accepted is not None and accepted.kind != "job":
-            # systemd copies a credential only at the start.
-            systemctl("try-restart", self._booted_units(name, accepted))
+    def restart(self, name: str) -> bool:
+        """Give a running program its new token, and return False if it has no need for that."""
+        accepted = self._startable([name]).get(name)
+        if accepted is None or accepted.kind == "job":
+            return False
 
-    def store_note(self, topic: str, program: str, names: tuple[str, ...]) -> None:
-        note = self.note(topic)
-        if names:
-            note[program] = names
-        else:
-            note.pop(program, None)
+        # systemd copies a credential only at the start. The deploy later checks the result.
+        systemctl("try-restart", self._booted_units(name, accepted), check=False)
+        return True
 
-        host.write_file(self._private / f"{topic}.json", msgspec.json.encode(note).decode(), 0o600)
+    def start_stopped(self, names: Collection[str]) -> list[str]:
+        """Run some accepted programs, and return those that had a unit that was not running."""
+        started = list[str]()
+        for name, accepted in self._startable(names).items():
+            booted = self._booted_units(name, accepted)
+            if any(state.has_ended for state in states_of(booted).values()):
+                started.append(name)
 
-    def start(self, name: str, version: str) -> list[str]:
-        """Start the trial of a version, and return the ids of all its instances."""
+            # A program that cannot start must not block its own fix.
+            systemctl("start", [self._target(name), *booted], check=False)
+        return started
+
+    def start(self, name: str, version: str, job_key: str) -> None:
+        """Start the trial of a version."""
         before = self.accepted().get(name)
-        record = self._record_of(name, version, before)
+        record = self._record_of(name, version, job_key, before)
         running = [] if before is None else self._booted_units(name, before)
 
         rivals = list[str]()
-        if before is None or before.version != version:
+        if before is None or before.version != version or before.runs_once:
             self._save_files(name, version)
             had_data = before is not None and before.has_data
-            if had_data or local_spec_of(self._release, name).stops_first:
+            if had_data or stops_first(self._release.programs[name]):
                 rivals = running
 
         candidate = _Candidate(record, {})
         self._trials[name] = candidate
         unit_names = units.replica_names(self._account(name), version, record.replicas)
-        for number, unit in enumerate(unit_names, 1):
-            if unit not in running:
-                candidate.units[unit] = self._unit_spec(name, record, number)
-                text = units.service_text(candidate.units[unit], is_trial=True, rivals=rivals)
-                host.write_file(self._units / unit, text)
+        with machine_lock(self._root):  # A port is taken once a unit names it.
+            for number, unit in enumerate(unit_names, 1):
+                if unit not in running:
+                    candidate.units[unit] = self._unit_spec(name, record, number)
+                    text = units.service_text(candidate.units[unit], is_trial=True, rivals=rivals)
+                    host.write_file(self._units / unit, text)
 
         reload_units()
         if not record.is_scheduled:
             systemctl("start", candidate.units, "--no-block")
-        return [self._instance_id(version, number) for number in range(1, record.replicas + 1)]
 
-    def accept(self, name: str) -> None:
+    def accept(self, name: str) -> AcceptedVersion:
         """Make a trial permanent, and stop the program's other units."""
         candidate = self._trials[name]
         record = candidate.record
@@ -197,6 +234,7 @@ class Installation:
 
         # The team has just copied the folder, and the next boot depends on it.
         host.run("sync", "--file-system", record.folder)
+        self._confirm(name, record)
         self._enable(self._target(name))
         target_text = units.target_text(self._source, name, record)
         host.write_file(self._units / self._target(name), target_text)
@@ -204,6 +242,7 @@ class Installation:
         del self._trials[name]
         self._remove_leftovers(name)
         self._start_accepted([name])
+        return record
 
     def suspend(self, name: str) -> None:
         """Stop a program that moves to another machine."""
@@ -213,21 +252,49 @@ class Installation:
         """End all trials, and run the accepted versions whose data is not in use elsewhere."""
         self._trials.clear()
         self._remove_leftovers(None)
-        self._start_accepted(self.accepted().keys() - self._moving)
+        self._start_accepted(self._startable(self.accepted().keys() - self._moving))
 
-    def resume(self) -> None:
-        self._start_accepted(self._moving)
+    def resume(self, names: Collection[str]) -> None:
+        """Confirm and run some accepted programs."""
+        for name in names:
+            self._confirm(name, self.accepted()[name])
+        self._start_accepted(names)
 
     def remove(self, name: str) -> None:
         """Remove a program, but neither its data nor the user that owns the data."""
-        # A rollback must not repeat a job that a later release has dropped.
-        self.store_note("removed", name, self.histories()[name])
-
         target = self._target(name)
         systemctl("stop", [target])
-        for file in self._units / target, self._link_of(target), self._token_file(name):
+        for file in self._units / target, self._link_of(target), self.state.token_file(name):
             file.unlink(missing_ok=True)
         self._remove_leftovers(name)
+
+    def _confirm(self, name: str, accepted: AcceptedVersion) -> None:
+        if accepted.has_data:  # A later deploy looks for the folder, even if a job has never run.
+            folder = units.data_folder(self._account(name)).relative_to("/")
+            (self._root / folder).mkdir(0o700, exist_ok=True)
+
+        if not accepted.runs_once:
+            confirmation = Confirmation(
+                source=self._source,
+                program=name,
+                machine=self._machine,
+                version=accepted.version,
+                deploy=self._deploy,
+            )
+            self.state.store_confirmation(confirmation)
+
+    def _startable(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
+        """Return those accepted programs whose folders hold the code that was judged."""
+        startable = dict[str, AcceptedVersion]()
+        for name, accepted in self.accepted().items():
+            if accepted.folder == str(self._release.path):
+                is_intact = accepted.revision == self._revision
+            else:
+                is_intact = accepted.folder not in self._damaged_folders
+
+            if name in names and is_intact:
+                startable[name] = accepted
+        return startable
 
     def _enable(self, target: str) -> None:
         link = self._link_of(target)
@@ -257,7 +324,7 @@ class Installation:
                 del leftovers[unit]
 
         self._delete(list(leftovers))
-        self._delete_unused_copies()
+        self.state.keep_only((mark.program, mark.version) for mark in self._marks().values())
 
     def _leftovers(self, program: str | None) -> dict[str, Mark]:
         needed = [unit for candidate in self._trials.values() for unit in candidate.units]
@@ -274,7 +341,7 @@ class Installation:
 
     def _is_recorded(self, mark: Mark) -> bool:
         accepted = self.accepted().get(mark.program)
-        return accepted is not None and mark.version in accepted.history
+        return accepted is not None and mark.version == accepted.version
 
     def _delete(self, names: list[str]) -> None:
         if not names:
@@ -290,44 +357,38 @@ class Installation:
             (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
         reload_units()
 
-    def _delete_unused_copies(self) -> None:
-        in_use = {f"{mark.program}@{mark.version}" for mark in self._marks().values()}
-        for file in self._private.glob("*@*"):
-            if file.stem not in in_use:
-                file.unlink()
-
     # The settings of a new version
 
     def _record_of(
-        self, name: str, version: str, before: AcceptedVersion | None
+        self, name: str, version: str, job_key: str, before: AcceptedVersion | None
     ) -> AcceptedVersion:
-        folder = str(self._release.path)
-        if before is not None and before.version == version:
-            # Only that folder's code has been judged, and a rejected folder may soon be deleted.
-            folder = before.folder
-
-        history = self.histories().get(name, ())
-        if version not in history:
-            history += (version,)
-
+        replicas = self._release.programs[name].replicas
         spec = self._release.specs[name]
+        if before is not None and before.version == version and not before.runs_once:
+            # Only that folder's code has been judged, and a rejected folder may soon be deleted.
+            return replace(before, replicas=replicas, prerequisites=spec.prerequisites)
+
         return AcceptedVersion(
             kind=spec.kind,
             version=version,
-            folder=folder,
-            replicas=self._release.programs[name].replicas,
+            folder=str(self._release.path),
+            replicas=replicas,
             has_data=spec.has_data,
             is_scheduled=spec.is_scheduled,
             prerequisites=spec.prerequisites,
-            history=history[-_HISTORY_MAX:],
+            revision=self._revision,
+            build=exact_version(),
+            job_key=job_key,
         )
 
     def _save_files(self, name: str, version: str) -> None:
         """Keep the definition of a version, so that a later edit cannot change it unjudged."""
         account = self._account(name)
         env_text = env_file_text(self._release.programs[name].from_env_file)
-        host.write_file(self._copy(name, version, "toml"), self._release.text, 0o640, account)
-        host.write_file(self._copy(name, version, "env"), env_text, 0o640, account)
+        host.write_file(
+            self.state.saved_file(name, version, "toml"), self._release.text, 0o640, account
+        )
+        host.write_file(self.state.saved_file(name, version, "env"), env_text, 0o640, account)
 
     def _unit_spec(self, name: str, record: AcceptedVersion, number: int) -> UnitSpec:
         program = self._release.programs[name]
@@ -341,16 +402,23 @@ class Installation:
             port = program.options.get("port") or self._free_port(ports)
             ports.append(port)
             variables["PORT"] = str(port)
-            options += "--id", self._instance_id(record.version, number)
+            options += "--id", instance_id_of(self._machine, record.version, number)
+
+        if not record.runs_once:
+            options += "--confirmation", str(self.state.confirmation_file(name, record.version))
 
         if program.options.get("mtls_port") == 0:
             mtls_port = self._free_port(ports)
             ports.append(mtls_port)
             options += "--mtls-port", str(mtls_port)
 
-        saved_files = {str(folder / DEFAULT_FILE): str(self._copy(name, record.version, "toml"))}
+        saved_files = {
+            str(folder / DEFAULT_FILE): str(self.state.saved_file(name, record.version, "toml"))
+        }
         if (folder / ENV_FILE).is_file():
-            saved_files[str(folder / ENV_FILE)] = str(self._copy(name, record.version, "env"))
+            saved_files[str(folder / ENV_FILE)] = str(
+                self.state.saved_file(name, record.version, "env")
+            )
 
         return UnitSpec(
             mark=Mark(self._source, name, record.version, tuple(ports), program.kind == "job"),
@@ -360,7 +428,7 @@ class Installation:
             folder=record.folder,
             command=(sys.executable, "-P", "-m", "waypost", "run", *options, program.name),
             variables=variables,
-            token_file=str(self._token_file(name)),
+            token_file=str(self.state.token_file(name)),
             saved_files=saved_files,
             after=tuple(self._predecessors(name, record)),
             stop_s=program.stop_s,
@@ -396,7 +464,7 @@ class Installation:
 
         is_taken = (
             host.comment_of(account) is not None
-            or account == Path(_PRIVATE).name
+            or account == STATE_NAME
             or self._exists(units.cache_folder(account))
             or states_of([target])[target].exists
         )
@@ -415,9 +483,11 @@ class Installation:
     def _all_marks(self) -> Iterator[tuple[str, Mark]]:
         """Yield the units of all applications, with their owners."""
         for path in sorted(self._units.iterdir()):
-            if path.suffix in (".service", ".target", ".timer") and path.is_file():
-                mark = units.mark_in(path.read_text(errors="replace"))
-                if mark is not None:
+            if path.suffix not in (".service", ".target", ".timer") or not path.is_file():
+                continue
+
+            with suppress(FileNotFoundError):  # The deploy of another application may delete it.
+                if mark := units.mark_in(path.read_text(errors="replace")):
                     yield path.name, mark
 
     def _marks(self) -> dict[str, Mark]:
@@ -425,16 +495,6 @@ class Installation:
 
     def _exists(self, path: PurePosixPath) -> bool:
         return os.path.lexists(self._root / path.relative_to("/"))
-
-    def _read(self, name: str) -> str:
-        file = self._private / name
-        return file.read_text() if file.exists() else ""
-
-    def _copy(self, name: str, version: str, suffix: str) -> Path:
-        return self._private / f"{name}@{version}.{suffix}"
-
-    def _token_file(self, name: str) -> Path:
-        return self._private / f"{name}.token"
 
     def _link_of(self, target: str) -> Path:
         return self._units / "multi-user.target.wants" / target
@@ -450,9 +510,6 @@ class Installation:
 
     def _comment(self, name: str) -> str:
         return f"{name} of {self._source}"
-
-    def _instance_id(self, version: str, number: int) -> str:
-        return f"{self._machine}-{version}-{number}"
 
 
 def _is_calendar_event(schedule: str) -> bool:

@@ -2,35 +2,34 @@
 
 import asyncio
 import hashlib
-import sys
 import time
-from contextlib import suppress
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
+
+from msgspec.structs import replace
 
 from waypost._client import machine_tokens
 from waypost._deploy import systemd_host
 from waypost._deploy.installation import Installation
-from waypost._deploy.messages import Outcome, Survey, Trial, Verdict
+from waypost._deploy.locks import ApplicationLock
+from waypost._deploy.messages import AcceptedVersion, Beginning, Outcome, Survey, Trial, Verdict
 from waypost._deploy.registry import DeployRegistry
-from waypost._deploy.survey import ReleaseFolder, local_spec_of, read_release, short_name
-from waypost._os.terminal import warn
+from waypost._deploy.survey import ReleaseFolder, read_release
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    ApplicationState,
+    Departure,
+    short_name,
+)
 from waypost._server.transport.operator_socket import find_operator_connection_string
 from waypost.errors import Denied, Rejected, Unauthenticated
 
 TOKEN_FILE: Final = Path("/etc/waypost.token")
 """The secret of a machine without a node."""
-_LOCK_FILE: Final = Path("/run/waypost-deploy.lock")
-_LOCK_S: Final = 120.0
-"""How long to wait for another deploy. An interrupted one may need that long to end."""
-_LOCK_POLL_S: Final = 0.5
-"""The pause between two attempts to take the lock, which adds little to the wait."""
-_REJECTIONS_MAX: Final = 10
-"""The number of earlier rejections to remember for a service, which is that of the registry."""
 
 
 class Machine:
-    """This machine. ``survey`` comes first, and only a machine with a node has ``registry``."""
+    """This machine. ``open_release``, ``lock`` and ``survey`` come first, in this order."""
 
     _release: ReleaseFolder
     _installation: Installation
@@ -43,53 +42,81 @@ class Machine:
         self._server = ""
         self._key = ""
         self._has_begun = False
-        self._lock: IO[bytes] | None = None
+        self._lock: ApplicationLock | None = None
 
     # Requests for any machine
 
-    def survey(self, folder: str, is_dry: bool, leaves_data: list[str]) -> Survey:
-        """Check the machine and its copy of the release, without changing anything."""
+    def open_release(self, folder: str) -> str:
+        """Read and check this machine's copy of the release, and return the machine's name."""
         systemd_host.require_systemd()
-        if not is_dry:
-            self._take_lock()
+        self._release = read_release(folder, self._name)
+        self._installation = Installation(self._release, self._name, self._root)
+        return self._name
 
-        release = read_release(folder, self._name)
-        self._release = release
-        self._installation = Installation(release, self._name, self._root)
-        self._installation.check(leaves_data)
+    def lock(self, holder: str) -> None:
+        """Keep other deploys of the application away, until ``close``."""
+        self._lock = ApplicationLock(self._root, self._release.source)
+        self._lock.acquire(holder, self._name)
 
-        is_admin = self._check_access()
-        self._registry = DeployRegistry(self._server, release)
-        nodes = 0
-        if is_admin:
-            # The stored key keeps the versions the same after a rotation of the cluster secret.
-            self._key = self._installation.key() or self._registry.version_key()
-            nodes = asyncio.run(self._registry.count_nodes())
+    def survey(self, leaves_data: list[str]) -> Survey:
+        """Check the machine, without changing anything."""
+        release = self._release
+        installation = self._installation
+        installation.check(leaves_data)
+        holder = self._check_access()
 
-        return Survey(
-            machine=self._name,
+        survey = Survey(
             source=release.source,
+            folder=str(release.path),
             file_digest=hashlib.sha256(release.text.encode()).hexdigest(),
-            key=self._key,
-            nodes=nodes,
+            comparison=installation.state.manifests.compare(release.path),
             specs=release.specs,
-            local={name: local_spec_of(release, name) for name in release.programs},
-            accepted=self._installation.accepted(),
-            histories=self._installation.histories(),
-            placement=self._installation.note("placement"),
+            local={name: installation.local_spec(name) for name in release.programs},
             unused_variables=release.unused_variables,
+            accepted=installation.accepted(),
+            confirmed=installation.confirmed(),
+            damaged_folders=installation.damaged_folders(),
+            holder=holder or "",
+        )
+        if holder != "":
+            return survey
+
+        self._registry = DeployRegistry(self._server, release)
+        # The stored key keeps the versions the same after a rotation of the cluster secret.
+        self._key = installation.state.key() or self._registry.secret_for("deploy")
+        return replace(
+            survey,
+            key=self._key,
+            node_proof=self._registry.secret_for("copy of"),
+            nodes=asyncio.run(self._registry.count_nodes()),
+            time_ms=time.time_ns() // 1_000_000,
+            copy=installation.state.copy(),
         )
 
-    def begin(self) -> None:
-        """Undo an interrupted deploy, and obtain the tokens that the programs lack."""
+    def begin(self, beginning: Beginning) -> dict[str, str]:
+        """Undo an interrupted deploy, obtain the missing tokens, and run the accepted programs.
+
+        Returns:
+            The cause of each start or restart, as a predicate, by program.
+        """
         self._has_begun = True
-        self._installation.begin(self._key)
+        self._installation.begin(beginning, self._key)
 
+        causes = dict[str, str]()
         for name in self._release.programs:
-            asyncio.run(self._provide_token(name))
+            is_new = asyncio.run(self._provide_token(name))
+            if is_new and self._installation.restart(name):
+                causes[name] = "needed a new token"
 
-    def start(self, name: str, version: str) -> list[str]:
-        return self._installation.start(name, version)
+        for name in self._installation.start_stopped(beginning.confirmed):
+            causes[name] = "was not running"
+        return causes
+
+    def start(self, name: str, version: str, job_key: str) -> None:
+        self._installation.start(name, version, job_key)
+
+    def fault(self, name: str) -> str:
+        return self._installation.fault(name)
 
     def trial(self, name: str) -> Trial:
         return self._installation.trial(name)
@@ -97,8 +124,8 @@ class Machine:
     def last_output(self, name: str) -> list[str]:
         return self._installation.last_output(name)
 
-    def accept(self, name: str) -> None:
-        self._installation.accept(name)
+    def accept(self, name: str) -> AcceptedVersion:
+        return self._installation.accept(name)
 
     def suspend(self, name: str) -> None:
         self._installation.suspend(name)
@@ -106,17 +133,11 @@ class Machine:
     def remove(self, name: str) -> None:
         self._installation.remove(name)
 
-    def store_placement(self, name: str, machines: tuple[str, ...]) -> None:
-        self._installation.store_note("placement", name, machines)
-
-    def store_rejection(self, name: str, version: str) -> None:
-        earlier = self._installation.note("rejected").get(name, ())
-        self._installation.store_note("rejected", name, (*earlier[-_REJECTIONS_MAX:], version))
+    def store_copy(self, record: ApplicationRecord) -> None:
+        self._installation.state.store_copy(record)
 
     def folders(self) -> list[str]:
-        """Return the release folders that a boot needs."""
-        versions = self._installation.accepted().values()
-        return sorted({accepted.folder for accepted in versions if not accepted.runs_once})
+        return self._installation.folders()
 
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions, except those with data that are moving."""
@@ -124,18 +145,35 @@ class Machine:
             self._has_begun = False
             self._installation.withdraw()
 
-    def resume(self) -> None:
-        """Run those too, because no other machine has a trial."""
-        self._installation.resume()
+    def resume(self, names: list[str]) -> None:
+        """Confirm and run some accepted programs, which no other machine runs in their place."""
+        self._installation.resume(names)
+
+    # Events of the connection
+
+    def note_heartbeat(self) -> None:
+        if self._lock is not None:
+            self._lock.note_heartbeat()
+
+    def close(self) -> None:
+        """Clean up after the command has ended, and let the next deploy begin."""
+        try:
+            self.withdraw()
+        finally:
+            if self._lock is not None:
+                self._lock.release()
 
     # Requests for the first machine, which applies the file
 
-    def check_registry(self, versions: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
-        seen = self._installation.note("rejected")
+    def read_record(self) -> ApplicationState:
+        return asyncio.run(self._registry.read_record())
 
-        rejected = dict[str, list[str]]()
-        for name, new_versions in versions.items():
-            rejected[name] = [version for version in seen.get(name, ()) if version in new_versions]
+    def write_record(
+        self, record: ApplicationRecord, after: int, departures: list[Departure]
+    ) -> None:
+        asyncio.run(self._registry.write_record(record, after, departures))
+
+    def check_registry(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
         return asyncio.run(self._registry.check(rejected, without_mtls))
 
     def forget_attempt(self, name: str, version: str, is_canary: bool) -> None:
@@ -156,42 +194,28 @@ class Machine:
     def finish_registry(self, versions: dict[str, list[str]]) -> Outcome:
         return asyncio.run(self._registry.finish(versions))
 
-    def _take_lock(self) -> None:
-        assert sys.platform != "win32"
-        import fcntl
-
-        _LOCK_FILE.touch(0o600)  # A user who could open the file could also lock it.
-        self._lock = _LOCK_FILE.open("rb")
-
-        deadline_s = time.monotonic() + _LOCK_S
-        has_warned = False
-        while time.monotonic() < deadline_s:
-            with suppress(BlockingIOError):
-                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return
-
-            if not has_warned:
-                has_warned = True
-                warn(f"{self._name}: Waiting for another deploy to end.")
-            time.sleep(_LOCK_POLL_S)
-        raise Rejected("Another deploy is running. Run the command again when it has ended.")
-
-    async def _provide_token(self, name: str) -> None:
-        stored = self._installation.token(name)
+    async def _provide_token(self, name: str) -> bool:
+        """Store a valid token for a program, and return True if it is a new one."""
+        state = self._installation.state
+        stored = state.token(name)
         renewed = stored and await machine_tokens.renewed(self._server, name, stored)
-        if renewed:
-            self._installation.store_token(name, renewed, is_new=False)
-        else:
-            obtained = await machine_tokens.obtain_token(self._server, name, self._name)
-            self._installation.store_token(name, obtained, is_new=True)
+        valid = renewed or await machine_tokens.obtain_token(self._server, name, self._name)
 
-    def _check_access(self) -> bool:
-        """Return True if this machine is an admin. Raise an error if it lacks a grant."""
+        state.store_token(name, valid)
+        return not renewed
+
+    def _check_access(self) -> str | None:
+        """Raise an error if this machine lacks a grant.
+
+        Returns:
+            The identity that obtains the programs' tokens, "" for an admin, or None if the machine
+            needs none.
+        """
         needed = list(self._release.programs)
         self._server = find_operator_connection_string()
         if not self._server:
             if not needed:
-                return False
+                return None
             self._check_token_file(needed)
             self._server = f"@{TOKEN_FILE}"
 
@@ -200,7 +224,7 @@ class Machine:
         except Unauthenticated as error:
             raise Denied(f"The registry refuses {TOKEN_FILE}. {error.message}") from None
         if allowed is None:
-            return True
+            return ""
 
         missing = [name for name in needed if name not in allowed]
         if missing:
@@ -208,7 +232,7 @@ class Machine:
                 f"This machine may not run {', '.join(missing)}. On a node's machine, run "
                 f"'waypost allow {identity} --add {_deploy_grants(missing)}'."
             )
-        return False
+        return identity
 
     def _check_token_file(self, programs: list[str]) -> None:
         if not TOKEN_FILE.exists():

@@ -1,10 +1,15 @@
 """The values that the command and its machines exchange. Programs have their identities' names."""
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
 from waypost._application.programs import ProgramKind
+from waypost._deploy.manifests import Comparison
+from waypost._protocol.native.applications import ApplicationRecord
+
+STEADY_S: Final = 10.0
+"""How long a worker must stay up. Most faults of a configuration show within seconds."""
 
 
 class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
@@ -18,8 +23,12 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     has_data: bool
     is_scheduled: bool
     prerequisites: tuple[str, ...]
-    history: tuple[str, ...]
-    """The latest accepted versions, in the order of their first acceptance."""
+    revision: int = 0
+    """The revision that the folder had."""
+    build: str = ""
+    """The build of Waypost that the units run."""
+    job_key: str = ""
+    """The key under which the record has a one-time job's success, or ""."""
 
     @property
     def runs_once(self) -> bool:
@@ -31,6 +40,10 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, as far as it is the same on all machines."""
 
     kind: ProgramKind
+    service: str
+    """The name under which the program is declared."""
+    version: str
+    """The table's version as it is written, or ""."""
     machines: tuple[str, ...] | Literal["all"] | None
     has_data: bool
     is_scheduled: bool
@@ -51,6 +64,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     label: str
     """The table's version, or else the name of the release folder."""
+    is_pinned: bool
+    """Whether the table has a version, so that the program can stay in an earlier folder."""
     digest: str
     """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
     replicas: int
@@ -60,28 +75,57 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a new version of the service should be compared with the old one."""
     has_mtls: bool
     has_host: bool
+    has_data_folder: bool
+    """Whether the folder for ``data = true`` exists."""
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a deploy must know about a machine before it changes anything."""
 
-    machine: str
     source: str
+    folder: str
+    """The path of the release, without links."""
     file_digest: str
-    key: str
-    """The secret for the hashes in versions. It is "" unless the machine can apply the file."""
-    nodes: int
-    """The number of the registry's members, or 0 unless the machine can apply the file."""
+    comparison: Comparison | None
+    """How the release's files have changed since its previous deploy here, if there was one."""
     specs: dict[str, ProgramSpec]
     local: dict[str, LocalSpec]
     """The programs that the file places on this machine."""
-    accepted: dict[str, AcceptedVersion]
-    histories: dict[str, tuple[str, ...]]
-    """The ``history`` of each program that the machine has or has had."""
-    placement: dict[str, tuple[str, ...]]
-    """The machines of each permanent program, as of the latest deploy."""
     unused_variables: tuple[str, ...]
     """The names in ``.env`` that no table uses."""
+
+    accepted: dict[str, AcceptedVersion]
+    confirmed: dict[str, int]
+    """The number of the deploy that last confirmed each accepted program."""
+    damaged_folders: tuple[str, ...]
+    """The folders of accepted programs that no longer hold their releases."""
+    holder: str
+    """As in ``Placement``."""
+
+    # The remaining fields are empty unless the machine can apply the file.
+    key: str = ""
+    """The secret for the hashes in versions."""
+    node_proof: str = ""
+    """A secret that only the machines with a node share."""
+    nodes: int = 0
+    """The number of the registry's members."""
+    time_ms: int = 0
+    """The machine's Unix time."""
+    copy: ApplicationRecord | None = None
+    """The machine's copy of the record."""
+
+
+class Beginning(msgspec.Struct, frozen=True, kw_only=True):
+    """What a machine must know about a deploy before its first change."""
+
+    deploy: int
+    """The deploy's number."""
+    revision: int
+    """The revision of the release folder."""
+    confirmed: tuple[str, ...]
+    """The accepted programs that should keep running here."""
+    folders: tuple[str, ...]
+    """The releases that the record remembers, with the latest accepted one last."""
 
 
 class Trial(msgspec.Struct, frozen=True):

@@ -1,39 +1,64 @@
-"""Turns the surveys of the machines into the steps of a deploy. This module performs no I/O."""
+"""Turns the surveys and the record into the steps of a deploy. This module performs no I/O."""
 
 import hmac
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
+from waypost._application import variables
 from waypost._application.programs import ProgramKind
-from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec, Survey
+from waypost._deploy import units
+from waypost._deploy.fleet import Fleet
+from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
+from waypost._deploy.record import Attempt, attempt_of, is_superseded, with_success
+from waypost._protocol.native.applications import (
+    VERSION_DIGITS,
+    ApplicationRecord,
+    RecordedProgram,
+)
 from waypost.errors import Invalid, did_you_mean
-
-_HASH_DIGITS: Final = 6
-"""Enough to tell apart the few definitions that share a folder's name, and short enough to type."""
 
 
 class Step(NamedTuple):
     """The change of one program on all machines."""
 
     name: str
+    service: str
+    """The name under which the program is declared."""
     kind: ProgramKind
     spec: ProgramSpec | None
     """The program in the file, or None if it is to be removed."""
+    old: dict[str, AcceptedVersion]
+    """The program as each machine has it now."""
+    superseded: list[str]
+    """The machines among those on which an earlier deploy has stopped it."""
+    leaving: list[str]
+    """The machines from which the program is removed."""
     versions: dict[str, str]
     """The version that each of its machines should have."""
     batches: list[list[str]]
     """The machines that change. Those of one batch start their replicas together."""
-    leaving: list[str]
-    """The machines from which the program is removed."""
-    old: dict[str, AcceptedVersion]
-    """The program as each machine has it now."""
+    job_keys: dict[str, str]
+    """The key for a one-time job's success on each machine."""
     is_canary: bool = False
     stops_first: bool = False
     """Whether a machine must stop the old version before it starts the new one."""
+    relocations: int = 0
+    """As in ``RecordedProgram``."""
 
     @property
     def changing(self) -> list[str]:
         return [machine for batch in self.batches for machine in batch]
+
+    @property
+    def unchanged(self) -> list[str]:
+        """The machines that already have the right version."""
+        return [machine for machine in self.versions if machine not in self.changing]
+
+    @property
+    def confirmed(self) -> list[str]:
+        """The machines that keep running their old version, until it is replaced."""
+        stopped = *self.superseded, *self.leaving
+        return [machine for machine in self.old if machine not in stopped]
 
     @property
     def runs_once(self) -> bool:
@@ -54,39 +79,45 @@ class Step(NamedTuple):
 
     @property
     def old_versions(self) -> set[str]:
-        return {accepted.version for accepted in self.old.values()}
+        """The versions that run now."""
+        return {self.old[name].version for name in self.old if name not in self.superseded}
 
 
 class Plan(NamedTuple):
+    record: ApplicationRecord
+    """The record before the deploy, with the successes that only a machine knew."""
+    attempt: Attempt
     steps: list[Step]
-    is_rollback: bool
     warnings: list[str]
 
 
-def make_plan(surveys: Sequence[Survey], leaves_data: Collection[str]) -> Plan:
-    """Return the steps in their order, or raise ``Invalid``.
+def make_plan(
+    fleet: Fleet, record: ApplicationRecord, leaves_data: Collection[str], *, anyway: bool
+) -> Plan:
+    """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
 
     Args:
-        surveys: One survey of each machine. The first is trusted, whereas another machine may be
-            compromised, and must not decide how the programs of others are deployed.
-        leaves_data: The programs with data that may move or end.
+        fleet: The machines, of which only the surveys are used.
+        record: The application's record.
+        leaves_data: The programs with data that may move, end or start without their data.
+        anyway: Whether an accepted folder may have changed.
     """
-    _check_machines(surveys)
-    _check_placement(surveys)
+    _check_placement(fleet)
+    attempt = attempt_of(record, fleet.lead_survey.folder, fleet.surveys, anyway=anyway)
+    planner = _Planner(fleet, record, attempt)
 
-    names = list(surveys[0].specs)
-    for survey in surveys:
+    names = list(fleet.lead_survey.specs)
+    for survey in fleet.surveys.values():
         names += survey.accepted
-    steps = {name: _step_of(name, surveys) for name in names}
+    names += record.programs
+    steps = {name: planner.step_of(name) for name in dict.fromkeys(names)}
 
-    absent = _absent_machines(surveys)
     for step in steps.values():
         if step.name not in leaves_data:
-            _refuse_moved_data(step, absent)
+            _check_data(step, fleet, record)
 
-    is_rollback = _is_rollback(surveys)
-    order = _rollback_order(steps) if is_rollback else _release_order(steps)
-    return Plan([steps[name] for name in order], is_rollback, _warnings(steps.values(), absent))
+    order = _rollback_order(steps) if attempt.is_rollback else _release_order(steps)
+    return Plan(planner.record, attempt, [steps[name] for name in order], planner.warnings)
 
 
 def listed(names: Iterable[str]) -> str:
@@ -94,32 +125,13 @@ def listed(names: Iterable[str]) -> str:
     return ", ".join(sorted(set(names)))
 
 
-def _check_machines(surveys: Sequence[Survey]) -> None:
-    first, *others = surveys
-    machines = [survey.machine for survey in surveys]
+def _check_placement(fleet: Fleet) -> None:
+    machines = list(fleet.machines)
 
-    for survey in others:
-        if machines.count(survey.machine) > 1:
+    for name, spec in fleet.lead_survey.specs.items():
+        if spec.machines is None and fleet.is_spread:
             raise Invalid(
-                f"{survey.machine}: Two machines have this host name. Name each machine once, and "
-                "give each its own host name."
-            )
-        if survey.file_digest != first.file_digest:
-            raise Invalid(
-                f"{survey.machine}: The file differs from that on {first.machine}. Copy the same "
-                "release to all machines."
-            )
-
-
-def _check_placement(surveys: Sequence[Survey]) -> None:
-    first = surveys[0]
-    machines = [survey.machine for survey in surveys]
-    is_spread = len(machines) > 1 or first.nodes > 1
-
-    for name, spec in first.specs.items():
-        if spec.machines is None and is_spread:
-            raise Invalid(
-                f'{name} does not say where it runs. Add machines = ["{first.machine}"] or '
+                f'{name} does not say where it runs. Add machines = ["{machines[0]}"] or '
                 'machines = "all" to its table.'
             )
         if not isinstance(spec.machines, tuple):
@@ -134,112 +146,191 @@ def _check_placement(surveys: Sequence[Survey]) -> None:
                 )
 
 
-def _is_rollback(surveys: Sequence[Survey]) -> bool:
-    """Return True if a program returns to an earlier version, and none gets an unknown one."""
-    first = surveys[0]
-    goes_back = False
+class _Planner:
+    """Makes the step of each program."""
 
-    for survey in surveys:
-        for name, local in survey.local.items():
-            before = survey.accepted.get(name)
-            version = _version_of(local, first.key)
-            if before is None or before.version == version:
-                continue
+    def __init__(self, fleet: Fleet, record: ApplicationRecord, attempt: Attempt) -> None:
+        self._fleet = fleet
+        self._attempt = attempt
+        self.record = record
+        self.warnings = list[str]()
 
-            history = before.history
-            if version not in history:  # A machine that was added later knows only later versions.
-                history = first.histories.get(name, ())
-            if version not in history:
-                return False
+    def step_of(self, name: str) -> Step:
+        spec = self._fleet.lead_survey.specs.get(name)
+        step = self._removal_of(name, spec)
+        if spec is None:
+            return step
 
-            later_versions = history[history.index(version) :]
-            if before.version in later_versions and not before.runs_once:  # A job never goes back.
-                goes_back = True
-    return goes_back
+        for machine, accepted in step.old.items():
+            if accepted.kind != spec.kind and spec.is_placed_on(machine):
+                raise Invalid(
+                    f"{machine}: {name} is a {accepted.kind}, and cannot become a {spec.kind}. "
+                    "Give it another name."
+                )
 
+        step = self._with_versions(step)
+        if len(set(step.versions.values())) > 1:
+            self.warnings.append(
+                f"{name} differs between its machines. Check their .env and scripts."
+            )
+        return self._with_runs(step) if spec.runs_once else self._with_batches(step)
 
-def _step_of(name: str, surveys: Sequence[Survey]) -> Step:
-    spec = surveys[0].specs.get(name)
-    old = {survey.machine: survey.accepted[name] for survey in surveys if name in survey.accepted}
-    placed = [survey for survey in surveys if name in survey.local]
-    versions = {
-        survey.machine: _version_of(survey.local[name], surveys[0].key) for survey in placed
-    }
-    leaving = [machine for machine in old if machine not in versions]
-    if spec is None:
-        return Step(name, old[leaving[0]].kind, None, {}, [], leaving, old)
+    def _removal_of(self, name: str, spec: ProgramSpec | None) -> Step:
+        """Return a step that only removes a program from the machines that it leaves."""
+        old = dict[str, AcceptedVersion]()
+        superseded = list[str]()
+        for machine, survey in self._fleet.surveys.items():
+            if name in survey.accepted:
+                old[machine] = survey.accepted[name]
+                if is_superseded(self.record, machine, survey, name):
+                    superseded.append(machine)
 
-    batches = dict[str, list[str]]()
-    stops_first = False
-    for survey in placed:
-        machine = survey.machine
-        if _is_current(survey, name, spec, versions[machine]):
-            continue
+        described = spec or self.record.programs.get(name)
+        if described is None:  # Only the machines still have it.
+            described = RecordedProgram(service=name, kind=next(iter(old.values())).kind)
 
-        # Two canaries at once would end each other's rollout, so a batch has only one version.
-        local = survey.local[name]
-        is_alone = local.stops_first or spec.kind == "job"
-        batches.setdefault(machine if is_alone else versions[machine], []).append(machine)
-        stops_first |= local.stops_first and machine in old
-
-    known_versions = {version for survey in placed for version in survey.histories.get(name, ())}
-    is_new = not known_versions.issuperset(versions.values())
-    is_canary = is_new and any(survey.local[name].is_canary for survey in placed)
-    return Step(
-        name,
-        spec.kind,
-        spec,
-        versions,
-        list(batches.values()),
-        leaving,
-        old,
-        is_canary,
-        stops_first,
-    )
-
-
-def _is_current(survey: Survey, name: str, spec: ProgramSpec, version: str) -> bool:
-    """Return True if a machine already runs a version, or has run it in the case of a job."""
-    before = survey.accepted.get(name)
-    if before is not None and before.kind != spec.kind:
-        raise Invalid(
-            f"{survey.machine}: {name} is a {before.kind}, and cannot become a {spec.kind}. Give "
-            "it another name."
+        leaving = [machine for machine in old if machine not in self._local_specs(name)]
+        return Step(
+            name=name,
+            service=described.service,
+            kind=described.kind,
+            spec=spec,
+            old=old,
+            superseded=superseded,
+            leaving=leaving,
+            versions={},
+            batches=[],
+            job_keys={},
         )
 
-    was_scheduled = before is not None and before.is_scheduled
-    if spec.runs_once and not was_scheduled:
-        return version in survey.histories.get(name, ())
+    def _with_versions(self, step: Step) -> Step:
+        """Name the versions. One that would stay in a damaged folder gets a new name."""
+        recorded = self.record.programs.get(step.name)
+        relocations = recorded.relocations if recorded else 0
+        versions = self._versions_of(step.name, relocations)
 
-    if before is None:
-        return False
-    return before.version == version and before.replicas == survey.local[name].replicas
+        damaged = list[str]()
+        for machine, accepted in step.old.items():
+            would_stay = versions.get(machine) == accepted.version and not accepted.runs_once
+            if would_stay and self._is_damaged(machine, accepted):
+                damaged.append(accepted.folder)
+
+        if damaged:
+            relocations += 1
+            self.warnings.append(
+                f"{listed(damaged)} no longer holds the release from which {step.name} runs, so "
+                f"{step.name} starts again from {self._attempt.release.folder}."
+            )
+        return step._replace(
+            versions=self._versions_of(step.name, relocations), relocations=relocations
+        )
+
+    def _versions_of(self, name: str, relocations: int) -> dict[str, str]:
+        key = self._fleet.lead_survey.key.encode()
+
+        versions = dict[str, str]()
+        for machine, local in self._local_specs(name).items():
+            # No hash covers the code, because each machine may have built its own.
+            edition = relocations if local.is_pinned else self._attempt.release.revision
+            digest = hmac.digest(key, f"{local.digest} {edition}".encode(), "sha256")
+            versions[machine] = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
+        return versions
+
+    def _is_damaged(self, machine: str, accepted: AcceptedVersion) -> bool:
+        """Return True if a program with a version has lost the files with which it was accepted."""
+        survey = self._fleet.surveys[machine]
+        if accepted.folder == survey.folder:
+            return accepted.revision != self._attempt.release.revision
+
+        # A later deploy of that folder has replaced its manifest, and may then have failed.
+        for release in self.record.releases:
+            if release.folder == accepted.folder and release.revision != accepted.revision:
+                return True
+        return accepted.folder in survey.damaged_folders
+
+    def _with_batches(self, step: Step) -> Step:
+        """Choose the machines on which a service, a worker or a scheduled job changes."""
+        local_specs = self._local_specs(step.name)
+
+        batches = dict[str, list[str]]()
+        stops_first = False
+        for machine, local in local_specs.items():
+            version = step.versions[machine]
+            before = step.old.get(machine)
+            if before and before.version == version and before.replicas == local.replicas:
+                continue
+
+            # Two canaries at once would end each other's rollout, so a batch has only one version.
+            is_alone = local.stops_first or step.kind == "job"
+            batches.setdefault(machine if is_alone else version, []).append(machine)
+            stops_first |= local.stops_first and before is not None
+
+        known_versions = {accepted.version for accepted in step.old.values()}
+        if recorded := self.record.programs.get(step.name):
+            known_versions.update(recorded.history)
+
+        is_new = not known_versions.issuperset(step.versions.values())
+        wants_canary = any(local.is_canary for local in local_specs.values())
+        return step._replace(
+            batches=list(batches.values()),
+            is_canary=wants_canary and is_new and not self._attempt.is_rollback,
+            stops_first=stops_first,
+        )
+
+    def _with_runs(self, step: Step) -> Step:
+        """Choose the machines on which a one-time job must still run."""
+        assert step.spec is not None
+        local_specs = self._local_specs(step.name)
+        keys = {machine: self._job_key(step.spec, local) for machine, local in local_specs.items()}
+        self._adopt_successes(step, keys)
+
+        batches = list[list[str]]()
+        leaving = list(step.leaving)
+        for machine, key in keys.items():
+            succeeded_on = self.record.successes.get(step.name, {}).get(key, ())
+            is_done = machine in succeeded_on if len(keys) > 1 else bool(succeeded_on)
+            if not is_done:
+                batches.append([machine])
+            elif machine in step.old and step.old[machine].is_scheduled:
+                leaving.append(machine)  # No run replaces the timer of a later release.
+
+        if self._attempt.is_changed and not batches and not step.spec.version:
+            self.warnings.append(
+                f"The files have changed since {step.name} succeeded, and it does not run again. "
+                "If it must, put the release into a new folder."
+            )
+        return step._replace(batches=batches, leaving=leaving, job_keys=keys)
+
+    def _job_key(self, spec: ProgramSpec, local: LocalSpec) -> str:
+        """Return the job's version, or else the folder. Only a variable is left to the machine."""
+        version = spec.version
+        if variables.names_in(version):
+            version = local.label if local.is_pinned else ""
+        return f"version {version}" if version else self._attempt.release.folder
+
+    def _adopt_successes(self, step: Step, keys: Mapping[str, str]) -> None:
+        """Add the successes that an interrupted deploy has not recorded."""
+        for machine, accepted in step.old.items():
+            # Any other claim would let a machine without a node skip a job of another machine.
+            is_credible = machine in self._fleet.trusted or keys.get(machine) == accepted.job_key
+            if accepted.job_key and is_credible:
+                self.record = with_success(self.record, step.name, accepted.job_key, [machine])
+
+    def _local_specs(self, name: str) -> dict[str, LocalSpec]:
+        surveys = self._fleet.surveys.items()
+        return {machine: survey.local[name] for machine, survey in surveys if name in survey.local}
 
 
-def _version_of(local: LocalSpec, key: str) -> str:
-    digest = hmac.digest(key.encode(), local.digest.encode(), "sha256")
-    return f"{local.label}-{digest.hex()[:_HASH_DIGITS]}"
+def _check_data(step: Step, fleet: Fleet, record: ApplicationRecord) -> None:
+    """Raise ``Invalid`` if a step would separate a program from its data."""
+    before = set[str]()
+    if step.name in record.programs:
+        before.update(record.programs[step.name].data)
+    for machine, accepted in step.old.items():
+        if accepted.has_data and machine not in step.superseded:
+            before.add(machine)
 
-
-def _absent_machines(surveys: Sequence[Survey]) -> dict[str, set[str]]:
-    """Return the programs of each machine that an earlier deploy had, and that this one lacks."""
-    present = {survey.machine for survey in surveys}
-
-    absent = dict[str, set[str]]()
-    for survey in surveys:
-        for name, machines in survey.placement.items():
-            for machine in sorted(set(machines) - present):
-                absent.setdefault(machine, set()).add(name)
-    return absent
-
-
-def _refuse_moved_data(step: Step, absent: Mapping[str, set[str]]) -> None:
-    before = {machine for machine, accepted in step.old.items() if accepted.has_data}
-    after = set[str]()
-    if step.has_data:
-        before |= {machine for machine, names in absent.items() if step.name in names}
-        after = set(step.versions)
-
+    after = set(step.versions) if step.has_data else set[str]()
     if before and before != after:
         change = f"run on {listed(after)}" if after else "no longer have it"
         raise Invalid(
@@ -248,20 +339,13 @@ def _refuse_moved_data(step: Step, absent: Mapping[str, set[str]]) -> None:
             f"--leave-data {step.name}."
         )
 
-
-def _warnings(steps: Iterable[Step], absent: Mapping[str, set[str]]) -> list[str]:
-    warnings = list[str]()
-    for step in steps:
-        if len(set(step.versions.values())) > 1:
-            warnings.append(
-                f"{step.name} differs between its machines. Check their .env and scripts."
+    for machine in sorted(before):
+        if not fleet.surveys[machine].local[step.name].has_data_folder:
+            folder = units.data_folder(units.account_of(record.source, step.name))
+            raise Invalid(
+                f"{machine}: {step.name} had its data in {folder}, which does not exist. Restore "
+                f"that folder. To start without the data, add --leave-data {step.name}."
             )
-
-    for machine, names in absent.items():
-        warnings.append(
-            f"{machine} is not in this deploy, and may still run {listed(names)}. Stop them there."
-        )
-    return warnings
 
 
 def _release_order(steps: Mapping[str, Step]) -> list[str]:

@@ -12,7 +12,13 @@ from msgspec.structs import replace
 import waypost
 from waypost._application import differences
 from waypost._application.files import with_file
-from waypost._client.admin import read_status, request_configuration, request_protection
+from waypost._client.admin import (
+    read_application,
+    read_status,
+    request_configuration,
+    request_protection,
+    write_application,
+)
 from waypost._client.registry import core_of
 from waypost._deploy import stages
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
@@ -22,8 +28,10 @@ from waypost._deploy.survey import ReleaseFolder
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.mutual_tls import ProtectionRequest
+from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._protocol.native.declarations import NAMED_KINDS
 from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.readiness import ReadyRequest
@@ -70,6 +78,7 @@ class DeployRegistry:
                 raise Rejected(f"{error.message} That is an option of 'waypost apply'.") from None
             raise
 
+        self._refuse_foreign_names(result)
         self._stored = await self._own_entries()
         for name in without_mtls:
             await self._refuse_enforced(self._declared_names[name])
@@ -81,17 +90,28 @@ class DeployRegistry:
         status = (await read_status(self._server))[0]
         return len(status.members)
 
-    def version_key(self) -> str:
+    def secret_for(self, purpose: str) -> str:
         """Return a secret that every machine with a node can compute by itself."""
         token = parse_connection_string(self._server).token
-        purpose = f"deploy {self._release.source}"
-        return hmac.digest(token.encode(), purpose.encode(), "sha256").hex()
+        message = f"{purpose} {self._release.source}"
+        return hmac.digest(token.encode(), message.encode(), "sha256").hex()
+
+    async def read_record(self) -> ApplicationState:
+        return await read_application(self._server, self._release.source)
+
+    async def write_record(
+        self, record: ApplicationRecord, after: int, departures: Sequence[Departure]
+    ) -> None:
+        await write_application(self._server, record, after, departures)
 
     async def prepare(self, canaries: Collection[str]) -> None:
         """Add the entries that the new programs need, and take none away."""
         judged = [self._declared_names[name] for name in canaries]
         entries = stages.before_release(self._stored, self._file, self._declared_names, judged)
         await self._send("apply", entries)
+
+        # The deploy of another application may have taken a name since the check.
+        self._refuse_foreign_names(await self._send("diff", entries))
 
     async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> None:
         """Judge a version anew, because the interruption of a deploy may have failed its calls."""
@@ -149,6 +169,23 @@ class DeployRegistry:
             warnings = (f"The grants that the file no longer has remain. {error.message}",)
 
         return Outcome(warnings, unenforced=await self._enforce(entries))
+
+    def _refuse_foreign_names(self, result: ConfigurationResult) -> None:
+        """Raise ``Rejected`` if another source has a program's entry, even an equal one."""
+        for change in result.changes:
+            names = self._declared_names.values()
+            is_of_program = change.name in names and change.kind in NAMED_KINDS
+            is_identity = change.name in self._declared_names and change.kind == "identities"
+            if change.owner is None or not (is_of_program or is_identity):
+                continue
+
+            if change.owner.name != self._release.source:
+                place = self._release.configuration.entries[change.key].place
+                raise Rejected(
+                    f"{place}: The name belongs to {change.owner.name!r}, and two applications "
+                    "cannot share a program. Rename it. If it has moved to this file, first run "
+                    "'waypost apply --take-over'."
+                )
 
     async def _own_entries(self) -> Entries:
         request = ConfigurationRequest("export", Apply(""))

@@ -5,16 +5,16 @@ be rejected.
 """
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from waypost._deploy.machine import Machine
-from waypost._deploy.messages import Survey, Verdict
-from waypost._deploy.plan import Plan, Step
+from waypost._deploy.fleet import Fleet
+from waypost._deploy.messages import STEADY_S, Verdict
+from waypost._deploy.plan import Plan, Step, listed
+from waypost._deploy.record_writer import RecordWriter
 from waypost._deploy.reporting import Reporter, report_removal, report_step, report_unchanged
+from waypost._protocol.native.applications import instance_id_of
 
-WORKER_S: Final = 10.0
-"""How long a new worker must stay up. Most faults of a configuration show within seconds."""
 _POLL_S: Final = 0.5
 """The pause between two looks at a new version, which adds little to a start of several seconds."""
 _PROGRESS_S: Final = 10.0
@@ -41,54 +41,46 @@ class Failed(Exception):
         self.machine = machine
 
 
-class Fleet(NamedTuple):
-    """The machines of a deploy, by their host names."""
-
-    machines: dict[str, Machine]
-    surveys: dict[str, Survey]
-
-    @property
-    def lead(self) -> Machine:
-        """The first machine, which alone applies the file and reads the verdicts."""
-        return next(iter(self.machines.values()))
-
-    @property
-    def lead_survey(self) -> Survey:
-        return next(iter(self.surveys.values()))
-
-    @property
-    def is_spread(self) -> bool:
-        """Whether a caller may be on another machine than its callee."""
-        return len(self.machines) > 1 or self.lead_survey.nodes > 1
-
-
 class Releaser:
     """Performs the steps of a plan.
 
     Attributes:
         done: The steps whose new version at least one machine has accepted.
         suspended: The programs that were stopped on the machines that they leave.
+        removed: The programs whose removal from those machines has begun.
+        restarts: The sentences that say why the deploy has started a program's old version.
     """
 
     def __init__(
-        self, fleet: Fleet, plan: Plan, reporter: Reporter, timeout_s: float, clock: Clock
+        self,
+        fleet: Fleet,
+        plan: Plan,
+        record: RecordWriter,
+        reporter: Reporter,
+        timeout_s: float,
+        clock: Clock,
     ) -> None:
         self._fleet = fleet
         self._plan = plan
+        self._record = record
         self._reporter = reporter
         self._timeout_s = timeout_s
         self._clock = clock
 
         self._shown_phase = ""
         self._shown_s = 0.0
+        self._doubtful = list[Step]()
+        """The steps whose unchanged replicas were not healthy at their turn."""
+
         self.done = list[Step]()
         self.suspended = set[str]()
+        self.removed = set[str]()
+        self.restarts = dict[str, list[str]]()
 
     def perform(self, step: Step) -> None:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
         if step.spec is None:
             self._remove_from_old_machines(step)
-            self._store_placement(step, ())
         elif step.kind == "service":
             self._release_service(step)
         elif step.kind == "worker":
@@ -98,7 +90,39 @@ class Releaser:
         else:
             self._release_one_time_job(step)
 
+        self._record.settle(step)
         report_removal(self._reporter, step)
+
+    def check_doubtful(self) -> bool:
+        """Return True if the unchanged programs are healthy, now that the others are new."""
+        began_s = self._clock.now()
+
+        are_healthy = True
+        for step in self._doubtful:
+            obstacle = self._await_unchanged(step, began_s)
+            if obstacle:
+                are_healthy = False
+                log = f"journalctl -t {self._fleet.lead_survey.source}-{step.name}"
+                report_step(self._reporter, step, "not healthy", f"{obstacle} Log: {log}")
+            else:
+                self._report_kept(step)
+        return are_healthy
+
+    def await_stop(self, names: Collection[str]) -> list[str]:
+        """Let some programs drain on the machines that are left out, and return the late ones."""
+        deadline_s = self._clock.now() + self._timeout_s
+
+        while self._record.stopping:
+            alive = self._fleet.lead.read_record().alive
+            late = [
+                machine
+                for machine in sorted(self._record.stopping)
+                if not set(names).isdisjoint(alive.get(machine, ()))
+            ]
+            if not late or self._clock.now() > deadline_s:
+                return late
+            self._pause(listed(late), "Its programs are stopping.")
+        return []
 
     # The four kinds of program
 
@@ -107,33 +131,33 @@ class Releaser:
         if step.has_data:
             self._stop_on_old_machines(step)
 
-        if step.is_canary and step.batches and step.old:
+        if step.is_canary and step.batches and step.old_versions:
             # Without a healthy old version, the registry would skip the canary.
             self._await_healthy(step.name, min(step.old_versions))
 
         verdicts = list[Verdict]()
+        begun_versions = set[str]()
         for batch in step.batches:
             version = step.versions[batch[0]]
-            self._fleet.lead.forget_attempt(step.name, version, step.is_canary)
+            if version not in begun_versions:
+                begun_versions.add(version)
+                self._fleet.lead.forget_attempt(step.name, version, step.is_canary)
+
             instance_ids = self._start(step, batch)
             verdicts.append(self._await_verdict(step, version, instance_ids))
 
         if step.has_data:  # Remove it first, so that an interruption cannot make it run twice.
             self._remove_from_old_machines(step)
-            self._accept(step, step.changing)
+            self._accept_everywhere(step)
         else:
-            self._accept(step, step.changing)
+            self._accept_everywhere(step)
             self._remove_from_old_machines(step)
-        self._store_placement(step, step.versions)
 
-        if verdicts:
-            result = "accepted" if verdicts[0].phase == "passed" else "running, not judged"
-            report_step(self._reporter, step, result, verdicts[0].why)
-            return
-
-        if self._is_needed_later(step):
-            self._await_healthy(step.name, min(step.versions.values()))
-        report_unchanged(self._reporter, step)
+        if passed := [verdict for verdict in verdicts if verdict.phase == "passed"]:
+            report_step(self._reporter, step, "accepted", passed[0].why)
+        elif verdicts:
+            report_step(self._reporter, step, "running, not judged", verdicts[0].why)
+        self._check_unchanged(step)
 
     def _release_worker(self, step: Step) -> None:
         """Start the new version beside the old one, and accept it if it stays up."""
@@ -144,14 +168,12 @@ class Releaser:
             self._await_uptime(step, batch)
 
         self._remove_from_old_machines(step)
-        self._accept(step, step.changing)
-        self._store_placement(step, step.versions)
+        self._accept_everywhere(step)
 
         if step.batches:
-            why = f"It has stayed up for {WORKER_S:g} s."
+            why = f"It has stayed up for {STEADY_S:g} s."
             report_step(self._reporter, step, "running, not judged", why)
-        else:
-            report_unchanged(self._reporter, step)
+        self._check_unchanged(step)
 
     def _release_scheduled_job(self, step: Step) -> None:
         """Replace the timers. No run takes place, so nothing can be judged."""
@@ -161,13 +183,11 @@ class Releaser:
             self._start(step, batch)
 
         self._remove_from_old_machines(step)
-        self._accept(step, step.changing)
-        self._store_placement(step, step.versions)
+        self._accept_everywhere(step)
 
         if step.batches:
             report_step(self._reporter, step, "scheduled")
-        else:
-            report_unchanged(self._reporter, step)
+        self._check_unchanged(step)
 
     def _release_one_time_job(self, step: Step) -> None:
         """Run the job to its end, on one machine after another."""
@@ -177,10 +197,9 @@ class Releaser:
         for machine in step.changing:
             self._start(step, [machine])
             self._await_success(step, machine)
-            self._accept(step, [machine])  # A run cannot be undone, so it counts at once.
+            self._accept(step, machine)  # A run cannot be undone, so it counts at once.
 
         self._remove_from_old_machines(step)
-        self._store_placement(step, ())
 
         if step.batches:
             report_step(self._reporter, step, "done")
@@ -193,34 +212,106 @@ class Releaser:
         """Start the trial of a version, and return the ids of its instances on each machine."""
         instance_ids = dict[str, list[str]]()
         for machine in batch:
-            version = step.versions[machine]
-            instance_ids[machine] = self._fleet.machines[machine].start(step.name, version)
+            job_key = step.job_keys.get(machine, "")
+            self._fleet.machines[machine].start(step.name, step.versions[machine], job_key)
+            instance_ids[machine] = self._instance_ids(step, machine)
 
         self._shown_phase = ""
         self._shown_s = self._clock.now()
         return instance_ids
 
-    def _accept(self, step: Step, machines: Sequence[str]) -> None:
-        if machines and step not in self.done:
+    def _instance_ids(self, step: Step, machine: str) -> list[str]:
+        count = self._fleet.surveys[machine].local[step.name].replicas
+        version = step.versions[machine]
+        return [instance_id_of(machine, version, number) for number in range(1, count + 1)]
+
+    def _accept_everywhere(self, step: Step) -> None:
+        for machine in step.changing:
+            self._accept(step, machine)
+
+        for machine in step.unchanged:
+            if machine in step.superseded:
+                self._fleet.machines[machine].resume([step.name])
+                self._record.accept(step, machine, step.old[machine])
+                restarts = self.restarts.setdefault(step.name, [])
+                restarts.append(f"An earlier deploy had stopped it on {machine}.")
+
+    def _accept(self, step: Step, machine: str) -> None:
+        if step not in self.done:
             self.done.append(step)
 
-        for machine in machines:
-            self._fleet.machines[machine].accept(step.name)
+        accepted = self._fleet.machines[machine].accept(step.name)
+        self._record.accept(step, machine, accepted)
 
     def _stop_on_old_machines(self, step: Step) -> None:
+        """Stop a program that must not run beside its successor on another machine."""
         for machine in step.leaving:
             self.suspended.add(step.name)
             self._fleet.machines[machine].suspend(step.name)
 
+        if not step.has_data:
+            return
+
+        self._record.take_off(step)
+        if late := self.await_stop([step.name]):
+            why = f"It has not stopped on {listed(late)} within {self._timeout_s:g} s (--timeout)."
+            raise Failed("failed", why, listed(step.versions.values()))
+        if self._record.stopping:
+            self._record.end_tokens([step.name])
+
     def _remove_from_old_machines(self, step: Step) -> None:
         for machine in step.leaving:
+            self.removed.add(step.name)
             self._fleet.machines[machine].remove(step.name)
 
-    def _store_placement(self, step: Step, machines: Iterable[str]) -> None:
-        placement = tuple(machines)
-        for name, survey in self._fleet.surveys.items():
-            if survey.placement.get(step.name, ()) != placement:
-                self._fleet.machines[name].store_placement(step.name, placement)
+    # Checking an unchanged version
+
+    def _check_unchanged(self, step: Step) -> None:
+        """Report the replicas that stay, or put that off. A later step may repair their callee."""
+        if not step.unchanged:
+            return
+
+        if step.kind == "service" and self._is_needed_later(step):
+            obstacle = self._await_unchanged(step, self._clock.now())
+        else:
+            obstacle = self._obstacle_of(step)
+
+        if obstacle:
+            self._doubtful.append(step)
+        else:
+            self._report_kept(step)
+
+    def _await_unchanged(self, step: Step, since_s: float) -> str:
+        """Give the replicas that stay time to start. Return their last obstacle, or ""."""
+        patience_s = self._timeout_s if step.name in self.restarts else _BOOT_S
+
+        while (obstacle := self._obstacle_of(step)) and self._clock.now() <= since_s + patience_s:
+            self._pause(f"{step.name} {listed(step.versions.values())}", obstacle)
+        return obstacle
+
+    def _obstacle_of(self, step: Step) -> str:
+        """Return the reason why the replicas that stay are not all running and healthy, or ""."""
+        for machine in step.unchanged:
+            if fault := self._fleet.machines[machine].fault(step.name):
+                return f"It {fault} on {machine}."
+
+            if step.kind == "service":
+                ids = self._instance_ids(step, machine)
+                verdict = self._fleet.lead.verdict(step.name, step.versions[machine], ids)
+                if verdict.state == "rejected":
+                    return f"Its version gets no calls. See 'waypost describe {step.service}'."
+                if verdict.state in ("unknown", "unhealthy"):
+                    return verdict.why
+        return ""
+
+    def _report_kept(self, step: Step) -> None:
+        if step.batches:
+            return
+
+        if step.name in self.restarts:
+            report_step(self._reporter, step, "restarted", " ".join(self.restarts[step.name]))
+        else:
+            report_unchanged(self._reporter, step)
 
     # Waiting for a new version
 
@@ -256,7 +347,7 @@ class Releaser:
         while True:
             if "waiting" in self._trial_states(step, batch):
                 up_since_s = self._clock.now()
-            elif self._clock.now() >= up_since_s + WORKER_S:
+            elif self._clock.now() >= up_since_s + STEADY_S:
                 return
             self._pause(subject, f"It is starting on {', '.join(batch)}.")
 
@@ -303,7 +394,7 @@ class Releaser:
         for machine, ids in instance_ids.items():
             verdict = self._fleet.lead.verdict(step.name, version, ids)
             if verdict.state == "rejected":
-                self._fleet.lead.store_rejection(step.name, version)
+                self._record.reject(step.name, version)
                 raise Failed("rejected", verdict.why, version)
 
             has_chosen_host = self._fleet.surveys[machine].local[step.name].has_host
@@ -334,4 +425,5 @@ class Releaser:
             self._shown_s = self._clock.now()
             self._reporter.progress(f"{subject}: {text}")
 
+        self._record.refresh()
         self._clock.sleep(_POLL_S)

@@ -42,11 +42,13 @@ def report_intention(reporter: Reporter, step: Step) -> None:
     """Show what a step would change."""
     if step.batches:
         why = f"On {', '.join(step.changing)}."
-        if step.is_canary and step.old:
+        if step.is_canary and step.old_versions:
             why += " It is a canary."
         if step.stops_first:
             why += " The old version stops first."
         report_step(reporter, step, "would run" if step.runs_once else "would start", why)
+    elif not step.runs_once and set(step.superseded) & step.versions.keys():
+        report_step(reporter, step, "would start", "An earlier deploy has stopped it.")
     elif step.spec is not None:
         report_unchanged(reporter, step)
 
@@ -74,7 +76,7 @@ def describe_withdrawal(
     begun = list(done)
     if failed is not None and failed not in done:
         begun.append(failed)
-        if is_complete and failed.old and not failed.runs_once:
+        if is_complete and failed.old_versions and not failed.runs_once:
             has_stopped = failed.stops_first or failed.name in suspended
             verb = "runs again" if has_stopped else "still runs"
             yield f"{failed.name} {listed(failed.old_versions)} {verb}."

@@ -18,10 +18,11 @@ import msgspec
 from waypost._application import order, program_checks
 from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._application.local_programs import LocalProgram
-from waypost._application.programs import FileProgram
+from waypost._application.programs import FileProgram, variables_in
 from waypost._application.variables import ENV_FILE, Environment, read_env_file
 from waypost._deploy import systemd_host, units
 from waypost._deploy.messages import LocalSpec, ProgramSpec
+from waypost._protocol.native.applications import short_name
 from waypost.errors import Invalid, Rejected
 
 _SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -66,11 +67,6 @@ class ReleaseFolder(NamedTuple):
         return tuple(name for name in self.env_file if name not in used)
 
 
-def short_name(host: str) -> str:
-    """Return the name by which a file refers to a machine."""
-    return host.partition(".")[0].lower()
-
-
 def read_release(path: str, machine: str) -> ReleaseFolder:
     """Read and check a release folder, or raise ``Invalid`` or ``Rejected``."""
     folder = Path(path).resolve()
@@ -95,7 +91,9 @@ def read_release(path: str, machine: str) -> ReleaseFolder:
         name = names[full_name]
         account = units.account_of(configuration.source, name)
         _check_table(written, account)
-        specs[name] = _spec_of(written, [names[other] for other in prerequisites[full_name]])
+        specs[name] = _spec_of(
+            written, full_name, [names[other] for other in prerequisites[full_name]]
+        )
 
         if specs[name].is_placed_on(machine):
             environment = variables_of(folder, account, written)
@@ -121,30 +119,38 @@ def variables_of(folder: Path, account: str, program: FileProgram) -> dict[str, 
     return variables | {"PYTHONUNBUFFERED": "1"}
 
 
-def local_spec_of(release: ReleaseFolder, name: str) -> LocalSpec:
+def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -> LocalSpec:
     """Describe a program that the file places on this machine."""
     program = release.programs[name]
     label = program.options.get("version") or release.path.name
-    has_fixed_port = any(program_checks.fixed_ports(program))
 
     return LocalSpec(
         label=re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_LABEL_CHARS_MAX],
+        is_pinned="version" in program.options,
         digest=_digest_of(program, release.path),
         replicas=program.replicas,
-        stops_first=program.table.data or has_fixed_port,
+        stops_first=stops_first(program),
         is_canary=program.is_canary and not program.table.data,
         has_mtls="mtls" in program.options,
         has_host="host" in program.options,
+        has_data_folder=has_data_folder,
     )
 
 
-def _spec_of(program: FileProgram, prerequisites: Collection[str]) -> ProgramSpec:
+def stops_first(program: LocalProgram) -> bool:
+    """Return True if two versions of a program cannot run together on one machine."""
+    return program.table.data or any(program_checks.fixed_ports(program))
+
+
+def _spec_of(program: FileProgram, service: str, prerequisites: Collection[str]) -> ProgramSpec:
     machines = program.table.machines or None
     if isinstance(machines, tuple):
         machines = tuple(map(short_name, machines))
 
     return ProgramSpec(
         kind=program.kind,
+        service=service,
+        version=getattr(program.table, "version", "") or "",
         machines=machines,
         has_data=program.table.data,
         is_scheduled=bool(program.schedule),
@@ -160,11 +166,14 @@ def _digest_of(program: LocalProgram, folder: Path) -> str:
         if key not in _NOT_HASHED and value is not msgspec.UNSET:
             table[key] = value
 
+    used = variables_in(table)
+    secrets = {name: value for name, value in program.from_env_file.items() if name in used}
+
     definition = (
         program.options.get("version") or str(folder),
         table,
         "mtls" in program.options,
-        sorted(program.from_env_file.items()),
+        sorted(secrets.items()),
         [hashlib.sha256(script).hexdigest() for script in _scripts_of(program, folder)],
     )
     return hashlib.sha256(msgspec.json.encode(definition)).hexdigest()

@@ -1,12 +1,16 @@
 """Starts and stops units, and reads their states. See systemctl(1)."""
 
 import re
+import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from waypost._deploy import systemd_host
 
-_PROPERTIES: Final = "LoadState,ActiveState,Job,Result,ExecMainCode,ExecMainStatus"
+_PROPERTIES: Final = (
+    "LoadState,ActiveState,Job,Result,NRestarts,"
+    "ExecMainCode,ExecMainStatus,ExecMainStartTimestampMonotonic"
+)
 # The values of ExecMainCode are those of si_code in waitid(2).
 _EXITED: Final = "1"
 _KILLED: Final = "2", "3"
@@ -35,10 +39,20 @@ class UnitState(NamedTuple):
         return self.properties["ActiveState"] in ("failed", "inactive") and not self.is_starting
 
     @property
+    def restarts(self) -> int:
+        """How often systemd has restarted a service by itself."""
+        return int(self.properties.get("NRestarts", 0))
+
+    @property
+    def uptime_s(self) -> float:
+        """The time since a service's main process started."""
+        return time.monotonic() - int(self.properties["ExecMainStartTimestampMonotonic"]) / 1e6
+
+    @property
     def ending(self) -> str:
         """How the main process has ended, as a predicate."""
-        code = self.properties["ExecMainCode"]
-        status = self.properties["ExecMainStatus"]
+        code = self.properties.get("ExecMainCode")  # A timer has no process.
+        status = self.properties.get("ExecMainStatus")
 
         if self.properties["Result"] == "oom-kill":
             return "ran out of memory"

@@ -71,7 +71,7 @@ def run(*words: str | Path, check: bool = True) -> subprocess.CompletedProcess[s
     return done
 
 
-def write_file(path: Path, text: str, mode: int = 0o644, group: str | None = None) -> bool:
+def write_file(path: Path, text: str | bytes, mode: int = 0o644, group: str | None = None) -> bool:
     """Replace a file atomically and durably. Return True if its text, mode or group has changed.
 
     The directory must exist, and no other user may be able to write to it.
@@ -80,7 +80,7 @@ def write_file(path: Path, text: str, mode: int = 0o644, group: str | None = Non
         raise NotImplementedError
     import grp
 
-    content = text.encode(errors="surrogateescape")
+    content = text if isinstance(text, bytes) else text.encode(errors="surrogateescape")
     user_id = os.geteuid()
     group_id = os.getegid() if group is None else grp.getgrnam(group).gr_gid
 

@@ -4,7 +4,6 @@ Everything else is real, from the release folder to the text of the units. Only 
 how the command is built, so that the tests depend on nothing but its behavior.
 """
 
-import io
 import re
 import subprocess
 import sys
@@ -20,12 +19,13 @@ import pytest
 from tests.unit.deploy.host import Host
 from waypost._application import program_checks
 from waypost._client import machine_tokens
-from waypost._deploy import machine, survey, systemd_host
+from waypost._deploy import installation, locks, machine, survey, systemctl, systemd_host
 from waypost._deploy.connection import Lost
-from waypost._deploy.coordinator import Deploy
+from waypost._deploy.coordinator import Deploy, DeployOptions
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.release import Clock
+from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
 from waypost.errors import Rejected, Unauthenticated, Unavailable
 
 CANARY_STEP_S = 6.0
@@ -48,6 +48,7 @@ class Registry:
         failing: The operations that raise an error.
         healthy_s: The time before which no instance is healthy.
         tokens: The valid token of each program on each machine.
+        record: The application's record.
     """
 
     def __init__(self, fleet: "Fleet") -> None:
@@ -63,6 +64,7 @@ class Registry:
         self.warnings: tuple[str, ...] = ()
         self.unenforced = ""
         self.tokens = dict[tuple[str, str], str]()
+        self.record: ApplicationRecord | None = None
         self._issued = 0
 
     async def check(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
@@ -74,8 +76,24 @@ class Registry:
     async def count_nodes(self) -> int:
         return self.nodes
 
-    def version_key(self) -> str:
-        return self.key
+    def secret_for(self, purpose: str) -> str:
+        return self.key if purpose == "deploy" else "proof"
+
+    async def read_record(self) -> ApplicationState:
+        self._receive("read record", None)
+        alive = {name: host.alive for name, host in self._fleet.hosts.items() if host.alive}
+        return ApplicationState(record=self.record, alive=alive)
+
+    async def write_record(
+        self, record: ApplicationRecord, after: int, departures: Sequence[Departure]
+    ) -> None:
+        self._receive("write record", list(departures))
+        if self.record and after < self.record.deploy != record.deploy:
+            raise Rejected("Another deploy has begun.")
+
+        self.record = record
+        for departure in departures:
+            self.tokens.pop((departure.program, departure.machine), None)
 
     async def prepare(self, canaries: Collection[str]) -> None:
         self._receive("prepare", list(canaries))
@@ -193,9 +211,8 @@ class _Connection:
         with suppress(Lost):
             self.withdraw()
 
-        for value in vars(self._machine).values():
-            if isinstance(value, io.IOBase):
-                value.close()
+        self._machine._has_begun = False  # A machine that is off or cut off cleans nothing up.
+        self._machine.close()
 
 
 class Fleet:
@@ -261,6 +278,8 @@ class Fleet:
         *,
         is_dry: bool = False,
         leaves: str = "",
+        without: str = "",
+        anyway: bool = False,
         timeout_s: float = 3,
     ) -> bool:
         """Run the command. Afterward, each machine that has power sees the end of its input."""
@@ -271,9 +290,14 @@ class Fleet:
                 cast("list[Machine]", connections),
                 str(self.folder / "srv" / name),
                 self,
-                is_dry=is_dry,
-                leaves_data=leaves.split(),
-                timeout_s=timeout_s,
+                DeployOptions(
+                    timeout_s=timeout_s,
+                    holder=f"{name} by ann",
+                    is_dry=is_dry,
+                    leaves_data=leaves.split(),
+                    without=without.split(),
+                    anyway=anyway,
+                ),
                 clock=Clock(lambda: self.now_s, self.sleep),
             )
             if is_dry:
@@ -333,9 +357,7 @@ class Fleet:
         if self.counts["requests"] == self.kill_at:
             raise _Killed
 
-        if host is not self.current:
-            self.current = host
-            self._monkeypatch.setattr(machine, "_LOCK_FILE", host.lock_file)
+        self.current = host
 
     def result(self, program: str, version: str, result: str, why: str = "") -> None:
         subject = f"{program} {version}".strip()
@@ -361,6 +383,12 @@ class Fleet:
 
     def _replace_surroundings(self) -> None:
         require_readable = survey._require_readable
+        clock = SimpleNamespace(
+            monotonic=lambda: self.now_s,
+            time_ns=lambda: round(self.now_s * 1e9),
+            strftime=lambda _: "noon",
+            sleep=self.sleep,
+        )
         replacements: dict[object, dict[str, object]] = {
             systemd_host: {
                 "require_systemd": self._require_systemd,
@@ -377,9 +405,11 @@ class Fleet:
                 "DeployRegistry": lambda *_: self.registry,
                 "find_operator_connection_string": lambda: "node" if self.current.has_node else "",
                 "TOKEN_FILE": _TokenFile(self),
-                "_LOCK_FILE": self.current.lock_file,
-                "time": SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep),
+                "time": clock,
             },
+            installation: {"exact_version": lambda: "1.0.0"},
+            locks: {"time": clock},
+            systemctl: {"time": clock},
             machine_tokens: {
                 "may_deploy": self.registry.may_deploy,
                 "obtain_token": self.registry.obtain_token,
@@ -434,8 +464,8 @@ class Fleet:
         return subprocess.CompletedProcess(words, code, output, "")
 
     def _write_file(
-        self, path: Path, text: str, mode: int = 0o644, group: str | None = None
+        self, path: Path, text: str | bytes, mode: int = 0o644, group: str | None = None
     ) -> None:
         self._before_operation(f"write {path.name}")
-        path.write_text(text)
+        path.write_bytes(text if isinstance(text, bytes) else text.encode())
         self.current.permissions[self.plain(path.name)] = (mode, group)

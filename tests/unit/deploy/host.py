@@ -50,7 +50,7 @@ class Host:
         self.root = fleet.folder / name
         self.units = self.root / "etc/systemd/system"
         self.private = self.root / "var/lib/waypost-deploy/shop"
-        self.lock_file = self.root / "deploy.lock"
+        self.lock_file = self.root / "run/waypost-deploy/shop.lock"
         self.units.mkdir(parents=True)
         (self.root / "var/lib").mkdir(parents=True)
 
@@ -66,6 +66,8 @@ class Host:
         self.failing = list[str]()
         self.busy_ports = set[int]()
         self.on_survey: Callable[[], object] = lambda: None
+        self.restarts = dict[str, int]()
+        self._started_s = dict[str, float]()
         self._changes = dict[str, tuple[float, str]]()
 
         self.has_node = has_node
@@ -77,6 +79,13 @@ class Host:
         """The active replicas and timers, as "PROGRAM LABEL"."""
         active = [unit for unit, state in self.states.items() if state == "active"]
         return sorted(title_of(unit) for unit in active if not self._is_job(unit))
+
+    @property
+    def alive(self) -> tuple[str, ...]:
+        """The programs that renew their leases."""
+        units = [unit for unit, state in self.states.items() if state == "active"]
+        services = [unit for unit in units if unit.endswith(".service") and not self._is_job(unit)]
+        return tuple(sorted({title_of(unit).split()[0] for unit in services}))
 
     @property
     def booted(self) -> list[str]:
@@ -167,6 +176,7 @@ class Host:
         for rival in self._setting(unit, "Conflicts"):
             self.stop(rival)
         self.states[unit] = "active"
+        self._started_s[unit] = self.fleet.now_s
         if unit.endswith(".service"):
             self._execute(unit)
         self.fleet.record(f"start {title_of(unit)} {self.name}")
@@ -220,7 +230,14 @@ class Host:
 
         mode = self.mode(unit) if unit in self.states and unit.endswith(".service") else "quit"
         _, ending = _ENDINGS.get(mode, _ENDINGS["crash"])
-        return f"LoadState={load}\nActiveState={state}\nJob=\n{ending}"
+        lines = [f"LoadState={load}", f"ActiveState={state}", "Job="]
+        if unit.endswith(".service"):
+            started_us = round(self._started_s.get(unit, 0) * 1e6)
+            lines += ending, f"ExecMainStartTimestampMonotonic={started_us}"
+            lines.append(f"NRestarts={self.restarts.get(title_of(unit), 0)}")
+        else:
+            lines.append("Result=success")
+        return "\n".join(lines)
 
     def _reload(self) -> None:
         self.loaded = {path.name: path.read_text() for path in self.units.glob("shop-*")}

@@ -59,8 +59,8 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     """The machines that have its data."""
     history: tuple[str, ...] = ()
     """Its latest accepted versions."""
-    origin: str = ""
-    """A part of its version's hash, which changes when the program must leave a damaged folder."""
+    relocations: int = 0
+    """How often it had to leave a damaged folder. Its version's hash includes the number."""
 
 
 class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,96 @@
+"""The machines of one deploy, and how far each of them is trusted.
+
+The first machine is the *lead*. It alone reads the file for all, and talks to the registry. Another
+machine may be compromised, so its survey must not decide how the programs of others are deployed.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from waypost._deploy.machine import Machine
+from waypost._deploy.messages import Survey
+from waypost.errors import Invalid, Rejected
+
+
+class Fleet(NamedTuple):
+    """The machines and their surveys, by their host names."""
+
+    machines: dict[str, Machine]
+    surveys: dict[str, Survey]
+
+    @property
+    def lead(self) -> Machine:
+        return next(iter(self.machines.values()))
+
+    @property
+    def lead_survey(self) -> Survey:
+        return next(iter(self.surveys.values()))
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether a caller may be on another machine than its callee."""
+        return len(self.machines) > 1 or self.lead_survey.nodes > 1
+
+    @property
+    def trusted(self) -> list[str]:
+        """The machines that have proved that they have a node, and are therefore admins anyway."""
+        proof = self.lead_survey.node_proof
+        return [name for name, survey in self.surveys.items() if survey.node_proof == proof]
+
+
+def survey_fleet(
+    machines: Sequence[Machine], folder: str, leaves_data: Collection[str], holder: str | None
+) -> Fleet:
+    """Lock and check the machines, or raise an error.
+
+    Args:
+        machines: The machines, with the lead first.
+        folder: The path of the release on each of them.
+        leaves_data: The programs that may adopt a data folder.
+        holder: The description of this deploy for its locks, or None to take no lock.
+    """
+    by_name = dict[str, Machine]()
+    for machine in machines:
+        name = machine.open_release(folder)
+        if name in by_name:
+            raise Invalid(
+                f"{name}: Two machines have this host name. Name each machine once, and give each "
+                "its own host name."
+            )
+        by_name[name] = machine
+
+    if holder is not None:
+        for name in sorted(by_name):  # In another order, two deploys could refuse each other.
+            by_name[name].lock(holder)
+
+    surveys = {name: machine.survey(list(leaves_data)) for name, machine in by_name.items()}
+    lead_name = next(iter(surveys))
+    lead = surveys[lead_name]
+    if not lead.key:
+        raise Rejected(
+            f"{lead_name} has no node, so it cannot apply the file. Begin --ssh with a machine "
+            "that has one."
+        )
+
+    for name, survey in surveys.items():
+        if survey.file_digest != lead.file_digest:
+            raise Invalid(
+                f"{name}: The file differs from that on {lead_name}. Copy the same release to all "
+                "machines."
+            )
+        surveys[name] = _with_placed_programs(name, survey, lead)
+    return Fleet(by_name, surveys)
+
+
+def _with_placed_programs(machine: str, survey: Survey, lead: Survey) -> Survey:
+    """Return a survey with exactly the programs that the lead's file places on its machine."""
+    placed = [name for name, spec in lead.specs.items() if spec.is_placed_on(machine)]
+    for name in placed:
+        if name not in survey.local:
+            raise Rejected(
+                f"{machine}: The machine has not reported {name}. Install Waypost again."
+            )
+
+    return replace(survey, local={name: survey.local[name] for name in placed})

@@ -1,0 +1,189 @@
+"""Remembers the contents of a release folder, so that a later deploy can tell if they have changed.
+
+A manifest has the hash of each file. It also has the file's size and times, and a file is read
+again only if those differ. No link is followed, so root reads nothing outside the folder.
+"""
+
+import hashlib
+import os
+import stat
+import time
+import zlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from waypost._application.files import DEFAULT_FILE
+from waypost._application.variables import ENV_FILE
+from waypost._deploy import systemd_host
+from waypost._os.terminal import visible, warn
+
+_IGNORED_NAMES: Final = "__pycache__", ".git", ENV_FILE
+"""Python and Git write there by themselves, and a team changes its secrets in place."""
+_DIGEST_BYTES: Final = 8
+"""Enough to notice an accident. Anyone who can write to the folder can deploy it anyway."""
+_SETTLED_NS: Final = 2_000_000_000
+"""The age from which a file's times are trusted. File systems round them by up to this much."""
+_DELETED_FOLDERS_MAX: Final = 10
+"""The number of latest releases whose manifests outlive their folders, for a new copy of one."""
+_PROGRESS_S: Final = 10.0
+"""The longest time without a line, after which a pipeline's log would look stuck."""
+
+
+class _File(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    digest: bytes
+    stamp: tuple[int, int, int] | None
+    """The size, the modification time and the change time, or None if they prove nothing."""
+
+
+class _Manifest(msgspec.Struct, frozen=True):
+    revision: int
+    """As in ``RecordedRelease``."""
+    files: dict[bytes, _File]
+    """The files by their relative paths."""
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """How a folder differs from its manifest."""
+
+    revision: int
+    changed_file: str = ""
+    """A file that has other contents or is gone, or ""."""
+    has_added_files: bool = False
+
+
+class _Scan(NamedTuple):
+    manifest: _Manifest
+    comparison: Comparison
+
+
+class Manifests:
+    """The manifests of one application's folders on this machine."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._scans = dict[Path, _Scan]()
+
+    def compare(self, folder: Path) -> Comparison | None:
+        """Compare a folder with its manifest, or return None if it has none. Change nothing."""
+        if folder not in self._scans:
+            stored = self._read(folder)
+            if stored is None:
+                return None
+            self._scans[folder] = _compared(folder, stored)
+
+        return self._scans[folder].comparison
+
+    def holds_release(self, folder: Path) -> bool:
+        """Return False if a folder's release has been deleted or changed."""
+        if _is_deleted(folder):
+            return False
+
+        comparison = self.compare(folder)
+        return comparison is None or not comparison.changed_file
+
+    def store(self, folder: Path, revision: int) -> None:
+        """Give a folder a manifest of a revision, and save the times that have become known."""
+        comparison = self.compare(folder)
+        if comparison is None or comparison.revision != revision:
+            files = _read_files(folder, list(_paths_in(folder)), {})
+            self._scans[folder] = _Scan(_Manifest(revision, files), Comparison(revision))
+
+        self._directory.mkdir(0o700, exist_ok=True)
+        for scanned, scan in self._scans.items():
+            encoded = zlib.compress(msgspec.msgpack.encode(scan.manifest))
+            systemd_host.write_file(self._file_of(scanned), encoded, 0o600)
+
+    def prune(self, folders: Sequence[Path]) -> None:
+        """Delete the manifests that no deploy can need. ``folders`` ends with the latest."""
+        needed = [folder for folder in folders if not _is_deleted(folder)]
+        needed += folders[-_DELETED_FOLDERS_MAX:]
+
+        for file in set(self._directory.iterdir()).difference(map(self._file_of, needed)):
+            file.unlink()
+
+    def _read(self, folder: Path) -> _Manifest | None:
+        file = self._file_of(folder)
+        if not file.exists():
+            return None
+        return msgspec.msgpack.decode(zlib.decompress(file.read_bytes()), type=_Manifest)
+
+    def _file_of(self, folder: Path) -> Path:
+        return self._directory / hashlib.sha256(os.fsencode(folder)).hexdigest()
+
+
+def _is_deleted(folder: Path) -> bool:
+    # At the start of a unit, systemd creates the folder again, with empty files as mount points.
+    file = folder / DEFAULT_FILE
+    return not file.is_file() or file.stat().st_size == 0
+
+
+def _compared(folder: Path, stored: _Manifest) -> _Scan:
+    """Compare a folder with a manifest. The new manifest differs only in the files' times."""
+    paths = set(_paths_in(folder))
+    current = _read_files(folder, [path for path in stored.files if path in paths], stored.files)
+
+    files = dict(stored.files)
+    changed = list[bytes]()
+    for path, file in stored.files.items():
+        if path in current and current[path].digest == file.digest:
+            files[path] = current[path]
+        else:
+            changed.append(path)
+
+    changed_file = visible(os.fsdecode(min(changed, default=b"")))
+    comparison = Comparison(stored.revision, changed_file, bool(paths - stored.files.keys()))
+    return _Scan(_Manifest(stored.revision, files), comparison)
+
+
+def _paths_in(folder: Path) -> Iterator[bytes]:
+    """Yield the relative paths of the files and links that belong to a release."""
+    waiting = [""]
+    while waiting:
+        prefix = waiting.pop()
+        with os.scandir(folder / prefix) as entries:
+            for entry in entries:
+                path = prefix + entry.name
+                is_env_file = entry.name.startswith(f"{ENV_FILE}.")
+                if entry.name in _IGNORED_NAMES or is_env_file or path == DEFAULT_FILE:
+                    continue
+
+                if entry.is_dir(follow_symlinks=False):
+                    waiting.append(f"{path}/")
+                elif entry.is_symlink() or entry.is_file():
+                    yield os.fsencode(path)
+
+
+def _read_files(
+    folder: Path, paths: Sequence[bytes], known: dict[bytes, _File]
+) -> dict[bytes, _File]:
+    files = dict[bytes, _File]()
+    shown_s = time.monotonic()
+
+    for path in paths:
+        files[path] = _read_file(folder / os.fsdecode(path), known.get(path))
+        if time.monotonic() >= shown_s + _PROGRESS_S:
+            shown_s = time.monotonic()
+            warn(f"Read {len(files):,} of the {len(paths):,} files in {folder}.")
+    return files
+
+
+def _read_file(path: Path, known: _File | None) -> _File:
+    status = path.lstat()
+    stamp = status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    if known is not None and known.stamp == stamp:
+        return known
+
+    # A second change within the same tick of the file system's clock would keep the times.
+    is_settled = time.time_ns() - status.st_ctime_ns >= _SETTLED_NS
+
+    if stat.S_ISLNK(status.st_mode):
+        digest = hashlib.sha256(b"link to " + os.fsencode(path.readlink()))
+    else:
+        # Somebody may have replaced the file with a link or a pipe since it was listed.
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        with os.fdopen(descriptor, "rb") as file:
+            digest = hashlib.file_digest(file, "sha256")
+    return _File(digest.digest()[:_DIGEST_BYTES], stamp if is_settled else None)

@@ -1,0 +1,189 @@
+"""Reads an application's record for a deploy, and keeps it small. This module performs no I/O."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._deploy.messages import Survey
+from waypost._protocol.native.applications import (
+    RECORD_BYTES_MAX,
+    ApplicationRecord,
+    Confirmation,
+    RecordedProgram,
+    RecordedRelease,
+    supersession_of,
+)
+from waypost.errors import Rejected
+
+_HISTORY_MAX: Final = 100
+"""The number of releases that a record remembers. Teams keep far fewer folders."""
+_REJECTIONS_MAX: Final = 10
+"""The number of rejections to remember for a service, which is that of the registry."""
+_NAMES_MAX: Final = 50
+"""The number of lost machines, removed programs or rejected services that a record remembers."""
+_JOBS_MAX: Final = 200
+"""The number of one-time jobs that a record remembers, which allows a new name in each release."""
+
+_T = TypeVar("_T")
+
+
+class Attempt(NamedTuple):
+    """The folder of a deploy, in the light of the record."""
+
+    release: RecordedRelease
+    """The folder's entry, with the revision that this deploy releases."""
+    is_rollback: bool
+    is_changed: bool
+    """Whether the files differ from those of the folder's previous deploy."""
+
+
+def repaired(stored: ApplicationRecord, copies: Iterable[ApplicationRecord]) -> ApplicationRecord:
+    """Return the latest of a record and its copies, with the successes that any of them knows."""
+    oldest_first = sorted((stored, *copies), key=lambda record: (record.deploy, record.serial))
+
+    # A copy can know of other jobs, if a deploy after a restore did not reach its machine.
+    merged = replace(oldest_first[-1], successes={})
+    for record in oldest_first:
+        for name, machines_by_key in record.successes.items():
+            for key, machines in machines_by_key.items():
+                merged = with_success(merged, name, key, machines)
+    return merged
+
+
+def with_success(
+    record: ApplicationRecord, name: str, key: str, machines: Iterable[str]
+) -> ApplicationRecord:
+    """Add the machines on which a job has succeeded for a release or a version."""
+    earlier = record.successes.get(name, {})
+    all_machines = tuple(sorted({*earlier.get(key, ()), *machines}))
+
+    # The job moves to the end, because the first ones are forgotten first.
+    others = {job: keys for job, keys in record.successes.items() if job != name}
+    return replace(record, successes=others | {name: earlier | {key: all_machines}})
+
+
+def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name: str) -> bool:
+    """Return True if a machine has accepted a program that the record does not let it run."""
+    if name not in survey.confirmed:
+        return False
+
+    own = Confirmation(
+        source=record.source,
+        program=name,
+        machine=machine,
+        version=survey.accepted[name].version,
+        deploy=survey.confirmed[name],
+    )
+    return supersession_of(record, own) is not None
+
+
+def machines_of(record: ApplicationRecord) -> dict[str, list[str]]:
+    """Return the programs that should run on each machine."""
+    programs = dict[str, list[str]]()
+    for name, program in record.programs.items():
+        for machine in program.machines:
+            programs.setdefault(machine, []).append(name)
+    return programs
+
+
+def attempt_of(
+    record: ApplicationRecord, folder: str, surveys: Mapping[str, Survey], *, anyway: bool
+) -> Attempt:
+    """Find a folder's place among the releases.
+
+    Raises:
+        Rejected: The folder was accepted with other files, and ``anyway`` is not set.
+    """
+    comparisons = {name: survey.comparison for name, survey in surveys.items() if survey.comparison}
+    release = _release_of(record, folder)
+    if release is None:
+        # The record may have been lost, but a folder's revision must not go back.
+        lead_comparison = next(iter(surveys.values())).comparison
+        revision = lead_comparison.revision if lead_comparison else 0
+        release = RecordedRelease(folder=folder, revision=revision)
+
+    is_changed = False
+    for machine, comparison in comparisons.items():
+        if comparison.revision != release.revision:  # The machine has missed a deploy.
+            continue
+
+        if release.is_accepted and comparison.changed_file and not anyway:
+            raise Rejected(
+                f"{machine}: {folder}/{comparison.changed_file} has changed since this folder was "
+                "deployed. Put the new code into a new folder. To run the changed folder without "
+                "repeating its jobs, add --anyway."
+            )
+
+        is_corrected = comparison.has_added_files and not release.is_accepted
+        is_changed |= is_corrected or bool(comparison.changed_file)
+
+    if is_changed:
+        release = replace(release, revision=release.revision + 1)
+    return Attempt(release, _is_rollback(record, folder), is_changed)
+
+
+def _release_of(record: ApplicationRecord, folder: str) -> RecordedRelease | None:
+    for release in record.releases:
+        if release.folder == folder:
+            return release
+    return None
+
+
+def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
+    """Return True if a folder was accepted before one from which programs run now."""
+    accepted = [release.folder for release in record.releases if release.is_accepted]
+    if folder not in accepted:
+        return False
+
+    not_later = accepted[: accepted.index(folder) + 1]
+    return any(running not in not_later for running in (record.current, *record.unfinished))
+
+
+def bounded(record: ApplicationRecord) -> ApplicationRecord:
+    """Forget the oldest facts, so that the record stays below its limits."""
+    count = _HISTORY_MAX
+    while True:
+        shortened = _with_history(record, count)
+        if count == 1 or len(msgspec.msgpack.encode(shortened)) <= RECORD_BYTES_MAX:
+            return shortened
+        count //= 2
+
+
+def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
+    # Failed attempts must not push out the releases to which a team can go back.
+    accepted = [release for release in record.releases if release.is_accepted][-count:]
+    failed = [release for release in record.releases if not release.is_accepted][-count:]
+
+    programs = dict[str, RecordedProgram]()
+    removed = dict[str, RecordedProgram]()
+    for name, program in record.programs.items():
+        retired = _latest(program.retired, _NAMES_MAX)
+        shortened = replace(program, retired=retired, history=program.history[-count:])
+        if program.machines or program.data:
+            programs[name] = shortened
+        elif retired:
+            removed[name] = shortened
+
+    folders = {release.folder for release in (*accepted, *failed)}
+    successes = dict[str, dict[str, tuple[str, ...]]]()
+    for name, machines_by_key in record.successes.items():
+        of_folders = {key: value for key, value in machines_by_key.items() if key in folders}
+        of_versions = {key: value for key, value in machines_by_key.items() if key[0] != "/"}
+        if of_folders or of_versions:
+            successes[name] = of_folders | _latest(of_versions, count)
+
+    rejections = {name: versions[-_REJECTIONS_MAX:] for name, versions in record.rejections.items()}
+    return replace(
+        record,
+        releases=(*accepted, *failed),
+        unfinished=record.unfinished[-count:],
+        programs=programs | _latest(removed, _NAMES_MAX),
+        successes=_latest(successes, _JOBS_MAX),
+        rejections=_latest(rejections, _NAMES_MAX),
+    )
+
+
+def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:
+    return dict(list(values.items())[-count:])

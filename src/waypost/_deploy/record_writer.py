@@ -1,0 +1,262 @@
+"""Writes an application's record during a deploy, to the registry and to the machines with a node.
+
+A machine always changes first, and the record follows. If the power fails in between, a program is
+newer than the record, which never stops it. The one exception is a program with data, which the
+record takes off its old machines before it starts on a new one.
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from waypost._deploy.fleet import Fleet
+from waypost._deploy.messages import AcceptedVersion
+from waypost._deploy.plan import Plan, Step
+from waypost._deploy.record import bounded, with_success
+from waypost._protocol.native.application_requests import validate_put_application
+from waypost._protocol.native.applications import (
+    WRITE_INTERVAL_S,
+    Departure,
+    Placement,
+    RecordedProgram,
+)
+from waypost._protocol.native.commands import PutApplication
+from waypost.errors import WaypostError
+
+
+class RecordWriter:
+    """The record as one deploy changes it. Each public method ends with a write.
+
+    Attributes:
+        number: The number of this deploy.
+        stopping: The machines that are left out although they still run. Their programs keep their
+            tokens until ``end_tokens``, so that they can drain.
+    """
+
+    def __init__(
+        self, fleet: Fleet, plan: Plan, stored_number: int, now: Callable[[], float]
+    ) -> None:
+        """Begin with the plan's record. ``stored_number`` is the registry's latest deploy."""
+        self._fleet = fleet
+        self._plan = plan
+        self._stored_number = stored_number
+        self._now = now
+
+        # With the time, the number is also above those of a record that was lost with its copies.
+        self.number = max(plan.record.deploy + 1, fleet.lead_survey.time_ms)
+        self.record = replace(plan.record, deploy=self.number, serial=0, is_deploying=True)
+        self.stopping = set[str]()
+
+        self._departures = list[Departure]()
+        self._written_s = 0.0
+
+    # The whole deploy
+
+    def open(self) -> None:
+        """Claim this deploy's number. Raise an error if another deploy has begun meanwhile."""
+        release = self._plan.attempt.release
+        releases = {earlier.folder: earlier for earlier in self.record.releases}
+        if not release.is_accepted:  # It is now the latest attempt.
+            releases.pop(release.folder, None)
+        releases[release.folder] = release
+        self.record = bounded(replace(self.record, releases=tuple(releases.values())))
+
+        # A copy with this number would otherwise replace the record of that other deploy.
+        self._write_to_registry()
+
+    def adopt(self) -> None:
+        """Record the versions that the machines have accepted, and that they have confirmed."""
+        for step in self._plan.steps:
+            for machine in step.confirmed:
+                self._place(step, machine, step.old[machine])
+        self._write()
+
+    def refresh(self) -> None:
+        """Show the registry that the deploy is still running, if that is due and possible."""
+        if self._now() >= self._written_s + WRITE_INTERVAL_S:
+            with suppress(WaypostError):
+                self._write_to_registry()
+
+    def complete(self) -> None:
+        """Accept the release, which stops all programs on the machines that were left out."""
+        for name in self.record.programs:
+            self._retire(name, self._absent_machines(name))
+
+        release = self._plan.attempt.release
+        releases = self.record.releases
+        if not release.is_accepted:
+            others = [other for other in releases if other.folder != release.folder]
+            releases = (*others, replace(release, is_accepted=True))
+
+        self.record = replace(
+            self.record,
+            completed=self.number,
+            current=release.folder,
+            unfinished=(),
+            releases=releases,
+        )
+        self._write()
+
+    def end_tokens(self, names: Iterable[str]) -> None:
+        """End the tokens of some programs on all machines that are left out."""
+        for name in sorted(self.record.programs.keys() & names):
+            for machine, placement in self.record.programs[name].retired.items():
+                if machine not in self._fleet.machines:
+                    self._depart(name, machine, placement)
+        self._write()
+
+    def close(self) -> None:
+        self.record = replace(self.record, is_deploying=False)
+        self._write()
+
+    # One program
+
+    def accept(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
+        """Record that a machine has accepted a version, or that a job has succeeded there."""
+        before = self._program_of(step).machines.get(machine)
+        is_successor = before is None or before.version != accepted.version
+        self._place(step, machine, accepted)
+        self._change(step.name, relocations=step.relocations)
+
+        if is_successor:
+            self._supersede(step.name, self._absent_machines(step.name))
+
+        folder = self._plan.attempt.release.folder
+        if step.runs_once:
+            self.record = with_success(self.record, step.name, step.job_keys[machine], [machine])
+        elif folder not in self.record.unfinished:
+            self.record = replace(self.record, unfinished=(*self.record.unfinished, folder))
+        self._write()
+
+    def reject(self, name: str, version: str) -> None:
+        rejections = dict(self.record.rejections)
+        rejections[name] = *rejections.pop(name, ()), version
+        self.record = replace(self.record, rejections=rejections)
+        self._write()
+
+    def take_off(self, step: Step) -> None:
+        """Forbid a program on the machines that it leaves, even if they boot or return."""
+        leaving = [name for name in self._program_of(step).machines if name not in step.versions]
+        if leaving or step.leaving:
+            self._supersede(step.name, leaving)
+            self._write()
+
+    def put_back(self, step: Step, machine: str) -> None:
+        """Undo ``take_off`` for a machine that has confirmed its version again."""
+        self._place(step, machine, step.old[machine])
+        self._write()
+
+    def settle(self, step: Step) -> None:
+        """Record that a program has left the machines that the file no longer names."""
+        before = self.record
+        program = self._program_of(step)
+        if step.spec is None:
+            self._supersede(step.name, self._absent_machines(step.name))
+
+        for machine, placement in (program.retired | program.machines).items():
+            if machine in self._fleet.machines and machine not in step.versions:
+                self._forget(step.name, machine)
+                self._depart(step.name, machine, placement)
+
+        self._change(step.name, data=tuple(sorted(step.versions)) if step.has_data else ())
+        if bounded(self.record) != before:
+            self._write()
+
+    # Changing the record in memory
+
+    def _program_of(self, step: Step) -> RecordedProgram:
+        if step.name not in self.record.programs:
+            program = RecordedProgram(service=step.service, kind=step.kind)
+            self.record = replace(self.record, programs=self.record.programs | {step.name: program})
+        return self.record.programs[step.name]
+
+    def _change(self, name: str, **fields: object) -> None:
+        program = replace(self.record.programs[name], **fields)
+        self.record = replace(self.record, programs=self.record.programs | {name: program})
+
+    def _place(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
+        placement = Placement(
+            version=accepted.version,
+            folder=accepted.folder,
+            replicas=accepted.replicas,
+            build=accepted.build,
+            deploy=self.number,
+            holder=self._fleet.surveys[machine].holder,
+        )
+
+        program = self._program_of(step)
+        history = [version for version in program.history if version != accepted.version]
+        data = {*program.data, machine} if accepted.has_data and step.has_data else program.data
+
+        self._forget(step.name, machine)
+        self._change(
+            step.name,
+            service=step.service,
+            kind=step.kind,
+            is_scheduled=step.spec is not None and step.spec.is_scheduled,
+            machines=program.machines | {machine: placement},
+            data=tuple(sorted(data)),
+            history=(*history, accepted.version),
+        )
+
+    def _forget(self, name: str, machine: str) -> None:
+        machines = dict(self.record.programs[name].machines)
+        machines.pop(machine, None)
+        retired = dict(self.record.programs[name].retired)
+        retired.pop(machine, None)
+        self._change(name, machines=machines, retired=retired)
+
+    def _absent_machines(self, name: str) -> list[str]:
+        machines = self.record.programs[name].machines
+        return [machine for machine in machines if machine not in self._fleet.machines]
+
+    def _supersede(self, name: str, machines: Collection[str]) -> None:
+        """Stop a program on every machine that has no placement, and first take some away."""
+        self._change(name, deploy=self.number)
+        self._retire(name, machines)
+
+    def _retire(self, name: str, machines: Collection[str]) -> None:
+        for machine in machines:
+            placement = self.record.programs[name].machines[machine]
+            self._forget(name, machine)
+            self._change(name, retired=self.record.programs[name].retired | {machine: placement})
+
+            if machine not in self._fleet.machines and machine not in self.stopping:
+                self._depart(name, machine, placement)
+
+    def _depart(self, name: str, machine: str, placement: Placement) -> None:
+        """Let the next write end a machine's token, unless that is now another machine's."""
+        program = self.record.programs[name]
+        holders = {self._fleet.surveys[other].holder for other in self._placed_machines(name)}
+        holders |= {other.holder for other in program.machines.values()}
+        if placement.holder and placement.holder in holders:
+            return
+
+        self._departures.append(
+            Departure(
+                program=name, service=program.service, machine=machine, holder=placement.holder
+            )
+        )
+
+    def _placed_machines(self, name: str) -> list[str]:
+        return [machine for machine, survey in self._fleet.surveys.items() if name in survey.local]
+
+    # Writing
+
+    def _write(self) -> None:
+        """Write the copies first, so that a success is not lost with the registry's quorum."""
+        self.record = bounded(replace(self.record, serial=self.record.serial + 1))
+
+        # A copy that the registry refuses would block every later deploy.
+        validate_put_application(PutApplication(self.record, self._stored_number, ()))
+
+        for name in self._fleet.trusted:
+            with suppress(WaypostError):  # The machine's next request reports its loss.
+                self._fleet.machines[name].store_copy(self.record)
+        self._write_to_registry()
+
+    def _write_to_registry(self) -> None:
+        self._written_s = self._now()
+        self._fleet.lead.write_record(self.record, self._stored_number, self._departures)
+        self._departures = []

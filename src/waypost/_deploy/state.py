@@ -1,0 +1,82 @@
+"""The files that a deploy keeps on a machine for one application, apart from the units.
+
+docs/reference/stability.md lists them. A later build must read them, and a program that still runs
+an earlier build must read its confirmation.
+"""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from waypost._deploy import systemd_host
+from waypost._deploy.manifests import Manifests
+from waypost._protocol.native.applications import ApplicationRecord, Confirmation
+
+STATE_NAME: Final = "waypost-deploy"
+"""The name of the directories in /var/lib, which only root can enter, and in /etc."""
+
+
+class MachineState:
+    """The files of one application, below ``root``."""
+
+    def __init__(self, root: Path, source: str) -> None:
+        self._private = root / "var/lib" / STATE_NAME / source
+        self._public = root / "etc" / STATE_NAME / source
+        self.manifests = Manifests(self._private / "manifests")
+
+    def create(self, key: str) -> None:
+        """Create the directories, and store the key for the versions, if this machine has one."""
+        for directory in self._private.parent, self._private:
+            directory.mkdir(0o700, exist_ok=True)
+        for directory in self._public.parent, self._public:
+            directory.mkdir(0o755, exist_ok=True)
+
+        if key:
+            systemd_host.write_file(self._private / "key", key, 0o600)
+
+    def key(self) -> str:
+        return _text_of(self._private / "key")
+
+    def copy(self) -> ApplicationRecord | None:
+        text = _text_of(self._private / "record.json")
+        return msgspec.json.decode(text, type=ApplicationRecord) if text else None
+
+    def store_copy(self, record: ApplicationRecord) -> None:
+        systemd_host.write_file(self._private / "record.json", msgspec.json.encode(record), 0o600)
+
+    def token_file(self, program: str) -> Path:
+        return self._private / f"{program}.token"
+
+    def token(self, program: str) -> str:
+        return _text_of(self.token_file(program)).removeprefix("WAYPOST=").strip()
+
+    def store_token(self, program: str, connection_string: str) -> None:
+        systemd_host.write_file(self.token_file(program), f"WAYPOST={connection_string}\n", 0o600)
+
+    def saved_file(self, program: str, version: str, suffix: str) -> Path:
+        """Return the path of a version's copy of services.toml or of .env."""
+        return self._private / f"{program}@{version}.{suffix}"
+
+    def confirmation_file(self, program: str, version: str) -> Path:
+        return self._public / f"{program}@{version}.json"
+
+    def confirmation(self, program: str, version: str) -> Confirmation | None:
+        text = _text_of(self.confirmation_file(program, version))
+        return msgspec.json.decode(text, type=Confirmation) if text else None
+
+    def store_confirmation(self, confirmation: Confirmation) -> None:
+        file = self.confirmation_file(confirmation.program, confirmation.version)
+        systemd_host.write_file(file, msgspec.json.encode(confirmation))
+
+    def keep_only(self, versions: Iterable[tuple[str, str]]) -> None:
+        """Delete the files of all versions, except those of some pairs of program and version."""
+        stems = {f"{program}@{version}" for program, version in versions}
+        for file in *self._private.glob("*@*"), *self._public.glob("*@*"):
+            if file.stem not in stems:
+                file.unlink()
+
+
+def _text_of(file: Path) -> str:
+    return file.read_text("utf-8") if file.exists() else ""
