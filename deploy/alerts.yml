@@ -114,6 +114,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "A deployed program runs in a version or on a machine that its record does not have.", runbook: "docs/reference/runbook.md#waypostreplicaunrecorded"}
+      - alert: WaypostProgramStopped
+        expr: max by (job) (waypost_problems{kind="ProgramStopped"}) > 0
+        labels: {severity: warning}
+        annotations: {summary: "A machine has stopped programs that a later deploy has superseded.", runbook: "docs/reference/runbook.md#waypostprogramstopped"}
       # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostRolloutRolledBack
         expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutRolledBack"} unless on (job, instance) waypost_hears_majority == 0)

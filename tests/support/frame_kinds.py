@@ -21,5 +21,6 @@ _LATER_REQUESTS = (
     wire.AGENT_RESULTS,
     wire.AGENT_ENTRIES,
     wire.AGENT_ACCOUNT,
+    wire.STANDING,
 )
 REQUEST_KINDS = sorted(k for k in FRAME_KINDS.values() if k < wire.WELCOME or k in _LATER_REQUESTS)

@@ -42,6 +42,7 @@ RESPONSES = {
     wire.ACCESS: {wire.ALLOWED},
     wire.CERTIFICATE: {wire.PIECE},
     wire.LOGIN: {wire.PIECE},
+    wire.STANDING: {wire.PIECE},
     wire.AGENT_REPORT: {wire.PIECE},
     wire.AGENT_RESULTS: {wire.PIECE},
     wire.AGENT_ENTRIES: {wire.PIECE},

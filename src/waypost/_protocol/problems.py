@@ -33,6 +33,7 @@ KINDS: Final = (
     "JobFailed",
     "ReplicaMissing",
     "ReplicaUnrecorded",
+    "ProgramStopped",
     "RolloutRolledBack",
     "RolloutPaused",
     "RolloutStuck",

@@ -55,6 +55,7 @@ from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.addresses import InstanceAddresses
 from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
@@ -169,6 +170,7 @@ def build_features(
         check_runner=check_runner,
         agents=AgentOperations(registry, checks),
         reachability=reachability,
+        standings=Standings(node),
         identities=identities,
         configuration=ConfigurationOperations(
             registry, identities, protection, issuers, webhooks, controller.callers_of

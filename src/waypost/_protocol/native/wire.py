@@ -153,6 +153,11 @@ APPLICATION: Final = 100
 The body is a source or a ``PutApplication``. The response is a ``PIECE`` frame with the
 ``ApplicationState``, or with nil after a write.
 """
+STANDING: Final = 101
+"""The frame kind with which a deployed program asks whether it must stop. It needs no ``HELLO``.
+
+The body is a ``StandingRequest``. The response is a ``PIECE`` frame with the ``Standing``.
+"""
 
 # Frames sent by either side
 PING: Final = 16

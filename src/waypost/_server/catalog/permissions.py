@@ -524,6 +524,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     # These requests need no grant, because they only concern the connection and its open watches.
     wire.HELLO: _always,
     wire.LOGIN: _always,
+    wire.STANDING: _always,
     wire.UNWATCH: _always,
     wire.SEEN: _always,
     wire.CHOICE: _always,

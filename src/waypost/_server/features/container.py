@@ -15,6 +15,7 @@ from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.addresses import InstanceAddresses
 from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
@@ -35,6 +36,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     check_runner: CheckRunner
     agents: AgentOperations
     reachability: Reachability
+    standings: Standings
 
     identities: IdentityOperations
     configuration: ConfigurationOperations

@@ -19,6 +19,7 @@ from waypost._protocol.access.certificates import generate_key, signing_request
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
+from waypost._protocol.native.applications import Confirmation
 from waypost._protocol.native.commands import (
     Apply,
     ClientCommand,
@@ -38,6 +39,7 @@ from waypost._protocol.native.commands import (
     SetRouting,
 )
 from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.standing import StandingRequest
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.api.dns import names as dns
@@ -449,6 +451,14 @@ NATIVE: dict[int, list[object]] = {
         for is_enforced in (None, True, False)
     ],
     wire.LOGIN: ["e30.e30.", TEXT],
+    wire.STANDING: [
+        StandingRequest(
+            Confirmation(source=name, program=name, machine=name, version=name, deploy=0),
+            True,
+            name,
+        )
+        for name in ("orders", TEXT)
+    ],
     wire.PING: [None],
     wire.PONG: [None],
     wire.CLUSTER: [admin_wire.ClusterRequest("status")],

@@ -16,7 +16,9 @@ from tests.support.extensions import marks_for
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.native_harness import native_harness
 from tests.support.nodes import LocalServer
+from tests.support.standings import confirmation
 from waypost._protocol.native import wire
+from waypost._protocol.native.standing import StandingRequest
 from waypost._server.interop import protobuf
 
 pytestmark = pytest.mark.slow
@@ -294,6 +296,7 @@ NATIVE_CHECK = ["c", "", "http", "http://127.0.0.1:9/", 9_000, 0, 0, "GET", {"a"
             ["web", b"", "a", [{"name": "b", "verdict": "verified", "ago_s": 1}], [1]],
         ),
         (wire.PROTECTION, ["web", True, True]),
+        (wire.STANDING, msgspec.to_builtins(StandingRequest(confirmation(), True, "a"))),
     ],
 )
 async def test_native_api_responds_to_every_request(

@@ -24,6 +24,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.AUDIT: set(),
     wire.ACCESS_LOG: set(),
     wire.LOGIN: {ANYTHING},
+    wire.STANDING: {ANYTHING},
     wire.CONFIGURE: {ANYTHING},
     wire.SIGN: {ANYTHING},
     wire.PROTECTION: {ANYTHING},

@@ -8,13 +8,14 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import cast
+from typing import Final, cast
 
 import msgspec
 
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
+from waypost._protocol.native.standing import STANDING_INTERVAL_S
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.framed_connection import SILENT_MS, FramedConnection
 from waypost._server.api.native.handler import RequestHandler
@@ -37,6 +38,9 @@ from waypost.model import validate_namespace
 from waypost.model._limits import REQUEST_BYTES_MAX
 
 log = logging.getLogger("waypost.api.native")
+
+_STANDING_IDLE_NS: Final = 3 * STANDING_INTERVAL_S * 1e9
+"""How long a STANDING request keeps a connection open without HELLO. A busy client may be late."""
 
 
 class NativeConnection(FramedConnection):
@@ -277,6 +281,10 @@ class NativeConnection(FramedConnection):
         if not self.handler.is_handshake_done:
             if self._reject_if_full():
                 return
+            if (asked_ns := self.handler.standing_asked_ns) is not None:
+                if now_ns - asked_ns > _STANDING_IDLE_NS:
+                    self.abort()
+                return
             try:
                 # A cluster node would have sent its first frame by now, so count this connection as
                 # an unauthenticated client.
@@ -301,6 +309,11 @@ class NativeConnection(FramedConnection):
             self.addresses = addresses
             self.send(wire.NODES, 0, wire.encode(addresses))
 
+    @property
+    def can_move(self) -> bool:
+        """Whether the client could be sent to another node. A STANDING client needs all nodes."""
+        return not self.is_going_away and self.handler.standing_asked_ns is None
+
     def going(self, *, is_stopping: bool, to: str = "") -> None:
         """Ask the client to reconnect to another node, preferably at the address ``to``.
 
@@ -312,5 +325,7 @@ class NativeConnection(FramedConnection):
         body = wire.encode(to) if to else b""
         if self.handler.is_handshake_done:
             self.send(wire.GOING, 0, body)
+        elif self.handler.standing_asked_ns is not None:
+            self.close()  # The program already asks all other nodes.
         else:
             self.unsent_going = body

@@ -42,6 +42,7 @@ from waypost._protocol.native.commands import (
     encode_part,
 )
 from waypost._protocol.native.configuration import decode_configuration_request
+from waypost._protocol.native.standing import StandingRequest, decode_standing_request
 from waypost._protocol.reports.attempts import ATTEMPT_REPORT_BYTES_MAX, decode_attempt_report
 from waypost._protocol.reports.traffic import REPORT_BYTES_MAX, decode_report
 from waypost._protocol.routing.readiness import decode_ready
@@ -137,7 +138,7 @@ _PER_SERVICE_REQUESTS: Final = (
 
 The name is in the request body, so these requests are checked after the body has been decoded.
 """
-_FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, peer_frames.INVITED)
+_FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, wire.STANDING, peer_frames.INVITED)
 """The request kinds that are allowed before the handshake is done."""
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
@@ -162,6 +163,7 @@ class RequestHandler:
         "client",
         "is_handshake_done",
         "session",
+        "standing_asked_ns",
     )
 
     def __init__(
@@ -195,6 +197,8 @@ class RequestHandler:
         enforced.
         """
         self.is_handshake_done = False
+        self.standing_asked_ns: int | None = None
+        """The time of the latest STANDING request that has preceded HELLO."""
         self.client = ""
         """The client id from the HELLO frame, if any.
 
@@ -386,6 +390,8 @@ class RequestHandler:
                 self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.LOGIN:
                 self._log_in(frame_id, wire.decode_text(body))
+            case wire.STANDING:
+                self._standing(frame_id, _bounded(decode_standing_request(body)))
             case wire.BACKUP:
                 what = wire.decode_text(body)
                 self._respond_later(frame_id, wire.PIECE, lambda: self._backup.read(what))
@@ -586,6 +592,20 @@ class RequestHandler:
         if self._tasks and not self.is_handshake_done:
             raise ProtocolViolation("A request is in progress. Wait for its response first.")
         self._respond_later(frame_id, wire.PIECE, respond, len(text))
+
+    def _standing(self, frame_id: int, request: StandingRequest) -> None:
+        """Respond to a deployed program, which keeps a connection without a handshake."""
+        if not self.is_handshake_done:
+            if self._tasks:
+                raise ProtocolViolation("A request is in progress. Wait for its response first.")
+            if self._connection.unsent_going is not None:
+                raise Unavailable(f"Node {self._node.name} is leaving. Ask another node.")
+
+            self._connection.client_info.require_tls(None)
+            self._connection.client_info.count_by_token(request.token)
+            self.standing_asked_ns = self._node.clock()
+
+        self._respond_later(frame_id, wire.PIECE, lambda: self._features.standings.respond(request))
 
     def _invited(self, frame_id: int, invited: peer_frames.Invited) -> None:
         """Handle a request from an invited node to join the cluster.

@@ -145,7 +145,7 @@ class NativeServer:
             for connection in self._sent.popleft():
                 connection.is_going_away = False
         leaving = sum(each in self._connections for sent in self._sent for each in sent)
-        staying = [each for each in self._connections if not each.is_going_away]
+        staying = [connection for connection in self._connections if connection.can_move]
         # In a fixed order, a few clients that never move would get all the requests.
         sent = random.sample(staying, min(len(staying), max(0, len(places) - leaving)))
         for connection, place in zip(sent, places, strict=False):

@@ -223,6 +223,25 @@ class ClientInfo(Holder):
         if self._all.is_enforced or self._all.is_agent:
             self._count_for(self._all.usage_of(None, self.address))
 
+    def count_by_token(self, token: str) -> None:
+        """Count the connection toward a valid token's identity, or else toward its network.
+
+        The client stays unauthenticated, so it is neither logged nor listed among the seen clients.
+
+        Raises:
+            Overloaded: The identity or network has too many connections.
+        """
+        try:
+            principal = principal_of(self._all.node, token) if token else None
+        except Unauthenticated:
+            principal = None
+
+        usage = None if principal is None else self._all.usage_of(principal, self.address)
+        if usage is None:
+            self.count_as_unauthenticated()
+        else:
+            self._count_for(usage)
+
     @property
     def usage(self) -> Usage | None:
         """The counters that this client's memory counts toward, or None if it has no limits."""

@@ -1,0 +1,49 @@
+"""The request with which a deployed program asks a node whether a later deploy has stopped it.
+
+The structs are encoded by field name, like those in ``applications``.
+"""
+
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.native.applications import Confirmation, Supersession
+from waypost.errors import repr_without
+
+STANDING_INTERVAL_S: Final = 5.0
+"""How often a program asks each node. A node pings an idle client about as often."""
+REASONS: Final[dict[Supersession, str]] = {
+    "replaced": "a later deploy has accepted another version",
+    "moved": "a later deploy has replaced or moved it without this machine",
+    "left out": "a later deploy has succeeded without it on this machine",
+}
+"""The words for each supersession, in which "it" is the program."""
+
+
+class StandingRequest(msgspec.Struct, frozen=True):
+    """The body of a ``STANDING`` frame."""
+
+    confirmation: Confirmation
+    wants_fresh: bool = False
+    """Whether the node should first try to catch up with the cluster."""
+    token: str = ""
+    """The token whose identity the connection counts toward. An invalid token is ignored."""
+
+    __repr__ = repr_without("token")
+
+
+class Standing(msgspec.Struct, frozen=True):
+    """The response to a ``StandingRequest``."""
+
+    supersession: Supersession | None
+    is_fresh: bool
+    """Whether the request has asked for a fresh catalog, and the node has caught up."""
+
+
+def way_back(machine: str) -> str:
+    """Return the sentence that explains how to run a machine's stopped programs again."""
+    return f"To bring {machine} back, name it in --ssh and in the table's 'machines', and deploy."
+
+
+decode_standing_request = msgspec.msgpack.Decoder(StandingRequest).decode
+decode_standing = msgspec.msgpack.Decoder(Standing).decode
