@@ -66,6 +66,15 @@ class Program(Protocol):
 
 Start = Callable[[Callable[[], Awaitable[bool]]], Awaitable[Program]]
 """Returns the running program. The argument is ``goes_on`` of ``follow_program``."""
+Stop = Callable[[int], None]
+"""Handles the stop signal with this number."""
+Guard = Callable[[Program, Stop], Stop]
+"""Watches a running program, which it may stop. Returns the handler for the stop signals."""
+
+
+def unguarded(_: Program, stop: Stop) -> Stop:
+    """Leave it to the signals to stop a program."""
+    return stop
 
 
 class _SupervisedProgram:
@@ -214,7 +223,10 @@ async def follow_program(
 
 
 async def follow_unregistered(
-    start: Start, stop_signal: int, on_stop: Callable[[], None] = lambda: None
+    start: Start,
+    stop_signal: int,
+    on_stop: Callable[[], None] = lambda: None,
+    guard: Guard = unguarded,
 ) -> Program | OSError:
     """Forward all signals, and return the program after it has ended, or the error of its start.
 
@@ -235,7 +247,7 @@ async def follow_unregistered(
         return error
 
     ends = {*signals.STOP, stop_signal or signal.SIGTERM}
-    signals.on_signals(ends, stop)
+    signals.on_signals(ends, guard(program, stop))
     program.pass_signals_on(but=ends)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
 

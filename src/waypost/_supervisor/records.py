@@ -30,6 +30,7 @@ from waypost._protocol.native.programs import REPLICAS_MAX, ProgramList
 from waypost._supervisor.child import (
     NOT_EXECUTABLE,
     NOT_FOUND,
+    Guard,
     Program,
     Start,
     follow_unregistered,
@@ -82,7 +83,7 @@ class Recorder:
         self._link: _Link | None = None
         self._opened_s = 0.0
 
-    async def follow(self, start: Start, stop_signal: int) -> Program | OSError:
+    async def follow(self, start: Start, stop_signal: int, guard: Guard) -> Program | OSError:
         """Do the work of ``follow_unregistered``, and record the program's start and end."""
         # The proxy's client, which has its own thread, already reports its connections.
         thread = threading.get_ident()
@@ -91,7 +92,7 @@ class Recorder:
         )
 
         self.open()
-        result = await follow_unregistered(start, stop_signal, self._note_stop)
+        result = await follow_unregistered(start, stop_signal, self._note_stop, guard)
 
         if isinstance(result, OSError):
             code = NOT_FOUND if isinstance(result, FileNotFoundError) else NOT_EXECUTABLE

@@ -26,12 +26,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
-from waypost._os import supervision
+from waypost._os import signals, supervision
 from waypost._os.supervision import Supervision, children, send_signal
 
 _SET_DEATH_SIGNAL: Final = 1
 _SET_DUMPABLE: Final = 4
 _SET_SUBREAPER: Final = 36
+_CHECK_REFUSED: Final = 3
+"""The exit code of a check that has returned False. Python itself exits with 1 or 2."""
 _Mask = set[int | signal.Signals]
 
 
@@ -59,6 +61,43 @@ def fork_supervisor(
 
     theirs.close()
     return ours
+
+
+def check_in_child(check: Callable[[], bool]) -> bool:
+    """Run a check in a forked process, so that its threads do not remain for ``fork_supervisor``.
+
+    Return False if the check does, or at once if a stop signal arrives. A check that crashes does
+    not prevent the program's start.
+    """
+    awaited = {*signals.STOP, signal.SIGCHLD}
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, the exit code is lost.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    pid = os.fork()
+    if pid == 0:
+        _exit_with_check(check)
+
+    while signal.sigwait(awaited) == signal.SIGCHLD:
+        ended, status = os.waitpid(pid, os.WNOHANG)
+        if ended:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            return os.waitstatus_to_exitcode(status) != _CHECK_REFUSED
+
+    os.kill(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)
+    return False
+
+
+def _exit_with_check(check: Callable[[], bool]) -> NoReturn:
+    """Run a check in the forked process, then exit without running exit handlers."""
+    code = 0
+    try:
+        _prctl(_SET_DEATH_SIGNAL, signal.SIGKILL)
+        if not check():
+            code = _CHECK_REFUSED
+    except BaseException as error:  # noqa: BLE001  (never unwind into the wrapper's code)
+        sys.excepthook(type(error), error, error.__traceback__)
+    finally:
+        os._exit(code)
 
 
 def adopt_orphans() -> None:

@@ -52,7 +52,7 @@ from waypost._proxy.outbound.upstreams import (
     open_in_pair,
     open_in_variable,
 )
-from waypost._supervisor.supervisor import die_of, fork_supervisor
+from waypost._supervisor.supervisor import check_in_child, die_of, fork_supervisor
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
     from waypost._application.local_programs import LocalProgram
     from waypost._application.programs import FileProgram
-    from waypost._supervisor.child import Program, Start
+    from waypost._supervisor.child import Guard, Program, Start
 
     _Follow = Coroutine[Any, Any, Program | OSError]
     """Returns the program after it has ended, or the error if it cannot be run."""
@@ -113,6 +113,7 @@ class _RunCommand(GroupedCommand):
     help="Take the program and its options from NAME's table in this file, such as services.toml. "
     "Other options, and a program after --, override the file.",
 )
+@click.option("--confirmation", type=click.Path(readable=False, path_type=Path), hidden=True)
 @program_options("run")
 @namespace_option
 @address_option
@@ -121,6 +122,7 @@ def run(
     name: str | None,
     command: tuple[str, ...],
     file: Path | None,
+    confirmation: Path | None,
     server: str,
     namespace: str | None,
     **flags: Any,
@@ -145,6 +147,9 @@ def run(
 
     written = read_program(file, name or "")
     options = given_flags(flags)
+    if confirmation is not None and not _may_start(written, confirmation, server):
+        return 0
+
     try:
         program = _on_this_machine(written, options)
         if command:
@@ -152,7 +157,7 @@ def run(
 
         options = program.options
         service = name if program.kind == "service" else None
-        return _run(service, command, program, {**options, **connection})
+        return _run(service, command, program, {**options, **connection}, confirmation)
     except Exception:
         _record_error(written, {**options, **connection})
         raise
@@ -163,6 +168,7 @@ def _run(
     command: Sequence[str],
     program: "LocalProgram | None",
     options: Mapping[str, Any],
+    confirmation: Path | None = None,
 ) -> int:
     """Run a program to its end, and return its exit code.
 
@@ -171,6 +177,7 @@ def _run(
         command: The command after ``--``.
         program: The program of ``--file``, if any.
         options: The program's options, with the values of ``--server`` and ``--namespace``.
+        confirmation: The file in which a deploy confirms the program, if any.
     """
     stop_signal = _stop_signal_of(options)
     os.environ |= access_log_variables(options)  # This covers the proxy and the program.
@@ -191,9 +198,11 @@ def _run(
     launch = _launch_of(command, program, env, has_upstreams=bool(upstreams))
 
     if settings is None:
-        follow = _start_caller(launch, sockets, stop_signal, program, options)
+        follow = _start_caller(launch, sockets, stop_signal, program, options, confirmation)
     else:
-        follow = _start_provider(launch, sockets, settings, stop_signal, program, options)
+        follow = _start_provider(
+            launch, sockets, settings, stop_signal, program, options, confirmation
+        )
 
     import asyncio
 
@@ -215,6 +224,32 @@ def _run(
     if sys.platform != "win32" and status < 0:
         die_of(-status)  # Shells and systemd treat an exit code differently.
     return result.exit_code
+
+
+def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
+    """Wait until a deployed program may start. Return False if this command must end instead."""
+    is_on_trial = not os.access(confirmation, os.R_OK)
+    if is_on_trial:
+        return True
+
+    import asyncio
+
+    from waypost._supervisor.standing import may_start
+
+    is_job = program.kind == "job"
+    return check_in_child(lambda: asyncio.run(may_start(confirmation, server, is_job=is_job)))
+
+
+def _guard_of(program: "LocalProgram | None", confirmation: Path | None, server: str) -> "Guard":
+    """Return the guard that stops a superseded service or worker. A running job always finishes."""
+    if program is None or confirmation is None or program.kind == "job":
+        from waypost._supervisor.child import unguarded
+
+        return unguarded
+
+    from waypost._supervisor.standing import StandingGuard
+
+    return StandingGuard(confirmation, server, program.stop_s).watch
 
 
 def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgram":
@@ -353,6 +388,7 @@ def _start_caller(
     stop_signal: int,
     program: "LocalProgram | None",
     options: Mapping[str, Any],
+    confirmation: Path | None,
 ) -> "_Follow":
     """Start a program that is not registered. A file's worker or job is recorded instead."""
     start = _start(launch, sockets)
@@ -366,7 +402,8 @@ def _start_caller(
 
     from waypost._supervisor.records import Recorder
 
-    return Recorder(program.name, program.kind, options).follow(start, stop_signal)
+    guard = _guard_of(program, confirmation, options["server"])
+    return Recorder(program.name, program.kind, options).follow(start, stop_signal, guard)
 
 
 def _start_provider(
@@ -375,7 +412,8 @@ def _start_provider(
     settings: InstanceSettings,
     stop_signal: int,
     program: "LocalProgram | None",
-    options: OptionValues,
+    options: Mapping[str, Any],
+    confirmation: Path | None,
 ) -> "_Follow":
     """Start a program, which the returned coroutine keeps registered."""
     load_from = options.get("load_from", "")
@@ -410,7 +448,9 @@ def _start_provider(
             open_paths=value_of(options, "open"),
             expects_enforcement=program is not None and program.mtls == "enforced",
         )
-    return RunCommand(server, ready_socket, stop_signal).run(start)
+
+    guard = _guard_of(program, confirmation, options["server"])
+    return RunCommand(server, ready_socket, stop_signal).run(start, guard)
 
 
 def _start(launch: _Launch, sockets: _Sockets) -> "Start":

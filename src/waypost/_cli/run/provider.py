@@ -146,7 +146,7 @@ class RunCommand(_Command):
         server.stop_program = self._stop_program
         server.on_error = self._on_error
 
-    async def run(self, start: child.Start) -> child.Program | OSError:
+    async def run(self, start: child.Start, guard: child.Guard) -> child.Program | OSError:
         """Return the program after it has ended, or the error if it cannot be run."""
         try:
             program = await start(self._is_replaced)
@@ -155,7 +155,7 @@ class RunCommand(_Command):
         self._program = program
 
         ends = {*signals.STOP, self._stop_signal or signal.SIGTERM}
-        signals.on_signals(ends, self._on_signal)
+        signals.on_signals(ends, guard(program, self._on_signal))
         program.pass_signals_on(but=ends)
         program.ended.add_done_callback(self._on_exit)
 
