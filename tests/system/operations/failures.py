@@ -30,6 +30,7 @@ from tests.support.next_release import build_next_release
 from tests.support.paths import SAMPLES
 from tests.support.ports import free_port, free_ports
 from tests.support.processes import NodeProcess, Process
+from tests.support.standings import confirm, record_on
 from tests.support.waiting import poll_until
 from waypost._client.admin import write_application
 from waypost._protocol.access.connection_string import parse_connection_string
@@ -433,6 +434,20 @@ def start_an_old_version(lab: Lab) -> Iterator[NodeProcess]:
     old_id = _start_api(lab, node, OLD)
     yield node
     lab.request(node, "DELETE", f"/api/v1/services/api/instances/{old_id}").raise_for_status()
+@causes("ProgramStopped", "warning")
+def leave_out_a_machine(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    asyncio.run(write_application(node.address, record_on("m2", 2), 0, ()))
+
+    file = lab.folder / "programs.toml"
+    file.write_text('[workers.db]\ncommand = "sleep 600"')
+    confirmation = lab.folder / "confirmation.json"
+    confirm(confirmation, 1)
+
+    command = sys.executable, "-m", "waypost", "run", "--file", file, "--confirmation", confirmation
+    lab.cleanup.enter_context(Process([*command, "db", "--server", node.address]))
+    yield node
+    asyncio.run(write_application(node.address, record_on("m1", 3), 2, ()))
 
 
 @causes("CallsFailing", "error")
