@@ -26,7 +26,7 @@ agent: --name --advertise --host --http-port --dns-port --default-token-file --d
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
 register: --port --host --id --weight --tag --meta --version --ttl
     --check --check-interval --check-timeout --zone --ready-port
-run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
+run: --port --host --id --weight --tag --meta --version --ttl --drain --linger --confirmation
     --stop-signal --check --check-interval --load-from --ready-port --no-patch
     --mtls --mtls-port --open --check-timeout --zone --upstream --allow-host --upstream-ca
     --access-log --file
