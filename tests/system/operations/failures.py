@@ -437,8 +437,13 @@ def start_an_old_version(lab: Lab) -> Iterator[NodeProcess]:
 @causes("ProgramStopped", "warning")
 def leave_out_a_machine(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
-    asyncio.run(write_application(node.address, record_on("m2", 2), 0, ()))
 
+    def place(machine: str, deploy: int) -> None:
+        write = write_application(node.address, record_on(machine, deploy), deploy - 1, ())
+        with ThreadPoolExecutor() as pool:  # The browser's event loop runs in this thread.
+            pool.submit(asyncio.run, write).result()
+
+    place("m2", 2)
     file = lab.folder / "programs.toml"
     file.write_text('[workers.db]\ncommand = "sleep 600"')
     confirmation = lab.folder / "confirmation.json"
@@ -447,7 +452,7 @@ def leave_out_a_machine(lab: Lab) -> Iterator[NodeProcess]:
     command = sys.executable, "-m", "waypost", "run", "--file", file, "--confirmation", confirmation
     lab.cleanup.enter_context(Process([*command, "db", "--server", node.address]))
     yield node
-    asyncio.run(write_application(node.address, record_on("m1", 3), 2, ()))
+    place("m1", 3)
 
 
 @causes("CallsFailing", "error")
