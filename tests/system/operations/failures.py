@@ -434,6 +434,8 @@ def start_an_old_version(lab: Lab) -> Iterator[NodeProcess]:
     old_id = _start_api(lab, node, OLD)
     yield node
     lab.request(node, "DELETE", f"/api/v1/services/api/instances/{old_id}").raise_for_status()
+
+
 @causes("ProgramStopped", "warning")
 def leave_out_a_machine(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
