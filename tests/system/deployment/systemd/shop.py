@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -56,6 +57,16 @@ class Shop:
             lead.run(f"waypost allow {each.name} {grants} --output /run/{each.name}.token")
             each.write("/etc/waypost.token", lead.run(f"cat /run/{each.name}.token"), 0o600)
 
+    def install_three_nodes(self) -> None:
+        """Install a node on each machine, with the command that is then in /srv/install.sh."""
+        lead, *others = self.machines
+        lead.write("/srv/install.sh", f"waypost serve --install --host {lead.address}")
+        joins = re.findall(r"waypost serve .*--join.*", lead.run("sh /srv/install.sh"))
+
+        for machine, join in zip(others, joins, strict=True):
+            machine.write("/srv/install.sh", join.replace("NODE_ADDRESS", machine.address))
+            machine.run("sh /srv/install.sh")
+
     def release(self, *changed: str, fault: str = "", hold_s: int = 0) -> Release:
         """Copy a new release to the machines.
 
@@ -88,14 +99,14 @@ class Shop:
             each.write(f"{folder}/.env", f"PASSWORD={SECRET}\nOTHER={OTHER_SECRET}\n")
         return Release(folder, versions)
 
-    def start_deploy(self, release: Release) -> Process:
+    def start_deploy(self, release: Release, options: str = "") -> Process:
         targets = ",".join(each.name for each in self.machines)
-        command = f"waypost deploy --ssh {targets} {release.folder}"
+        command = f"waypost deploy --ssh {targets} {options} {release.folder}"
         return self.laptop.start(f"echo $$ >/run/deploy.pid; exec {command} 2>&1")
 
-    def deploy(self, release: Release, code: int = 0) -> str:
+    def deploy(self, release: Release, code: int = 0, options: str = "") -> str:
         """Run a deploy that must exit with a code, and return its output."""
-        with self.start_deploy(release) as command:
+        with self.start_deploy(release, options) as command:
             result = command.wait(DEPLOY_S)
         print(result.out)
         assert result.code == code, result.out
@@ -157,12 +168,15 @@ class Shop:
         for machine in self.machines:
             self._expect_units(machine, "list-unit-files", self.accepted.versions)
             assert not machine.run("systemctl list-units --failed --no-legend")
-        lead = self.machines[0]
+        self.expect_problems()
 
-        def problems() -> object:
-            return json.loads(lead.attempt("waypost status --json").out)["problems"]
+    def expect_problems(self, *kinds: str) -> None:
+        """Wait until the registry has exactly some kinds of problem."""
 
-        poll_until(lambda: not problems(), problems)
+        def problems() -> list[dict[str, str]]:
+            return json.loads(self.machines[0].attempt("waypost status --json").out)["problems"]
+
+        poll_until(lambda: {problem["kind"] for problem in problems()} == set(kinds), problems)
 
     def expect_applied(self) -> None:
         self.machines[0].run(f"waypost diff {self.accepted.folder}/services.toml --prune")

@@ -21,15 +21,9 @@ pytestmark = [pytest.mark.xdist_group("three_nodes"), pytest.mark.timeout(600)]
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with booted(tmp_path_factory.mktemp("machines"), ["m1", "m2", "m3", "laptop"]) as machines:
         m1, m2, m3, laptop = machines
-        printed = m1.run(f"waypost serve --install --host {m1.address}")
-        for each, join in zip(
-            (m2, m3), re.findall(r"waypost serve .*--join.*", printed), strict=True
-        ):
-            each.write("/srv/install.sh", join.replace("NODE_ADDRESS", each.address))
-            each.run("sh /srv/install.sh")
-        m1.write("/srv/install.sh", f"waypost serve --install --host {m1.address}")
         places = {"db": [m1], "migrate": [m2], "api": [m1, m2], "web": [m1, m3], "gateway": [m1]}
         shop = Shop(laptop, [m1, m2, m3], places | {"mail": [m3], "report": [m2]})
+        shop.install_three_nodes()
         shop.deploy(shop.release())
         yield shop
 
