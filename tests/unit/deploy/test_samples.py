@@ -1,0 +1,130 @@
+"""This build understands the files that the deploys of every release have left on a machine."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+import waypost
+from tests.support.paths import SAMPLES
+from tests.unit.deploy import sample
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.host import Host
+from waypost._deploy import units
+from waypost._deploy.installation import Installation
+from waypost._deploy.manifests import Comparison
+from waypost._deploy.state import MachineState
+from waypost._deploy.survey import read_release
+from waypost._protocol.native.applications import ApplicationRecord, supersession_of
+from waypost._supervisor import standing
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=sorted(path.name for path in SAMPLES.glob("deploy-*")))
+def frozen(request: pytest.FixtureRequest, fleet: Fleet) -> Fleet:
+    """Return the fleet with a sample on its disks."""
+    sample.load(SAMPLES / request.param, fleet)
+    return fleet
+
+
+def installation_on(host: Host) -> Installation:
+    release = read_release(str(host.fleet.folder / "srv/r2"), host.name)
+    return Installation(release, host.name, host.root)
+
+
+def record_of(fleet: Fleet) -> ApplicationRecord:
+    record = MachineState(fleet.m1.root, "shop").copy()
+    assert record is not None
+    return record
+
+
+def test_current_version_has_a_sample() -> None:
+    assert (SAMPLES / f"deploy-{waypost.__version__}").exists()
+
+
+def test_every_unit_has_its_owner_and_its_ports(frozen: Fleet) -> None:
+    ports = list[int]()
+    for file in frozen.m1.units.glob("shop-*"):
+        mark = units.mark_in(file.read_text())
+
+        assert mark is not None
+        assert file.name.startswith(mark.account)
+        assert mark.runs_to_end == ("Type=oneshot" in file.read_text())
+        ports += mark.ports
+
+    assert len(set(ports)) == 3
+
+
+def test_targets_give_the_accepted_versions(frozen: Fleet) -> None:
+    accepted = installation_on(frozen.m1).accepted()
+
+    folders = {name: Path(version.folder).name for name, version in accepted.items()}
+    assert folders == {"api": "r2", "db": "r1", "mail": "r2", "migrate": "r1", "report": "r2"}
+    assert accepted["api"].replicas == 2
+    assert accepted["api"].prerequisites == ("db", "migrate")
+    assert accepted["db"].has_data
+    assert accepted["db"].build
+    assert accepted["mail"].kind == "worker"
+    assert accepted["migrate"].job_key == "version 1"
+    assert accepted["report"].is_scheduled
+
+
+def test_copy_of_the_record_has_the_history(frozen: Fleet) -> None:
+    record = record_of(frozen)
+
+    releases = {Path(release.folder).name: release.is_accepted for release in record.releases}
+    assert releases == {"r1": True, "r2": True, "r3": False}
+    assert Path(record.current).name == "r2"
+    assert record.successes == {"migrate": {"version 1": ("m1",)}}
+    assert record.rejections["api"][0].startswith("r3-")
+    assert len(record.programs["api"].history) == 2
+    assert record.programs["db"].data == ("m1",)
+    assert record.programs["report"].machines.keys() == {"m1"}
+    assert record.programs["report"].retired["m2"].holder == "machine-m2"
+
+
+def test_confirmations_stop_only_the_machine_that_was_left_out(frozen: Fleet) -> None:
+    record = record_of(frozen)
+    version = installation_on(frozen.m2).accepted()["report"].version
+    left_out = MachineState(frozen.m2.root, "shop").confirmation("report", version)
+
+    confirmed = installation_on(frozen.m1).confirmed()
+    assert confirmed == dict.fromkeys(("api", "db", "mail", "report"), record.deploy)
+    assert left_out is not None
+    assert supersession_of(record, left_out) == "left out"
+
+
+def test_manifest_notices_a_changed_file(frozen: Fleet) -> None:
+    (frozen.folder / "srv/r2/code.txt").write_text("Other code\n")
+    manifests = MachineState(frozen.m1.root, "shop").manifests
+
+    assert manifests.compare(frozen.folder / "srv/r1") == Comparison(0)
+    assert manifests.compare(frozen.folder / "srv/r2") == Comparison(0, "code.txt")
+
+
+async def test_remembered_verdict_skips_a_job_during_an_outage(
+    frozen: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (confirmation,) = frozen.m2.root.glob("etc/waypost-deploy/shop/report@*")
+    monkeypatch.setenv("CACHE_DIRECTORY", str(frozen.m2.root / "var/cache/shop-report"))
+    monkeypatch.setattr(standing, "START_WAIT_S", 0)
+
+    assert not await standing.may_start(confirmation, "127.0.0.1:1", is_job=True)
+
+
+def test_next_deploy_neither_restarts_the_database_nor_repeats_the_job(frozen: Fleet) -> None:
+    state = MachineState(frozen.m1.root, "shop")
+    for name in "api", "db", "mail", "migrate", "report":
+        frozen.m1.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
+        frozen.registry.tokens[name, "m1"] = state.token(name).partition("@")[0]
+    (frozen.m1.root / "var/lib/shop-db").mkdir()
+    frozen.registry.key = "rotated"  # Only the stored key gives the database its old version.
+    frozen.m1.boot()
+    shutil.copytree(frozen.folder / "srv/r2", frozen.folder / "srv/r4")
+
+    assert frozen.deploy("r4", "m1"), frozen.output
+
+    assert "db 7: unchanged." in frozen.output
+    assert "migrate 1: done before." in frozen.output
+    assert frozen.m1.running == ["api r4", "api r4", "db 7", "mail r4", "report r4"]
