@@ -34,6 +34,7 @@ async def check_lasting_state(server: LocalServer, part: str) -> None:
     assert catalog.declarations.services[part].min_instances == 2
     assert catalog.declarations.workers[f"{part}-mail"].min_instances == 2
     assert [run.exit_code for run in catalog.declarations.runs[f"{part}-report"]] == [3]
+    assert catalog.applications[part].record.deploy == 1
     assert part in catalog.identities.rules
     assert (pair := catalog.keys.find(f"/{part}")) is not None
     assert pair.value == b"value"
