@@ -192,10 +192,11 @@ async def _drain_arrivals(
         await _write_host_drain(registry, DrainHost(host, namespace, why=reason))
     except Denied:
         for service in sorted(services):
-            await _write_host_drain(registry, DrainHost(host, service=service, why=reason))
+            with suppress(Denied):
+                await _write_host_drain(registry, DrainHost(host, service=service, why=reason))
         warn(
-            "This token may not operate all services, so a service that is new on this host will "
-            "get calls. To prevent that, repeat the command as an admin."
+            "This token may not operate all services, so new instances of the others will get "
+            "calls on this host. To prevent that, repeat the command as an admin."
         )
 
 

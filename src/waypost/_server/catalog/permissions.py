@@ -312,8 +312,8 @@ def _may_override(identity: Identity, command: Override) -> bool:
 
 def _may_drain_host(identity: Identity, command: DrainHost) -> bool:
     grants = identity.grants
-    if command.service:
-        return _may_change(grants, command.service)
+    if command.service:  # A provider must not drain its successors, or end an operator's drain.
+        return covers_service(grants.operate, command.service)
     if command.namespace:
         return covers_namespace(grants.operate, command.namespace)
     return EVERYTHING in grants.operate

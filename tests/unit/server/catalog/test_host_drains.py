@@ -69,7 +69,7 @@ def test_drain_covers_only_its_scope(drain: DrainHost, expected: list[str]):
 @pytest.mark.parametrize(
     ("grants", "expected"),
     [
-        (Grants(register=(EVERYTHING,)), [False, False, True]),
+        (Grants(register=(EVERYTHING,)), [False, False, False]),
         (Grants(operate=("eu/orders",)), [False, False, True]),
         (Grants(operate=("eu/*",)), [False, True, True]),
         (Grants(operate=("*",)), [False, False, False]),

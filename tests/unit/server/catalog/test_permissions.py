@@ -104,7 +104,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     Deregister: (Deregister("orders", "o-1"), {"register orders", "operate orders"}),
     SetHealth: (SetHealth("orders", "o-1", "draining"), {"register orders", "operate orders"}),
     Override: (Override("orders", "o-1", OperatorValues(0)), {"register orders", "operate orders"}),
-    DrainHost: (DrainHost("h", service="orders"), {"register orders", "operate orders"}),
+    DrainHost: (DrainHost("h", service="orders"), {"operate orders"}),
     SetRouting: (SetRouting("orders", None), {"operate orders"}),
     SetMutualTls: (SetMutualTls("orders", False), {"operate orders"}),
     RecordRun: (RecordRun("orders", "r-1", "m1", session=OWN), {"register orders"}),
