@@ -15,6 +15,7 @@ from waypost._protocol.native.applications import (
     short_name,
 )
 from waypost._protocol.native.commands import Outcome, PutApplication, Refused
+from waypost._protocol.native.declarations import NAMED_KINDS
 from waypost._server.catalog.holders import without_tokens
 from waypost._server.catalog.identities import access_changed
 from waypost._server.catalog.instances import remove
@@ -64,11 +65,26 @@ def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
         )
 
     catalog.applications[record.source] = StoredApplication(record, catalog.now_ms)
-    has_ended_tokens = _end_tokens(catalog, command.departures)
-    has_removed_instances = _remove_instances(catalog, command.departures)
+
+    departures = [
+        departure
+        for departure in command.departures
+        if not _has_other_owner(catalog, departure, record.source)
+    ]
+    has_ended_tokens = _end_tokens(catalog, departures)
+    has_removed_instances = _remove_instances(catalog, departures)
 
     is_same_record = before is not None and replace(before, serial=record.serial) == record
     return int(has_ended_tokens or has_removed_instances or not is_same_record)
+
+
+def _has_other_owner(catalog: Catalog, departure: Departure, source: str) -> bool:
+    """Return True if a program has moved to another application, which now uses its tokens."""
+    for kind in NAMED_KINDS:
+        owner = catalog.declarations.sources.get((kind, departure.service))
+        if owner is not None and owner.name != source:
+            return True
+    return False
 
 
 def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:

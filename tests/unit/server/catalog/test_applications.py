@@ -17,6 +17,7 @@ from waypost._protocol.native.commands import (
     Register,
     SetAccess,
 )
+from waypost._protocol.native.declarations import DeclaredJob
 from waypost._server.catalog.applications import WHY_DEPARTED
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
@@ -91,6 +92,17 @@ def test_departure_ends_one_token(catalog: Catalog, departed: Departure, ended: 
 
     assert tokens_before - tokens(catalog) == {ended}
     assert stamp(catalog) == stamp_before
+
+
+@pytest.mark.parametrize(("owner", "is_ended"), [("shop", True), ("blog", False)])
+def test_departure_spares_a_program_of_another_application(
+    catalog: Catalog, owner: str, is_ended: bool
+) -> None:
+    write(catalog, OPERATOR, Apply(owner, jobs={"api": DeclaredJob()}))
+
+    put(catalog, SHOP, 0, departure("m1"))
+
+    assert (b"for m1" not in tokens(catalog)) == is_ended
 
 
 def test_pending_registration_fails_after_a_departure(catalog: Catalog) -> None:
