@@ -15,9 +15,9 @@ from waypost._application.programs import (
     option_texts,
     parse_texts,
 )
-from waypost._application.tables import REPLICAS_MAX
 from waypost._application.upstreams import names_a_service, outside_host, services_of_upstreams
 from waypost._application.variables import Environment
+from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX
 from waypost._proxy.outbound.upstreams import services_in
 from waypost.errors import Invalid
 
@@ -186,8 +186,8 @@ def _data_folder_of(program: FileProgram, environment: Environment) -> Path:
 
 def _replicas_of(program: FileProgram, known: Environment) -> int:
     text = _expanded(program, "replicas", str(program.table.replicas), known)
-    if not (text.isdecimal() and 1 <= int(text) <= REPLICAS_MAX):
-        raise program.invalid("replicas", f"The value is invalid. Use 1 to {REPLICAS_MAX}.")
+    if not (text.isdecimal() and 1 <= int(text) <= MACHINE_REPLICAS_MAX):
+        raise program.invalid("replicas", f"The value is invalid. Use 1 to {MACHINE_REPLICAS_MAX}.")
     return int(text)
 
 

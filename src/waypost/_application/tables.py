@@ -47,7 +47,6 @@ _RUN_DURATIONS: Final = [
 ]
 DURATIONS: Final = (*PLAN_DURATIONS, *CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
 """The keys whose values are durations."""
-REPLICAS_MAX: Final = MACHINE_REPLICAS_MAX
 _TYPE_NAMES: Final[dict[type, str]] = {bool: "a boolean", float: "a number", int: "an integer"}
 TYPED_KEYS: Final = {"replicas": "an integer"} | {
     option.key: _TYPE_NAMES[option.type.in_file]
@@ -229,7 +228,7 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
         dict[str, str | int], _about("Further variables, whose values may use other variables.")
     ] = {}
     replicas: Annotated[
-        Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | str,
+        Annotated[int, Meta(ge=1, le=MACHINE_REPLICAS_MAX)] | str,
         _about("The number of copies on each machine.", pattern=_HAS_VARIABLE),
     ] = 1
     upstreams: Annotated[

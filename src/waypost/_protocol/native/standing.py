@@ -14,8 +14,8 @@ STANDING_INTERVAL_S: Final = 5.0
 """How often a program asks each node. A node pings an idle client about as often."""
 REASONS: Final[dict[Supersession, str]] = {
     "replaced": "a later deploy has accepted another version",
-    "moved": "a later deploy has replaced or moved it without this machine",
-    "left out": "a later deploy has succeeded without it on this machine",
+    "moved": "a later deploy, which did not include this machine, has replaced or moved it",
+    "left out": "a later deploy has succeeded, and did not place it on this machine",
 }
 """The words for each supersession, in which "it" is the program."""
 
@@ -41,8 +41,8 @@ class Standing(msgspec.Struct, frozen=True):
 
 
 def way_back(machine: str) -> str:
-    """Return the sentence that explains how to run a machine's stopped programs again."""
-    return f"To bring {machine} back, name it in --ssh and in the table's 'machines', and deploy."
+    """Return the sentence that explains how to bring a machine back."""
+    return f"To bring {machine} back, deploy with it in --ssh. That removes what has moved away."
 
 
 decode_standing_request = msgspec.msgpack.Decoder(StandingRequest).decode

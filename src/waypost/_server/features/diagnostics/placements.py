@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from waypost._protocol.native.applications import (
     WRITE_INTERVAL_S,
     Placement,
@@ -51,11 +53,11 @@ _SUMMARIES: Final[dict[ReplicaState, PlacementState]] = {
 """The state of a placement whose worst replica has each state, the worst first."""
 _MESSAGES: Final = {
     "ReplicaMissing": (
-        "The application {application} lacks replicas on {places}. Start the machine or read the "
-        "program's log there, or deploy without the machine."
+        "The application {application} lacks replicas on {places}. If the machine is off, start "
+        "it or deploy without it. Otherwise, read the program's log there."
     ),
     "ReplicaUnrecorded": (
-        "The application {application} has replicas on {places} that its record does not have, as "
+        "The application {application} runs replicas on {places} that are not in its record, as "
         "after a restore. Deploy the current folder again."
     ),
 }
@@ -186,6 +188,11 @@ class _Comparison:
         return source is not None and source.name == self._record.source
 
     def _placements_of(self, name: str, program: RecordedProgram) -> Steps[list[PlacementHealth]]:
+        if not program.machines and not self._is_deploying:
+            # An interrupted move has stopped the program where its data is.
+            with_data = program.retired.keys() & program.data
+            program = replace(program, machines={key: program.retired[key] for key in with_data})
+
         by_machine = {machine: list[Replica]() for machine in program.machines}
         for replica in replicas_of(self._catalog, program):
             by_machine.setdefault(replica.machine, []).append(replica)

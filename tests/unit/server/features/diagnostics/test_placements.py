@@ -283,3 +283,11 @@ async def test_only_viewers_see_applications_and_their_problems(server: LocalSer
     act_as(server, "caller")
     with pytest.raises(Denied, match="view the deployed applications"):
         await states(server)
+
+
+async def test_data_that_an_interrupted_move_has_stopped_is_missing(server: LocalServer) -> None:
+    program = placed("api", "m1")
+    stopped = replace(program, machines={}, retired=program.machines, data=("m1",))
+    await store_record(server, shop(stopped))
+
+    assert await states(server) == ["m1 api missing"]
