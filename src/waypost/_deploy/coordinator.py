@@ -60,10 +60,10 @@ class Deploy:
         self._plan = make_plan(self._fleet, record, options.leaves_data, anyway=options.anyway)
         self._differences = self._check_registry()
 
-        self._record = RecordWriter(self._fleet, self._plan, stored.deploy, clock.now)
-        self._record.stopping = self._check_absent_machines(options.without)
+        stopping = self._check_absent_machines(options.without)
+        self._writer = RecordWriter(self._fleet, self._plan, stored.deploy, stopping, clock.now)
         self._releaser = Releaser(
-            self._fleet, self._plan, self._record, reporter, options.timeout_s, clock
+            self._fleet, self._plan, self._writer, reporter, options.timeout_s, clock
         )
 
         for warning in self._plan.warnings:
@@ -85,12 +85,12 @@ class Deploy:
 
     def run(self) -> bool:
         """Deploy the release, and return True if it runs as its file says."""
-        self._record.open()
+        self._writer.open()
         try:
             return self._perform_steps() and self._finish()
         finally:
             with suppress(WaypostError):  # The registry also notices the end of the writes.
-                self._record.close()
+                self._writer.close()
 
     # Before the first change
 
@@ -118,20 +118,20 @@ class Deploy:
         if named := self._fleet.machines.keys() & without:
             raise Rejected(f"{listed(named)} is in this deploy. Remove it from --ssh or --without.")
 
+        alive = self._alive_elsewhere()
         programs = machines_of(self._plan.record)
+        if self._plan.record.is_deploying:  # An interrupted deploy may have missed a write.
+            programs = alive | programs
         absent = programs.keys() - self._fleet.machines.keys()
-        if not absent:
-            return set()
 
         deadline_s = self._clock.now() + _SILENCE_S
-        alive = absent.intersection(self._fleet.lead.read_record().alive)
-        if unconfirmed := alive.difference(without):
+        if unconfirmed := absent.intersection(alive).difference(without):
             self._reporter.progress(
-                f"{listed(unconfirmed)}: Waiting up to {_SILENCE_S:g} s for its programs to fall "
-                "silent, because it is not in this deploy."
+                f"{listed(unconfirmed)} is not in this deploy. Waiting up to {_SILENCE_S:g} s to "
+                "see whether its programs still run."
             )
 
-        while unconfirmed := alive.difference(without):
+        while unconfirmed := absent.intersection(alive).difference(without):
             if self._clock.now() > deadline_s:
                 machine = min(unconfirmed)
                 raise Rejected(
@@ -139,14 +139,19 @@ class Deploy:
                     f"Add it to --ssh. To stop its programs instead, add --without {machine}."
                 )
             self._clock.sleep(_POLL_S)
-            alive = absent.intersection(self._fleet.lead.read_record().alive)
+            alive = self._alive_elsewhere()
 
         for machine in sorted(absent):
             self._reporter.warning(
                 f"{machine} is left out, so it will no longer run {listed(programs[machine])}. To "
                 "bring it back later, deploy with it."
             )
-        return alive
+        return set(alive)
+
+    def _alive_elsewhere(self) -> dict[str, list[str]]:
+        """Return the programs that run on other machines, including those that must stop."""
+        alive = self._fleet.lead.read_record().alive
+        return {name: list(alive[name]) for name in alive if name not in self._fleet.machines}
 
     # The steps
 
@@ -174,11 +179,11 @@ class Deploy:
 
     def _begin(self) -> None:
         """Let each machine undo an interrupted deploy, and confirm the programs that stay."""
-        releases = sorted(self._record.record.releases, key=lambda release: release.is_accepted)
+        releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
 
         for name, machine in self._fleet.machines.items():
             beginning = Beginning(
-                deploy=self._record.number,
+                deploy=self._writer.number,
                 revision=self._plan.attempt.release.revision,
                 confirmed=tuple(step.name for step in self._plan.steps if name in step.confirmed),
                 folders=tuple(release.folder for release in releases),
@@ -186,7 +191,7 @@ class Deploy:
             for program, cause in machine.begin(beginning).items():
                 self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
 
-        self._record.adopt()
+        self._writer.adopt()
 
     def _report_failure(self, step: Step, failure: Failed) -> None:
         self._reporter.result(step.name, failure.version, failure.result, failure.why)
@@ -228,10 +233,11 @@ class Deploy:
         sentences = describe_withdrawal(failed, done, suspended, source, is_complete=is_complete)
         self._reporter.note(" ".join(sentences))
 
-        recorded = failed and self._record.record.programs.get(failed.name)
+        recorded = failed and self._writer.record.programs.get(failed.name)
         if failed and recorded and recorded.data and not recorded.machines:
             self._reporter.warning(
-                f"{failed.name} stays stopped until the next deploy, so that it never runs twice."
+                f"{failed.name} stays stopped, so that it cannot run on two machines. Deploy "
+                "again to start it."
             )
 
     def _resume(self, step: Step) -> None:
@@ -242,7 +248,7 @@ class Deploy:
         for machine in step.leaving:
             if step.old[machine].has_data and machine not in step.superseded:
                 self._fleet.machines[machine].resume([step.name])
-                self._record.put_back(step, machine)
+                self._writer.put_back(step, machine)
 
     def _attempt(self, action: Callable[[], None]) -> bool:
         """Return True if an action succeeds. Otherwise, show its error."""
@@ -256,7 +262,7 @@ class Deploy:
     def _finish(self) -> bool:
         """Accept the release, and return True if everything is as its file says."""
         try:
-            self._record.complete()
+            self._writer.complete()
             self._end_absent_machines()
             are_healthy = self._releaser.check_doubtful()
             return self._apply_file() and are_healthy
@@ -268,14 +274,14 @@ class Deploy:
 
     def _end_absent_machines(self) -> None:
         """End the tokens on the machines that are left out, once their programs have drained."""
-        programs = self._record.record.programs
+        programs = self._writer.record.programs
         retired = [name for name, program in programs.items() if program.retired]
         if not retired:
             return
 
         if late := self._releaser.await_stop(retired):
             self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
-        self._record.end_tokens(retired)
+        self._writer.end_tokens(retired)
 
     def _apply_file(self) -> bool:
         """Apply the exact file, and return True if all of it is in force."""
@@ -305,6 +311,6 @@ class Deploy:
             versions = set(step.versions.values())
             # A timer's failure stays until a run succeeds, unless its release is abandoned.
             if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
-                versions.update(self._record.record.programs[step.name].history)
+                versions.update(self._writer.record.programs[step.name].history)
             jobs[step.name] = sorted(versions)
         return jobs

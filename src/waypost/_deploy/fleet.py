@@ -93,4 +93,13 @@ def _with_placed_programs(machine: str, survey: Survey, lead: Survey) -> Survey:
                 f"{machine}: The machine has not reported {name}. Install Waypost again."
             )
 
+        # The lead's version decides whether a job has run, so that no other machine can skip it.
+        spec = lead.specs[name]
+        own_version = survey.specs.get(name, spec).version
+        if spec.runs_once and (spec.version is None or spec.version != own_version):
+            raise Invalid(
+                f"{machine}: The version of {name} differs from that on the first machine. Give "
+                "its variable the same value in both .env files."
+            )
+
     return replace(survey, local={name: survey.local[name] for name in placed})

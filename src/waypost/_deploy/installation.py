@@ -58,9 +58,10 @@ class Installation:
         self._trials = dict[str, _Candidate]()
         self._moving = set[str]()
         """The programs with data that leave this machine."""
+        self._displaced = set[str]()
+        """The units that have stopped for a trial."""
         self._deploy = 0
         self._revision = 0
-        self._damaged_folders: tuple[str, ...] = ()
 
     # Reading
 
@@ -80,10 +81,28 @@ class Installation:
         versions = self.accepted().values()
         return sorted({accepted.folder for accepted in versions if not accepted.runs_once})
 
-    def damaged_folders(self) -> tuple[str, ...]:
-        """Return those of the folders that no longer hold their releases."""
+    def damaged(self) -> tuple[str, ...]:
+        """Return the accepted programs whose folders no longer hold the code that was judged."""
         manifests = self.state.manifests
-        return tuple(path for path in self.folders() if not manifests.holds_release(Path(path)))
+
+        names = list[str]()
+        for name, accepted in self.accepted().items():
+            if accepted.runs_once:
+                continue
+            if not manifests.holds_release(Path(accepted.folder), accepted.revision):
+                names.append(name)
+        return tuple(names)
+
+    def unrecorded_runs(self) -> dict[str, dict[str, str]]:
+        """Return the runs that go on or have succeeded, but that no deploy has accepted."""
+        marks = {unit: mark for unit, mark in self._leftovers(None).items() if mark.job_key}
+
+        runs = dict[str, dict[str, str]]()
+        for unit, state in states_of(marks).items():
+            if not state.has_ended:
+                mark = marks[unit]
+                runs.setdefault(mark.program, {})[mark.job_key] = mark.version
+        return runs
 
     def local_spec(self, name: str) -> LocalSpec:
         has_data_folder = self._exists(units.data_folder(self._account(name)))
@@ -118,7 +137,7 @@ class Installation:
         return Trial("running" if are_active else "waiting")
 
     def fault(self, name: str) -> str:
-        """Return what is wrong with an accepted version's units, as a predicate, or ""."""
+        """Return what is wrong with an accepted version's units, such as "is starting", or ""."""
         accepted = self.accepted()[name]
         for state in states_of(self._booted_units(name, accepted)).values():
             if not state.is_active:
@@ -145,7 +164,6 @@ class Installation:
         """Create the users, undo an interrupted deploy, and confirm the programs that stay."""
         self._deploy = beginning.deploy
         self._revision = beginning.revision
-        self._damaged_folders = self.damaged_folders()
 
         self.state.create(key)
         self.state.manifests.store(self._release.path, beginning.revision)
@@ -171,7 +189,7 @@ class Installation:
             self._confirm(name, accepted[name])
 
     def restart(self, name: str) -> bool:
-        """Give a running program its new token, and return False if it has no need for that."""
+        """Give a program its new token. Return False for a job, or if it has no intact version."""
         accepted = self._startable([name]).get(name)
         if accepted is None or accepted.kind == "job":
             return False
@@ -204,6 +222,7 @@ class Installation:
             had_data = before is not None and before.has_data
             if had_data or stops_first(self._release.programs[name]):
                 rivals = running
+                self._displaced.update(rivals)
 
         candidate = _Candidate(record, {})
         self._trials[name] = candidate
@@ -254,6 +273,9 @@ class Installation:
         self._remove_leftovers(None)
         self._start_accepted(self._startable(self.accepted().keys() - self._moving))
 
+        # A version that ran before this deploy runs again, even if its folder has changed.
+        systemctl("start", sorted(self._displaced & self._marks().keys()), check=False)
+
     def resume(self, names: Collection[str]) -> None:
         """Confirm and run some accepted programs."""
         for name in names:
@@ -285,16 +307,8 @@ class Installation:
 
     def _startable(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
         """Return those accepted programs whose folders hold the code that was judged."""
-        startable = dict[str, AcceptedVersion]()
-        for name, accepted in self.accepted().items():
-            if accepted.folder == str(self._release.path):
-                is_intact = accepted.revision == self._revision
-            else:
-                is_intact = accepted.folder not in self._damaged_folders
-
-            if name in names and is_intact:
-                startable[name] = accepted
-        return startable
+        intact = set(names).difference(self.damaged())
+        return {name: accepted for name, accepted in self.accepted().items() if name in intact}
 
     def _enable(self, target: str) -> None:
         link = self._link_of(target)
@@ -420,8 +434,16 @@ class Installation:
                 self.state.saved_file(name, record.version, "env")
             )
 
+        mark = Mark(
+            source=self._source,
+            program=name,
+            version=record.version,
+            ports=tuple(ports),
+            runs_to_end=program.kind == "job",
+            job_key=record.job_key,
+        )
         return UnitSpec(
-            mark=Mark(self._source, name, record.version, tuple(ports), program.kind == "job"),
+            mark=mark,
             kind=program.kind,
             is_scheduled=record.is_scheduled,
             has_data=record.has_data,

@@ -77,7 +77,7 @@ class ApplicationLock:
 
             if waited_s > _WARN_S and not has_warned:
                 has_warned = True
-                warn(f"{machine}: Waiting for the cleanup of a deploy: {_holder_of(file)}.")
+                warn(f"{machine}: Waiting for an interrupted deploy to end ({_holder_of(file)}).")
             time.sleep(_POLL_S)
 
 

@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import time
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,6 +26,12 @@ from waypost.errors import Denied, Rejected, Unauthenticated
 
 TOKEN_FILE: Final = Path("/etc/waypost.token")
 """The secret of a machine without a node."""
+
+
+class _Access(NamedTuple):
+    is_admin: bool = False
+    holder: str = ""
+    """As in ``Placement``."""
 
 
 class Machine:
@@ -63,7 +69,7 @@ class Machine:
         release = self._release
         installation = self._installation
         installation.check(leaves_data)
-        holder = self._check_access()
+        access = self._check_access()
 
         survey = Survey(
             source=release.source,
@@ -75,10 +81,11 @@ class Machine:
             unused_variables=release.unused_variables,
             accepted=installation.accepted(),
             confirmed=installation.confirmed(),
-            damaged_folders=installation.damaged_folders(),
-            holder=holder or "",
+            damaged=installation.damaged(),
+            unrecorded_runs=installation.unrecorded_runs(),
+            holder=access.holder,
         )
-        if holder != "":
+        if not access.is_admin:
             return survey
 
         self._registry = DeployRegistry(self._server, release)
@@ -97,7 +104,7 @@ class Machine:
         """Undo an interrupted deploy, obtain the missing tokens, and run the accepted programs.
 
         Returns:
-            The cause of each start or restart, as a predicate, by program.
+            The cause of each start or restart, such as "was not running", by program.
         """
         self._has_begun = True
         self._installation.begin(beginning, self._key)
@@ -204,18 +211,13 @@ class Machine:
         state.store_token(name, valid)
         return not renewed
 
-    def _check_access(self) -> str | None:
-        """Raise an error if this machine lacks a grant.
-
-        Returns:
-            The identity that obtains the programs' tokens, "" for an admin, or None if the machine
-            needs none.
-        """
+    def _check_access(self) -> _Access:
+        """Return this machine's access to the registry, or raise an error if it lacks a grant."""
         needed = list(self._release.programs)
         self._server = find_operator_connection_string()
         if not self._server:
             if not needed:
-                return None
+                return _Access()
             self._check_token_file(needed)
             self._server = f"@{TOKEN_FILE}"
 
@@ -224,7 +226,7 @@ class Machine:
         except Unauthenticated as error:
             raise Denied(f"The registry refuses {TOKEN_FILE}. {error.message}") from None
         if allowed is None:
-            return ""
+            return _Access(is_admin=True)
 
         missing = [name for name in needed if name not in allowed]
         if missing:
@@ -232,7 +234,7 @@ class Machine:
                 f"This machine may not run {', '.join(missing)}. On a node's machine, run "
                 f"'waypost allow {identity} --add {_deploy_grants(missing)}'."
             )
-        return identity
+        return _Access(holder=identity)
 
     def _check_token_file(self, programs: list[str]) -> None:
         if not TOKEN_FILE.exists():

@@ -43,6 +43,8 @@ class _Manifest(msgspec.Struct, frozen=True):
     """As in ``RecordedRelease``."""
     files: dict[bytes, _File]
     """The files by their relative paths."""
+    intact_since: int = 0
+    """The earliest revision whose files are all among these, with the same contents."""
 
 
 class Comparison(msgspec.Struct, frozen=True):
@@ -76,20 +78,26 @@ class Manifests:
 
         return self._scans[folder].comparison
 
-    def holds_release(self, folder: Path) -> bool:
-        """Return False if a folder's release has been deleted or changed."""
+    def holds_release(self, folder: Path, revision: int) -> bool:
+        """Return False if any file of a folder's revision has been deleted or changed here."""
         if _is_deleted(folder):
             return False
 
         comparison = self.compare(folder)
-        return comparison is None or not comparison.changed_file
+        if comparison is None:
+            return True
+        return not comparison.changed_file and revision >= self._scans[folder].manifest.intact_since
 
     def store(self, folder: Path, revision: int) -> None:
         """Give a folder a manifest of a revision, and save the times that have become known."""
         comparison = self.compare(folder)
         if comparison is None or comparison.revision != revision:
+            is_intact = comparison is not None and not comparison.changed_file
+            intact_since = self._scans[folder].manifest.intact_since if is_intact else revision
+
             files = _read_files(folder, list(_paths_in(folder)), {})
-            self._scans[folder] = _Scan(_Manifest(revision, files), Comparison(revision))
+            manifest = _Manifest(revision, files, intact_since)
+            self._scans[folder] = _Scan(manifest, Comparison(revision))
 
         self._directory.mkdir(0o700, exist_ok=True)
         for scanned, scan in self._scans.items():
@@ -135,7 +143,7 @@ def _compared(folder: Path, stored: _Manifest) -> _Scan:
 
     changed_file = visible(os.fsdecode(min(changed, default=b"")))
     comparison = Comparison(stored.revision, changed_file, bool(paths - stored.files.keys()))
-    return _Scan(_Manifest(stored.revision, files), comparison)
+    return _Scan(_Manifest(stored.revision, files, stored.intact_since), comparison)
 
 
 def _paths_in(folder: Path) -> Iterator[bytes]:

@@ -1,31 +1,36 @@
 """The values that the command and its machines exchange. Programs have their identities' names."""
 
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from waypost._application.programs import ProgramKind
 from waypost._deploy.manifests import Comparison
-from waypost._protocol.native.applications import ApplicationRecord
+from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX, ApplicationRecord
 
 STEADY_S: Final = 10.0
 """How long a worker must stay up. Most faults of a configuration show within seconds."""
+TEXT_CHARS_MAX: Final = 256
+"""The length of a machine's text in the record. Longer ones could push out earlier releases."""
+
+_Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
+_Replicas = Annotated[int, msgspec.Meta(ge=1, le=MACHINE_REPLICAS_MAX)]
 
 
 class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     """The version of a program that a machine runs after a boot, or a job's latest success."""
 
     kind: ProgramKind
-    version: str
-    folder: str
+    version: _Text
+    folder: _Text
     """The release folder from which this version runs."""
-    replicas: int
+    replicas: _Replicas
     has_data: bool
     is_scheduled: bool
     prerequisites: tuple[str, ...]
     revision: int = 0
     """The revision that the folder had."""
-    build: str = ""
+    build: _Text = ""
     """The build of Waypost that the units run."""
     job_key: str = ""
     """The key under which the record has a one-time job's success, or ""."""
@@ -42,8 +47,8 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     kind: ProgramKind
     service: str
     """The name under which the program is declared."""
-    version: str
-    """The table's version as it is written, or ""."""
+    version: str | None
+    """The table's version or "", or None if this machine's ``.env`` lacks one of its variables."""
     machines: tuple[str, ...] | Literal["all"] | None
     has_data: bool
     is_scheduled: bool
@@ -62,13 +67,13 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
 class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, with the variables of one machine."""
 
-    label: str
+    label: _Text
     """The table's version, or else the name of the release folder."""
     is_pinned: bool
     """Whether the table has a version, so that the program can stay in an earlier folder."""
     digest: str
     """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
-    replicas: int
+    replicas: _Replicas
     stops_first: bool
     """Whether the old version must stop before the new one starts, for its data or its port."""
     is_canary: bool
@@ -97,9 +102,11 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     accepted: dict[str, AcceptedVersion]
     confirmed: dict[str, int]
     """The number of the deploy that last confirmed each accepted program."""
-    damaged_folders: tuple[str, ...]
-    """The folders of accepted programs that no longer hold their releases."""
-    holder: str
+    damaged: tuple[str, ...]
+    """The accepted programs whose folders no longer hold the files that were judged."""
+    unrecorded_runs: dict[str, dict[str, _Text]]
+    """The runs of each one-time job that an interrupted deploy has left, as versions by job key."""
+    holder: _Text
     """As in ``Placement``."""
 
     # The remaining fields are empty unless the machine can apply the file.
@@ -116,7 +123,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Beginning(msgspec.Struct, frozen=True, kw_only=True):
-    """What a machine must know about a deploy before its first change."""
+    """The facts that a machine needs before a deploy's first change."""
 
     deploy: int
     """The deploy's number."""
@@ -134,7 +141,7 @@ class Trial(msgspec.Struct, frozen=True):
     state: Literal["waiting", "running", "done", "failed"]
     """They are ``waiting`` while the old version stops, and only a job can be ``done``."""
     why: str = ""
-    """How a replica has ended, as a predicate."""
+    """How a replica has ended, such as "was killed by signal 9"."""
 
 
 class Verdict(msgspec.Struct, frozen=True):

@@ -4,7 +4,6 @@ import hmac
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from waypost._application import variables
 from waypost._application.programs import ProgramKind
 from waypost._deploy import units
 from waypost._deploy.fleet import Fleet
@@ -30,15 +29,15 @@ class Step(NamedTuple):
     old: dict[str, AcceptedVersion]
     """The program as each machine has it now."""
     superseded: list[str]
-    """The machines among those on which an earlier deploy has stopped it."""
+    """The machines in ``old`` on which an earlier deploy has stopped the program."""
     leaving: list[str]
     """The machines from which the program is removed."""
     versions: dict[str, str]
     """The version that each of its machines should have."""
     batches: list[list[str]]
     """The machines that change. Those of one batch start their replicas together."""
-    job_keys: dict[str, str]
-    """The key for a one-time job's success on each machine."""
+    job_key: str = ""
+    """The key of a one-time job's success, which is its version or else the folder."""
     is_canary: bool = False
     stops_first: bool = False
     """Whether a machine must stop the old version before it starts the new one."""
@@ -157,7 +156,7 @@ class _Planner:
 
     def step_of(self, name: str) -> Step:
         spec = self._fleet.lead_survey.specs.get(name)
-        step = self._removal_of(name, spec)
+        step = self._base_step(name, spec)
         if spec is None:
             return step
 
@@ -175,7 +174,7 @@ class _Planner:
             )
         return self._with_runs(step) if spec.runs_once else self._with_batches(step)
 
-    def _removal_of(self, name: str, spec: ProgramSpec | None) -> Step:
+    def _base_step(self, name: str, spec: ProgramSpec | None) -> Step:
         """Return a step that only removes a program from the machines that it leaves."""
         old = dict[str, AcceptedVersion]()
         superseded = list[str]()
@@ -200,7 +199,6 @@ class _Planner:
             leaving=leaving,
             versions={},
             batches=[],
-            job_keys={},
         )
 
     def _with_versions(self, step: Step) -> Step:
@@ -209,18 +207,23 @@ class _Planner:
         relocations = recorded.relocations if recorded else 0
         versions = self._versions_of(step.name, relocations)
 
-        damaged = list[str]()
+        damaged = set[str]()
         for machine, accepted in step.old.items():
-            would_stay = versions.get(machine) == accepted.version and not accepted.runs_once
-            if would_stay and self._is_damaged(machine, accepted):
-                damaged.append(accepted.folder)
+            would_stay = versions.get(machine) == accepted.version
+            if would_stay and step.name in self._fleet.surveys[machine].damaged:
+                damaged.add(accepted.folder)
+
+        folder = self._attempt.release.folder
+        if damaged == {folder}:
+            self.warnings.append(f"The files in {folder} have changed, so {step.name} restarts.")
+        elif damaged:
+            self.warnings.append(
+                f"{listed(damaged)} no longer holds the release from which {step.name} runs, so "
+                f"{step.name} starts again from {folder}."
+            )
 
         if damaged:
             relocations += 1
-            self.warnings.append(
-                f"{listed(damaged)} no longer holds the release from which {step.name} runs, so "
-                f"{step.name} starts again from {self._attempt.release.folder}."
-            )
         return step._replace(
             versions=self._versions_of(step.name, relocations), relocations=relocations
         )
@@ -235,18 +238,6 @@ class _Planner:
             digest = hmac.digest(key, f"{local.digest} {edition}".encode(), "sha256")
             versions[machine] = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
         return versions
-
-    def _is_damaged(self, machine: str, accepted: AcceptedVersion) -> bool:
-        """Return True if a program with a version has lost the files with which it was accepted."""
-        survey = self._fleet.surveys[machine]
-        if accepted.folder == survey.folder:
-            return accepted.revision != self._attempt.release.revision
-
-        # A later deploy of that folder has replaced its manifest, and may then have failed.
-        for release in self.record.releases:
-            if release.folder == accepted.folder and release.revision != accepted.revision:
-                return True
-        return accepted.folder in survey.damaged_folders
 
     def _with_batches(self, step: Step) -> Step:
         """Choose the machines on which a service, a worker or a scheduled job changes."""
@@ -280,17 +271,22 @@ class _Planner:
     def _with_runs(self, step: Step) -> Step:
         """Choose the machines on which a one-time job must still run."""
         assert step.spec is not None
-        local_specs = self._local_specs(step.name)
-        keys = {machine: self._job_key(step.spec, local) for machine, local in local_specs.items()}
-        self._adopt_successes(step, keys)
+        key = f"version {step.spec.version}" if step.spec.version else self._attempt.release.folder
+        self._adopt_successes(step, key)
+
+        succeeded_on = self.record.successes.get(step.name, {}).get(key, ())
+        is_on_several = step.spec.machines == "all" or len(step.versions) > 1
 
         batches = list[list[str]]()
+        versions = dict(step.versions)
         leaving = list(step.leaving)
-        for machine, key in keys.items():
-            succeeded_on = self.record.successes.get(step.name, {}).get(key, ())
-            is_done = machine in succeeded_on if len(keys) > 1 else bool(succeeded_on)
+        for machine in step.versions:
+            is_done = machine in succeeded_on if is_on_several else bool(succeeded_on)
             if not is_done:
                 batches.append([machine])
+                # Take over the run of an interrupted deploy, even if a secret has changed since.
+                runs = self._fleet.surveys[machine].unrecorded_runs.get(step.name, {})
+                versions[machine] = runs.get(key, versions[machine])
             elif machine in step.old and step.old[machine].is_scheduled:
                 leaving.append(machine)  # No run replaces the timer of a later release.
 
@@ -299,20 +295,14 @@ class _Planner:
                 f"The files have changed since {step.name} succeeded, and it does not run again. "
                 "If it must, put the release into a new folder."
             )
-        return step._replace(batches=batches, leaving=leaving, job_keys=keys)
+        return step._replace(versions=versions, batches=batches, leaving=leaving, job_key=key)
 
-    def _job_key(self, spec: ProgramSpec, local: LocalSpec) -> str:
-        """Return the job's version, or else the folder. Only a variable is left to the machine."""
-        version = spec.version
-        if variables.names_in(version):
-            version = local.label if local.is_pinned else ""
-        return f"version {version}" if version else self._attempt.release.folder
-
-    def _adopt_successes(self, step: Step, keys: Mapping[str, str]) -> None:
+    def _adopt_successes(self, step: Step, key: str) -> None:
         """Add the successes that an interrupted deploy has not recorded."""
         for machine, accepted in step.old.items():
             # Any other claim would let a machine without a node skip a job of another machine.
-            is_credible = machine in self._fleet.trusted or keys.get(machine) == accepted.job_key
+            is_own_run = machine in step.versions and accepted.job_key == key
+            is_credible = is_own_run or machine in self._fleet.trusted
             if accepted.job_key and is_credible:
                 self.record = with_success(self.record, step.name, accepted.job_key, [machine])
 
@@ -331,6 +321,12 @@ def _check_data(step: Step, fleet: Fleet, record: ApplicationRecord) -> None:
             before.add(machine)
 
     after = set(step.versions) if step.has_data else set[str]()
+    if before and before < after:
+        raise Invalid(
+            f"{step.name} has data on {listed(before)}, and would also run on "
+            f"{listed(after - before)}. Each machine would have its own data. If you want that, "
+            f"add --leave-data {step.name}."
+        )
     if before and before != after:
         change = f"run on {listed(after)}" if after else "no longer have it"
         raise Invalid(

@@ -20,7 +20,7 @@ from waypost.errors import Rejected
 _HISTORY_MAX: Final = 100
 """The number of releases that a record remembers. Teams keep far fewer folders."""
 _REJECTIONS_MAX: Final = 10
-"""The number of rejections to remember for a service, which is that of the registry."""
+"""The number of rejections to remember for a service. The registry remembers as many."""
 _NAMES_MAX: Final = 50
 """The number of lost machines, removed programs or rejected services that a record remembers."""
 _JOBS_MAX: Final = 200
@@ -40,16 +40,31 @@ class Attempt(NamedTuple):
 
 
 def repaired(stored: ApplicationRecord, copies: Iterable[ApplicationRecord]) -> ApplicationRecord:
-    """Return the latest of a record and its copies, with the successes that any of them knows."""
+    """Return the latest of a record and its copies, with all their releases and successes."""
     oldest_first = sorted((stored, *copies), key=lambda record: (record.deploy, record.serial))
 
-    # A copy can know of other jobs, if a deploy after a restore did not reach its machine.
-    merged = replace(oldest_first[-1], successes={})
+    # A copy can know more, if a deploy after a restore did not reach its machine.
+    merged = replace(oldest_first[-1], releases=_releases_of(oldest_first), successes={})
     for record in oldest_first:
         for name, machines_by_key in record.successes.items():
             for key, machines in machines_by_key.items():
                 merged = with_success(merged, name, key, machines)
     return merged
+
+
+def _releases_of(oldest_first: Iterable[ApplicationRecord]) -> tuple[RecordedRelease, ...]:
+    """Return the releases of all records, with the accepted ones in the order of acceptance."""
+    accepted = dict[str, RecordedRelease]()
+    failed = dict[str, RecordedRelease]()
+
+    for record in oldest_first:
+        for release in record.releases:
+            failed.pop(release.folder, None)
+            if release.is_accepted or release.folder in accepted:
+                accepted[release.folder] = replace(release, is_accepted=True)
+            else:
+                failed[release.folder] = release
+    return *accepted.values(), *failed.values()
 
 
 def with_success(

@@ -35,7 +35,12 @@ class RecordWriter:
     """
 
     def __init__(
-        self, fleet: Fleet, plan: Plan, stored_number: int, now: Callable[[], float]
+        self,
+        fleet: Fleet,
+        plan: Plan,
+        stored_number: int,
+        stopping: set[str],
+        now: Callable[[], float],
     ) -> None:
         """Begin with the plan's record. ``stored_number`` is the registry's latest deploy."""
         self._fleet = fleet
@@ -46,7 +51,7 @@ class RecordWriter:
         # With the time, the number is also above those of a record that was lost with its copies.
         self.number = max(plan.record.deploy + 1, fleet.lead_survey.time_ms)
         self.record = replace(plan.record, deploy=self.number, serial=0, is_deploying=True)
-        self.stopping = set[str]()
+        self.stopping = stopping
 
         self._departures = list[Departure]()
         self._written_s = 0.0
@@ -62,7 +67,7 @@ class RecordWriter:
         releases[release.folder] = release
         self.record = bounded(replace(self.record, releases=tuple(releases.values())))
 
-        # A copy with this number would otherwise replace the record of that other deploy.
+        # Write no copy yet. If another deploy has begun, that copy would later replace its record.
         self._write_to_registry()
 
     def adopt(self) -> None:
@@ -124,7 +129,7 @@ class RecordWriter:
 
         folder = self._plan.attempt.release.folder
         if step.runs_once:
-            self.record = with_success(self.record, step.name, step.job_keys[machine], [machine])
+            self.record = with_success(self.record, step.name, step.job_key, [machine])
         elif folder not in self.record.unfinished:
             self.record = replace(self.record, unfinished=(*self.record.unfinished, folder))
         self._write()
@@ -212,7 +217,7 @@ class RecordWriter:
         return [machine for machine in machines if machine not in self._fleet.machines]
 
     def _supersede(self, name: str, machines: Collection[str]) -> None:
-        """Stop a program on every machine that has no placement, and first take some away."""
+        """Retire a program on some machines, and stop it wherever the record does not place it."""
         self._change(name, deploy=self.number)
         self._retire(name, machines)
 
@@ -228,7 +233,7 @@ class RecordWriter:
     def _depart(self, name: str, machine: str, placement: Placement) -> None:
         """Let the next write end a machine's token, unless that is now another machine's."""
         program = self.record.programs[name]
-        holders = {self._fleet.surveys[other].holder for other in self._placed_machines(name)}
+        holders = {self._fleet.surveys[other].holder for other in self._machines_in_file(name)}
         holders |= {other.holder for other in program.machines.values()}
         if placement.holder and placement.holder in holders:
             return
@@ -239,7 +244,7 @@ class RecordWriter:
             )
         )
 
-    def _placed_machines(self, name: str) -> list[str]:
+    def _machines_in_file(self, name: str) -> list[str]:
         return [machine for machine, survey in self._fleet.surveys.items() if name in survey.local]
 
     # Writing

@@ -55,14 +55,14 @@ class Releaser:
         self,
         fleet: Fleet,
         plan: Plan,
-        record: RecordWriter,
+        writer: RecordWriter,
         reporter: Reporter,
         timeout_s: float,
         clock: Clock,
     ) -> None:
         self._fleet = fleet
         self._plan = plan
-        self._record = record
+        self._writer = writer
         self._reporter = reporter
         self._timeout_s = timeout_s
         self._clock = clock
@@ -90,7 +90,7 @@ class Releaser:
         else:
             self._release_one_time_job(step)
 
-        self._record.settle(step)
+        self._writer.settle(step)
         report_removal(self._reporter, step)
 
     def check_doubtful(self) -> bool:
@@ -112,17 +112,20 @@ class Releaser:
         """Let some programs drain on the machines that are left out, and return the late ones."""
         deadline_s = self._clock.now() + self._timeout_s
 
-        while self._record.stopping:
-            alive = self._fleet.lead.read_record().alive
-            late = [
-                machine
-                for machine in sorted(self._record.stopping)
-                if not set(names).isdisjoint(alive.get(machine, ()))
-            ]
-            if not late or self._clock.now() > deadline_s:
+        while late := self._still_running(names):
+            if self._clock.now() > deadline_s:
                 return late
             self._pause(listed(late), "Its programs are stopping.")
         return []
+
+    def _still_running(self, names: Collection[str]) -> list[str]:
+        """Return the machines that are left out, and still run any of some programs."""
+        if not self._writer.stopping:
+            return []
+
+        alive = self._fleet.lead.read_record().alive
+        stopping = sorted(self._writer.stopping & alive.keys())
+        return [machine for machine in stopping if not set(names).isdisjoint(alive[machine])]
 
     # The four kinds of program
 
@@ -212,8 +215,8 @@ class Releaser:
         """Start the trial of a version, and return the ids of its instances on each machine."""
         instance_ids = dict[str, list[str]]()
         for machine in batch:
-            job_key = step.job_keys.get(machine, "")
-            self._fleet.machines[machine].start(step.name, step.versions[machine], job_key)
+            self._lift_stop(step, machine)
+            self._fleet.machines[machine].start(step.name, step.versions[machine], step.job_key)
             instance_ids[machine] = self._instance_ids(step, machine)
 
         self._shown_phase = ""
@@ -230,18 +233,23 @@ class Releaser:
             self._accept(step, machine)
 
         for machine in step.unchanged:
-            if machine in step.superseded:
-                self._fleet.machines[machine].resume([step.name])
-                self._record.accept(step, machine, step.old[machine])
-                restarts = self.restarts.setdefault(step.name, [])
-                restarts.append(f"An earlier deploy had stopped it on {machine}.")
+            self._lift_stop(step, machine)
+
+    def _lift_stop(self, step: Step, machine: str) -> None:
+        """Let a machine run the version that an earlier deploy has stopped, if that one stays."""
+        if machine in step.superseded and step.old[machine].version == step.versions[machine]:
+            self._fleet.machines[machine].resume([step.name])
+            self._writer.accept(step, machine, step.old[machine])
+
+            restarts = self.restarts.setdefault(step.name, [])
+            restarts.append(f"An earlier deploy had stopped it on {machine}.")
 
     def _accept(self, step: Step, machine: str) -> None:
         if step not in self.done:
             self.done.append(step)
 
         accepted = self._fleet.machines[machine].accept(step.name)
-        self._record.accept(step, machine, accepted)
+        self._writer.accept(step, machine, accepted)
 
     def _stop_on_old_machines(self, step: Step) -> None:
         """Stop a program that must not run beside its successor on another machine."""
@@ -252,12 +260,19 @@ class Releaser:
         if not step.has_data:
             return
 
-        self._record.take_off(step)
-        if late := self.await_stop([step.name]):
-            why = f"It has not stopped on {listed(late)} within {self._timeout_s:g} s (--timeout)."
+        self._writer.take_off(step)
+        is_starting = step.batches or step.superseded
+        if not (is_starting and self._writer.stopping):
+            return
+
+        late = self.await_stop([step.name])
+        self._writer.end_tokens([step.name])
+        if late:
+            why = (
+                f"It has not stopped on {listed(late)} within {self._timeout_s:g} s (--timeout), "
+                "so its token there has ended. Make sure that it has stopped, and deploy again."
+            )
             raise Failed("failed", why, listed(step.versions.values()))
-        if self._record.stopping:
-            self._record.end_tokens([step.name])
 
     def _remove_from_old_machines(self, step: Step) -> None:
         for machine in step.leaving:
@@ -394,7 +409,7 @@ class Releaser:
         for machine, ids in instance_ids.items():
             verdict = self._fleet.lead.verdict(step.name, version, ids)
             if verdict.state == "rejected":
-                self._record.reject(step.name, version)
+                self._writer.reject(step.name, version)
                 raise Failed("rejected", verdict.why, version)
 
             has_chosen_host = self._fleet.surveys[machine].local[step.name].has_host
@@ -425,5 +440,5 @@ class Releaser:
             self._shown_s = self._clock.now()
             self._reporter.progress(f"{subject}: {text}")
 
-        self._record.refresh()
+        self._writer.refresh()
         self._clock.sleep(_POLL_S)

@@ -19,9 +19,9 @@ from waypost._application import order, program_checks
 from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram, variables_in
-from waypost._application.variables import ENV_FILE, Environment, read_env_file
+from waypost._application.variables import ENV_FILE, Environment, expanded, read_env_file
 from waypost._deploy import systemd_host, units
-from waypost._deploy.messages import LocalSpec, ProgramSpec
+from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec
 from waypost._protocol.native.applications import short_name
 from waypost.errors import Invalid, Rejected
 
@@ -91,9 +91,8 @@ def read_release(path: str, machine: str) -> ReleaseFolder:
         name = names[full_name]
         account = units.account_of(configuration.source, name)
         _check_table(written, account)
-        specs[name] = _spec_of(
-            written, full_name, [names[other] for other in prerequisites[full_name]]
-        )
+        earlier = [names[other] for other in prerequisites[full_name]]
+        specs[name] = _spec_of(written, full_name, earlier, env_file)
 
         if specs[name].is_placed_on(machine):
             environment = variables_of(folder, account, written)
@@ -142,15 +141,22 @@ def stops_first(program: LocalProgram) -> bool:
     return program.table.data or any(program_checks.fixed_ports(program))
 
 
-def _spec_of(program: FileProgram, service: str, prerequisites: Collection[str]) -> ProgramSpec:
+def _spec_of(
+    program: FileProgram, service: str, prerequisites: Collection[str], env_file: Environment
+) -> ProgramSpec:
     machines = program.table.machines or None
     if isinstance(machines, tuple):
         machines = tuple(map(short_name, machines))
 
+    try:
+        version = expanded(getattr(program.table, "version", "") or "", env_file)
+    except Invalid:
+        version = None
+
     return ProgramSpec(
         kind=program.kind,
         service=service,
-        version=getattr(program.table, "version", "") or "",
+        version=version,
         machines=machines,
         has_data=program.table.data,
         is_scheduled=bool(program.schedule),
@@ -197,6 +203,9 @@ def _check_folder(folder: Path) -> None:
     file = folder / DEFAULT_FILE
     if not file.is_file():
         raise Invalid(f"{file} does not exist. Copy the release to this machine first.")
+
+    if len(str(folder)) > TEXT_CHARS_MAX:
+        raise Invalid(f"{folder} has more than {TEXT_CHARS_MAX} characters. Use a shorter path.")
 
     interpreter = Path(sys.executable)
     for path in folder, interpreter:

@@ -50,7 +50,7 @@ class UnitState(NamedTuple):
 
     @property
     def ending(self) -> str:
-        """How the main process has ended, as a predicate."""
+        """How the main process has ended, in words that follow "It"."""
         code = self.properties.get("ExecMainCode")  # A timer has no process.
         status = self.properties.get("ExecMainStatus")
 

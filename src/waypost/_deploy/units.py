@@ -43,6 +43,8 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the unit is a job's process, which a deploy must never interrupt."""
     accepted: AcceptedVersion | None = None
     """The record in a target."""
+    job_key: str = ""
+    """As in ``AcceptedVersion``."""
 
     @property
     def account(self) -> str:
