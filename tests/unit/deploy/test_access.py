@@ -1,8 +1,6 @@
-"""Tests for the grants, the tokens, the secrets and the lock of ``waypost deploy``."""
+"""Tests for the grants, the tokens and the secrets of ``waypost deploy``."""
 
-import sys
 from pathlib import Path
-from typing import IO
 
 import pytest
 
@@ -106,10 +104,13 @@ def test_private_files_have_narrow_permissions(fleet: Fleet) -> None:
 
     assert fleet.deploy("r1")
 
+    (manifest,) = fleet.m1.private.glob("manifests/*")
     assert fleet.m1.permissions == {
         "key": (0o600, None),
         "api.token": (0o600, None),
-        "placement.json": (0o600, None),
+        "record.json": (0o600, None),
+        manifest.name: (0o600, None),
+        "api@r1.json": (0o644, None),
         "api@r1.toml": (0o640, "shop-api"),
         "api@r1.env": (0o640, "shop-api"),
         "shop-api@r1-1.service": (0o644, None),
@@ -117,7 +118,7 @@ def test_private_files_have_narrow_permissions(fleet: Fleet) -> None:
     }
     assert _mode_of(fleet.m1.private) == 0o700
     assert _mode_of(fleet.m1.private.parent) == 0o700
-    assert _mode_of(fleet.m1.lock_file) == 0o600
+    assert _mode_of(fleet.m1.lock_file.parent) == 0o700
     assert _mode_of(folder / ".env") == 0o600
 
 
@@ -133,42 +134,6 @@ def test_secrets_reach_only_their_program(fleet: Fleet) -> None:
     assert saved == {"api": {"A": secret}, "web": {}}
     assert "hunter2" not in "".join(fleet.m2.loaded.values())
     assert "key" not in fleet.m2.files
-
-
-def test_deploy_waits_for_another_one(fleet: Fleet, capsys: pytest.CaptureFixture[str]) -> None:
-    fleet.release("r1", service("api"))
-
-    with fleet.m2.lock_file.open("wb") as lock:
-        _lock(lock)
-
-        def unlock_later() -> None:
-            if fleet.now_s >= 1.5:
-                lock.close()
-
-        fleet.on_sleep = unlock_later
-        assert fleet.deploy("r1")
-
-    assert fleet.times_s["start api r1 m1"] == 1.5
-    assert capsys.readouterr().err == "waypost: m2: Waiting for another deploy to end.\n"
-
-
-def test_deploy_gives_up_waiting_after_two_minutes(fleet: Fleet) -> None:
-    fleet.release("r1", service("api"))
-
-    with fleet.m1.lock_file.open("wb") as lock:
-        _lock(lock)
-        with pytest.raises(Rejected, match="Another deploy is running"):
-            fleet.deploy("r1")
-
-    assert fleet.elapsed_s == 120
-
-
-def _lock(file: IO[bytes]) -> None:
-    """Take a shared lock, which conflicts only with an exclusive one."""
-    assert sys.platform != "win32"
-    import fcntl
-
-    fcntl.flock(file, fcntl.LOCK_SH)
 
 
 def _mode_of(path: Path) -> int:

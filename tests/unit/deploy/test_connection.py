@@ -19,7 +19,7 @@ import waypost
 from tests.support.waiting import TIMEOUT_S
 from waypost._deploy import connection
 from waypost._deploy.machine import Machine
-from waypost._deploy.messages import Trial
+from waypost._deploy.messages import Beginning, Trial
 from waypost.errors import Denied, Invalid, Rejected
 
 GREETING = f"waypost deploy {waypost.__version__}\n".encode()
@@ -27,8 +27,9 @@ GREETING = f"waypost deploy {waypost.__version__}\n".encode()
 
 class _Machine:
     def __init__(self) -> None:
-        self.has_withdrawn = False
-        self.placement = dict[str, tuple[str, ...]]()
+        self.is_closed = False
+        self.beginning: Beginning | None = None
+        self.heartbeats = 0
 
     def trial(self, name: str) -> Trial:
         errors = {
@@ -41,11 +42,15 @@ class _Machine:
             raise errors[name]
         return Trial("running")
 
-    def store_placement(self, name: str, machines: tuple[str, ...]) -> None:
-        self.placement[name] = machines
+    def begin(self, beginning: Beginning) -> dict[str, str]:
+        self.beginning = beginning
+        return {}
 
-    def withdraw(self) -> None:
-        self.has_withdrawn = True
+    def note_heartbeat(self) -> None:
+        self.heartbeats += 1
+
+    def close(self) -> None:
+        self.is_closed = True
 
 
 class _Input(io.BytesIO):
@@ -109,22 +114,23 @@ def _connected(machine: _Machine, target: str = "m2") -> Generator[Machine]:
 
 def test_arguments_and_results_keep_their_types() -> None:
     machine = _Machine()
+    beginning = Beginning(deploy=1, revision=0, confirmed=("api",), folders=())
 
     with _connected(machine) as remote:
         assert remote.trial("api") == Trial("running")
-        remote.store_placement("api", ("m1", "m2"))
+        remote.begin(beginning)
 
-    assert machine.placement == {"api": ("m1", "m2")}
+    assert machine.beginning == beginning
 
 
-def test_machine_withdraws_at_the_end_of_the_connection() -> None:
+def test_machine_cleans_up_at_the_end_of_the_connection() -> None:
     machine = _Machine()
 
     with _connected(machine) as remote:
         remote.trial("api")
-        assert not machine.has_withdrawn
+        assert not machine.is_closed
 
-    assert machine.has_withdrawn
+    assert machine.is_closed
 
 
 @pytest.mark.parametrize(
@@ -157,7 +163,15 @@ def test_machine_does_not_respond_to_a_heartbeat() -> None:
     assert b'"running"' in response
 
 
-def test_machine_withdraws_when_the_network_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_line_of_the_command_is_a_heartbeat() -> None:
+    machine = _Machine()
+
+    _serve(machine, io.BytesIO(b'\n["trial",["api"]]\n\n'), io.BytesIO())
+
+    assert machine.heartbeats == 3
+
+
+def test_machine_cleans_up_when_the_network_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "_SILENCE_S", 0.001)
     machine = _Machine()
     reading, writing = os.pipe()
@@ -166,7 +180,7 @@ def test_machine_withdraws_when_the_network_is_silent(monkeypatch: pytest.Monkey
     with open(reading, "rb", 0) as requests, open(writing, "wb"):
         _serve(machine, requests, io.BytesIO())
 
-        assert machine.has_withdrawn
+        assert machine.is_closed
         # A thread that still waits for input must not keep the process alive.
         assert all(thread.daemon for thread in set(threading.enumerate()) - earlier_threads)
 
@@ -174,23 +188,23 @@ def test_machine_withdraws_when_the_network_is_silent(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize(
     ("requests", "responses"), [(_BrokenPipe, io.BytesIO), (io.BytesIO, _BrokenPipe)]
 )
-def test_machine_withdraws_when_a_pipe_breaks(
+def test_machine_cleans_up_when_a_pipe_breaks(
     requests: type[io.BytesIO], responses: type[io.BytesIO]
 ) -> None:
     machine = _Machine()
 
     _serve(machine, requests(), responses())
 
-    assert machine.has_withdrawn
+    assert machine.is_closed
 
 
-def test_machine_withdraws_after_an_unexpected_error() -> None:
+def test_machine_cleans_up_after_an_unexpected_error() -> None:
     machine = _Machine()
 
     with pytest.raises(ZeroDivisionError):
         _serve(machine, io.BytesIO(b'["trial",["bug"]]\n'), io.BytesIO())
 
-    assert machine.has_withdrawn
+    assert machine.is_closed
 
 
 def test_own_machine_runs_this_python(monkeypatch: pytest.MonkeyPatch) -> None:

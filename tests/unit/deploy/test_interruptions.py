@@ -79,8 +79,9 @@ def test_release_is_on_the_disk_before_it_is_accepted(fleet: Fleet) -> None:
     fleet.install("r1", service("api"))
 
     accepted = fleet.m1.operations.index("write shop-api.target")
-    assert fleet.m1.operations[accepted - 2 : accepted] == [
+    assert fleet.m1.operations[accepted - 3 : accepted] == [
         "sync --file-system /srv/r1",
+        "write api@r1.json",
         "sync /m1/etc/systemd/system/multi-user.target.wants",
     ]
 
@@ -104,6 +105,7 @@ def test_every_interruption_leaves_accepted_versions_and_converges(
     fleet: Fleet, fault: str
 ) -> None:
     fleet.install("r1", SHOP + database())
+    record = fleet.registry.record
     for name, host in fleet.hosts.items():
         shutil.copytree(host.root, fleet.folder / "copies" / name, symlinks=True)
 
@@ -113,6 +115,7 @@ def test_every_interruption_leaves_accepted_versions_and_converges(
     assert count > 40
 
     for number in range(1, count + 1):
+        fleet.registry.record = record
         for name, host in fleet.hosts.items():
             shutil.rmtree(host.root)
             shutil.copytree(fleet.folder / "copies" / name, host.root, symlinks=True)
@@ -121,7 +124,8 @@ def test_every_interruption_leaves_accepted_versions_and_converges(
             host.boot()
         setattr(fleet, "kill_at" if fault == "kill" else "cut_at", number)
 
-        assert not fleet.deploy("r2")
+        # The last operation only notes that the deploy has ended.
+        assert fleet.deploy("r2") == (fault == "power cut" and number == count), number
 
         migrations = fleet.events.count("start migrate r2 m1")
         for name, host in fleet.hosts.items():

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.outcomes import is_rollback, started
 from tests.unit.deploy.tables import job, service, timer, worker
 
 
@@ -25,13 +26,13 @@ def test_callees_switch_before_their_callers(fleet: Fleet) -> None:
         "r1", service("web", calls=["api"]) + service("api") + job("migrate", calls=["api"])
     )
 
-    assert _started(fleet) == ["api", "migrate", "web"]
+    assert started(fleet) == ["api", "migrate", "web"]
 
 
 def test_jobs_come_first_and_workers_and_timers_last(fleet: Fleet) -> None:
     fleet.install("r1", worker("mail") + timer("report") + service("api") + job("migrate"))
 
-    assert _started(fleet) == ["migrate", "api", "mail", "report"]
+    assert started(fleet) == ["migrate", "api", "mail", "report"]
 
 
 def test_removals_come_last_and_callers_leave_first(fleet: Fleet) -> None:
@@ -49,7 +50,6 @@ def test_second_run_changes_nothing(fleet: Fleet) -> None:
 
     assert fleet.events == ["apply"]
     assert fleet.output[:2] == ["migrate r1: done before.", "api r1: unchanged."]
-    assert "write placement.json" not in fleet.m1.operations
 
 
 def test_moving_service_starts_before_it_leaves(fleet: Fleet) -> None:
@@ -117,9 +117,10 @@ def test_service_with_a_fixed_port_switches_one_machine_at_a_time(fleet: Fleet) 
         "start api r2 m2",
         "apply",
     ]
-    assert len(fleet.registry.requests["forget"]) == 2
+    assert fleet.registry.requests["forget"] == [("api", "r2", True)]
 
 
+@pytest.mark.slow
 def test_rollback_switches_callers_first_without_a_canary(fleet: Fleet) -> None:
     text = service("web", calls=["api"]) + service("api")
     fleet.install("r1", text)
@@ -127,7 +128,7 @@ def test_rollback_switches_callers_first_without_a_canary(fleet: Fleet) -> None:
 
     assert fleet.deploy("r1")
 
-    assert _started(fleet) == ["web", "api"]
+    assert started(fleet) == ["web", "api"]
     assert fleet.registry.requests["prepare"] == [[]]
     assert (
         fleet.output[0]
@@ -135,6 +136,7 @@ def test_rollback_switches_callers_first_without_a_canary(fleet: Fleet) -> None:
     )
 
 
+@pytest.mark.slow
 def test_rollback_removes_a_later_caller_before_its_callee_switches(fleet: Fleet) -> None:
     fleet.install("r1", service("api"))
     fleet.install("r2", service("api") + service("ads", calls=["api"]))
@@ -144,22 +146,24 @@ def test_rollback_removes_a_later_caller_before_its_callee_switches(fleet: Fleet
     assert fleet.events == ["stop ads r2 m1", "start api r1 m1", "stop api r2 m1", "apply"]
 
 
+@pytest.mark.slow
 def test_rollback_restores_removed_services_first_and_timers_last(fleet: Fleet) -> None:
     fleet.install("r1", service("web", calls=["ads"]) + service("ads") + timer("report"))
     fleet.install("r2", service("web"))
 
     assert fleet.deploy("r1")
 
-    assert _started(fleet) == ["ads", "web", "report"]
+    assert started(fleet) == ["ads", "web", "report"]
 
 
+@pytest.mark.slow
 def test_rollback_survives_a_cycle_across_releases(fleet: Fleet) -> None:
     fleet.install("r1", service("web", calls=["api"]) + service("api"))
     fleet.install("r2", service("web") + service("api", calls=["web"]))
 
     assert fleet.deploy("r1")
 
-    assert sorted(_started(fleet)) == ["api", "web"]
+    assert sorted(started(fleet)) == ["api", "web"]
 
 
 @pytest.mark.parametrize("later", [job("migrate"), timer("report")], ids=["kept", "dropped"])
@@ -169,19 +173,22 @@ def test_rollback_repeats_no_job(fleet: Fleet, later: str) -> None:
 
     assert fleet.deploy("r1")
 
-    assert fleet.output[0] == "migrate r1: done before."
+    assert fleet.output[1] == "migrate r1: done before."
+    assert started(fleet) == []
 
 
+@pytest.mark.slow
 def test_earlier_timer_is_a_rollback(fleet: Fleet) -> None:
     fleet.install("r1", timer("report"))
     fleet.install("r2", timer("report"))
 
     assert fleet.deploy("r1")
 
-    assert _is_rollback(fleet)
+    assert is_rollback(fleet)
     assert fleet.running["m1"] == ["report r1"]
 
 
+@pytest.mark.slow
 def test_return_to_a_later_release_is_no_rollback(fleet: Fleet) -> None:
     fleet.install("r1", service("api"))
     fleet.install("r2", service("api"))
@@ -189,49 +196,53 @@ def test_return_to_a_later_release_is_no_rollback(fleet: Fleet) -> None:
 
     assert fleet.deploy("r2")
 
-    assert not _is_rollback(fleet)
+    assert not is_rollback(fleet)
 
 
-def test_one_unknown_version_prevents_a_rollback(fleet: Fleet) -> None:
+@pytest.mark.slow
+def test_earlier_version_in_a_new_folder_is_no_rollback(fleet: Fleet) -> None:
     fleet.install("r1", service("api", version="1"))
     fleet.install("r2", service("api", version="2") + timer("report"))
 
     fleet.install("r3", service("api", version="1") + timer("report"))
 
-    assert not _is_rollback(fleet)
+    assert not is_rollback(fleet)
 
 
+@pytest.mark.slow
 def test_machine_that_was_added_later_takes_part_in_a_rollback(fleet: Fleet) -> None:
     fleet.install("r1", service("api", "all"), "m1")
     fleet.install("r2", service("api", "all"))
 
     assert fleet.deploy("r1")
 
-    assert _is_rollback(fleet)
+    assert is_rollback(fleet)
 
 
-def test_machine_recognizes_its_own_earlier_version(fleet: Fleet) -> None:
+@pytest.mark.slow
+def test_rollback_needs_no_program_on_the_lead(fleet: Fleet) -> None:
     fleet.install("r1", service("api", "m2"))
     fleet.install("r2", service("api", "m2"))
 
     assert fleet.deploy("r1")
 
-    assert _is_rollback(fleet)
+    assert is_rollback(fleet)
 
 
 def test_timer_that_becomes_a_job_runs_once(fleet: Fleet) -> None:
+    fleet.install("r1", timer("report"))
+
+    fleet.install("r2", job("report"))
+
+    assert started(fleet) == ["report"]
+    assert fleet.running["m1"] == []
+
+
+def test_rollback_to_a_job_that_is_done_removes_its_timer(fleet: Fleet) -> None:
     fleet.install("r1", job("report"))
     fleet.install("r2", timer("report"))
 
     assert fleet.deploy("r1")
 
-    assert "start report r1 m1" in fleet.events
-    assert fleet.running["m1"] == []
-
-
-def _started(fleet: Fleet) -> list[str]:
-    return [event.split()[1] for event in fleet.events if event.startswith("start")]
-
-
-def _is_rollback(fleet: Fleet) -> bool:
-    return fleet.output[0].startswith("This is an earlier release")
+    assert fleet.events == ["stop report r2 m1", "apply"]
+    assert fleet.m1.booted == []

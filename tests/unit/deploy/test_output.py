@@ -4,6 +4,7 @@ import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import database, job, service, timer
+from waypost.errors import Rejected
 
 DIFFERENCES = "The registry would change as follows:\n+ a difference"
 
@@ -45,7 +46,7 @@ def test_dry_run_changes_nothing(fleet: Fleet) -> None:
     ]
     assert fleet.m1.operations == []
     assert not fleet.m1.lock_file.exists()
-    assert fleet.registry.requests.keys() == {"whoami", "check"}
+    assert fleet.registry.requests.keys() == {"whoami", "read record", "check"}
 
 
 @pytest.mark.parametrize(
@@ -75,14 +76,23 @@ def test_dry_run_describes_each_change(fleet: Fleet, old: str, new: str, lines: 
     assert fleet.output == [*lines, DIFFERENCES]
 
 
+def test_dry_run_finds_the_objections_of_the_registry(fleet: Fleet) -> None:
+    fleet.release("r1", service("api"), api="faulty")
+    assert not fleet.deploy("r1")
+
+    with pytest.raises(Rejected, match="rejected before"):
+        fleet.deploy("r1", is_dry=True)
+
+
 def test_missing_machine_causes_a_warning(fleet: Fleet) -> None:
-    fleet.install("r1", service("api", "m2") + timer("report", "m2") + job("migrate", "m2"))
+    fleet.install("r1", service("api", "m2") + timer("report", "m2"))
+    fleet.m2.cut_power()
 
     fleet.install("r2", service("api"), "m1")
 
-    assert (
-        fleet.output[0]
-        == "Warning: m2 is not in this deploy, and may still run api, report. Stop them there."
+    assert fleet.output[0] == (
+        "Warning: m2 is left out, so it will no longer run api, report. To bring it back later, "
+        "deploy with it."
     )
 
 
@@ -152,6 +162,7 @@ def test_registry_checks_no_unchanged_service(fleet: Fleet) -> None:
     assert fleet.registry.requests["check"] == [({}, [])]
 
 
+@pytest.mark.slow
 def test_registry_learns_the_versions_of_jobs_that_count(fleet: Fleet) -> None:
     text = job("migrate") + timer("report")
     fleet.install("r1", text)

@@ -161,11 +161,12 @@ async def test_nodes_are_counted(shop: _Shop) -> None:
     assert await shop.registry().count_nodes() == 1
 
 
-async def test_version_key_depends_only_on_the_token_and_the_source(tmp_path: Path) -> None:
+async def test_secret_depends_only_on_the_token_its_purpose_and_the_source(tmp_path: Path) -> None:
     token = "0123456789abcdef" * 4
     registry = _registry(f"{token}@127.0.0.1:1", tmp_path, FIRST)
 
-    assert registry.version_key() == hmac.digest(token.encode(), b"deploy shop", "sha256").hex()
+    expected = hmac.digest(token.encode(), b"deploy shop", "sha256")
+    assert registry.secret_for("deploy") == expected.hex()
 
 
 async def test_check_describes_the_changes_without_making_them(shop: _Shop) -> None:
@@ -180,6 +181,40 @@ async def test_entry_of_another_source_is_not_taken_over(shop: _Shop) -> None:
 
     with pytest.raises(Rejected, match=r"services\.toml.*That is an option of 'waypost apply'\.$"):
         await shop.registry().check({}, [])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'jobs.backup.command = "a"',
+        'workers.backup.command = "a"',
+        'services.backup.run.command = "a"',
+    ],
+    ids=["job", "worker", "service"],
+)
+async def test_equal_program_of_another_application_is_refused(shop: _Shop, text: str) -> None:
+    await shop.deploy(text, "blog")
+
+    with pytest.raises(Rejected, match=r"services\.toml.*The name belongs to 'blog'"):
+        await shop.registry(text).check({}, [])
+
+
+async def test_name_that_is_taken_after_the_check_is_refused(shop: _Shop) -> None:
+    text = 'jobs.backup.command = "a"'
+    registry = shop.registry(text)
+    await registry.check({}, [])
+    await shop.deploy(text, "blog")
+
+    with pytest.raises(Rejected, match="The name belongs to 'blog'"):
+        await registry.prepare([])
+
+
+async def test_applications_may_share_an_entry_without_a_program(shop: _Shop) -> None:
+    await shop.deploy("services.mail = {}", "blog")
+
+    lines = await shop.registry("services.mail = {}\nservices.db = {}").check({}, [])
+
+    assert "+ [services.db]" in lines
 
 
 async def test_refusal_names_its_place_in_the_file(shop: _Shop) -> None:

@@ -23,7 +23,7 @@ RestartSec=2
 User=shop-api
 WorkingDirectory=/srv/r1
 ExecStart=/python/python -P -m waypost run --file /srv/r1/services.toml --version r1 \
---id m1-r1-1 api
+--id m1-r1-1 --confirmation /m1/etc/waypost-deploy/shop/api@r1.json api
 SyslogIdentifier=shop-api
 LoadCredential=waypost:/m1/var/lib/waypost-deploy/shop/api.token
 Environment=WAYPOST=@/run/credentials/%n/waypost
@@ -52,7 +52,7 @@ TARGET = """\
 Description=api r1 of shop
 X-Waypost={"source":"shop","program":"api","version":"r1","accepted":{"kind":"service",\
 "version":"r1","folder":"/srv/r1","replicas":2,"has_data":false,"is_scheduled":false,\
-"prerequisites":["db"],"history":["r1"]}}
+"prerequisites":["db"],"revision":0,"build":"1.0.0","job_key":""}}
 Wants=shop-api@r1-1.service
 Wants=shop-api@r1-2.service
 
@@ -99,7 +99,13 @@ def test_scheduled_job_has_a_timer(fleet: Fleet) -> None:
     assert fleet.m1.values("*.service", "RemainAfterExit") == ["no"]
     assert fleet.m1.values("*.service", "PartOf") == []
     assert fleet.m1.values("*.service", "Restart") == []
-    assert fleet.m1.values("*.service", "ExecStart")[-3:] == ["--version", "r1", "report"]
+    assert fleet.m1.values("*.service", "ExecStart")[-5:] == [
+        "--version",
+        "r1",
+        "--confirmation",
+        "/m1/etc/waypost-deploy/shop/report@r1.json",
+        "report",
+    ]
 
 
 def test_job_remembers_its_success(fleet: Fleet) -> None:
@@ -208,7 +214,7 @@ def test_files_that_waypost_has_not_written_are_kept(fleet: Fleet) -> None:
     assert before <= set(fleet.m1.units.iterdir())
 
 
-def test_removed_program_leaves_only_its_history(fleet: Fleet) -> None:
+def test_removed_program_leaves_no_file(fleet: Fleet) -> None:
     fleet.install("r1", timer("report"))
     (unit,) = fleet.m1.units.glob("*.timer")
     stamp = fleet.m1.root / f"var/lib/systemd/timers/stamp-{unit.name}"
@@ -217,8 +223,8 @@ def test_removed_program_leaves_only_its_history(fleet: Fleet) -> None:
 
     fleet.install("r2", timer("mail", "m2"))
 
-    assert fleet.m1.files == ["key", "placement.json", "removed.json"]
-    assert (fleet.m1.private / "placement.json").read_text() == '{"mail":["m2"]}'
+    assert fleet.m1.files == ["key", "manifests", "record.json"]
+    assert not list(fleet.m1.root.glob("etc/waypost-deploy/shop/*"))
     assert fleet.m1.loaded == {}
     assert not stamp.exists()
     assert "systemctl stop -- shop-report.target" in fleet.m1.operations

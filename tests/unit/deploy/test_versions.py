@@ -1,6 +1,5 @@
 """Tests for the changes that give a program a new version."""
 
-import json
 import re
 
 import pytest
@@ -115,24 +114,13 @@ def test_rotation_of_the_cluster_secret_restarts_nothing(fleet: Fleet) -> None:
     assert fleet.events == ["apply"]
 
 
-def test_history_has_the_latest_hundred_versions(fleet: Fleet) -> None:
-    earlier = [f"v{number}" for number in range(100)]
-    fleet.m1.private.mkdir(parents=True)
-    (fleet.m1.private / "removed.json").write_text(json.dumps({"api": earlier}))
+def test_variable_that_only_counts_replicas_makes_no_new_version(fleet: Fleet) -> None:
+    text = service("api", replicas="$COUNT")
+    fleet.release("r1", text, env="COUNT=1")
+    assert fleet.deploy("r1")
+    fleet.release("r1", text, env="COUNT=2")
 
-    fleet.install("r1", service("api"))
+    assert fleet.deploy("r1")
 
-    (mark,) = fleet.m1.values("*.target", "X-Waypost")
-    assert json.loads(mark)["accepted"]["history"] == [*earlier[1:], "r1"]
-
-
-def test_machine_remembers_ten_earlier_rejections(fleet: Fleet) -> None:
-    earlier = [f"v{number}" for number in range(11)]
-    file = fleet.m1.private / "rejected.json"
-    file.parent.mkdir(parents=True)
-    file.write_text(json.dumps({"api": earlier}))
-    fleet.release("r1", service("api"), api="faulty")
-
-    assert not fleet.deploy("r1")
-
-    assert json.loads(fleet.plain(file.read_text())) == {"api": [*earlier[1:], "r1"]}
+    assert fleet.events == ["start api r1 m1", "apply"]
+    assert fleet.running["m1"] == ["api r1", "api r1"]

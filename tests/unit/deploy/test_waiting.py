@@ -6,6 +6,8 @@ from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import LATE_S, SLOW_S
 from tests.unit.deploy.tables import database, job, service, timer, worker
 
+PINNED_CALLER = timer("mail", version="1", calls=["db"])
+
 
 def test_worker_must_stay_up_for_ten_seconds(fleet: Fleet) -> None:
     fleet.install("r1", worker("mail"))
@@ -151,17 +153,19 @@ def test_caller_waits_for_an_unchanged_callee(fleet: Fleet) -> None:
     ("old", "new"),
     [
         (database(), database() + timer("report")),
-        (database() + timer("report", calls=["db"]),) * 2,
+        (database() + PINNED_CALLER, database() + PINNED_CALLER + timer("report")),
         (job("migrate"), job("migrate") + timer("report", after=["migrate"])),
     ],
     ids=["no caller", "unchanged caller", "job"],
 )
+@pytest.mark.slow
 def test_nothing_else_waits_for_an_unchanged_program(fleet: Fleet, old: str, new: str) -> None:
     fleet.install("r1", old)
+    fleet.registry.healthy_s = 4
 
-    fleet.install("r1", new)
+    fleet.install("r2", new)
 
-    assert "verdict" not in fleet.registry.requests
+    assert fleet.times_s["start report r2 m1"] == 0
 
 
 def test_one_changing_caller_is_enough_to_wait_for_a_callee(fleet: Fleet) -> None:
@@ -173,9 +177,13 @@ def test_one_changing_caller_is_enough_to_wait_for_a_callee(fleet: Fleet) -> Non
     assert fleet.times_s["start migrate r2 m1"] == 4
 
 
+@pytest.mark.slow
 def test_canary_waits_for_the_first_of_several_old_versions(fleet: Fleet) -> None:
     fleet.install("r1", service("api", "all"))
-    fleet.install("r2", service("api", "all"), "m1")
+    fleet.release("r2", service("api", "all"))
+    fleet.after["stop api r1 m1"] = fleet.kill
+    assert not fleet.deploy("r2")
+    assert fleet.running == {"m1": ["api r2"], "m2": ["api r1"]}
 
     fleet.install("r3", service("api", "all"))
 
