@@ -308,7 +308,9 @@ class Deploy:
             if step.kind != "job" or step.spec is None:
                 continue
 
-            versions = set(step.versions.values())
+            # A one-time job has succeeded by now, even if the registry has missed its report.
+            versions = set[str]() if step.runs_once else set(step.versions.values())
+
             # A timer's failure stays until a run succeeds, unless its release is abandoned.
             if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
                 versions.update(self._writer.record.programs[step.name].history)

@@ -156,7 +156,7 @@ class DeployRegistry:
         await self._remove_access(stages.with_programs(self._stored, self._file, programs))
 
     async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
-        """Apply the exact file. ``versions`` has the accepted versions of the jobs to review."""
+        """Apply the exact file. ``versions`` has the jobs' versions whose failures remain."""
         await self._clear_abandoned_jobs(versions)
 
         entries = self._file
@@ -221,17 +221,17 @@ class DeployRegistry:
                         )
 
     async def _clear_abandoned_jobs(self, versions: Mapping[str, Sequence[str]]) -> None:
-        """End the problems of the jobs that have failed only in versions that are not accepted."""
+        """End the problems of the jobs that have failed only in versions that do not count."""
         accepted = {self._declared_names[name]: versions[name] for name in versions}
         async with self._connect() as registry:
             programs = await core_of(registry).programs()
 
         abandoned = list[str]()
         for job in programs:
-            if job.state == "failed" and job.name in accepted:
-                failed_versions = {run.version for run in job.runs if run.failure}
-                if failed_versions.isdisjoint(accepted[job.name]):
-                    abandoned.append(job.name)
+            # A run whose report was lost in an outage looks as if it were running or killed.
+            doubtful = {run.version for run in job.runs if run.state != "ended"}
+            if doubtful and job.name in accepted and doubtful.isdisjoint(accepted[job.name]):
+                abandoned.append(job.name)
 
         if abandoned:  # A job's records end with its declaration, which the next request restores.
             entries = stages.with_programs(self._stored, self._file, self._declared_names)

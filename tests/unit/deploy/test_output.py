@@ -168,10 +168,10 @@ def test_registry_learns_the_versions_of_jobs_that_count(fleet: Fleet) -> None:
     fleet.install("r1", text)
 
     fleet.install("r2", text)
-    assert fleet.registry.requests["apply"] == [{"migrate": ["r2"], "report": ["r1", "r2"]}]
+    assert fleet.registry.requests["apply"] == [{"migrate": [], "report": ["r1", "r2"]}]
 
     assert fleet.deploy("r1")
-    assert fleet.registry.requests["apply"] == [{"migrate": ["r1"], "report": ["r1"]}]
+    assert fleet.registry.requests["apply"] == [{"migrate": [], "report": ["r1"]}]
 
 
 def test_registry_learns_no_versions_of_other_programs(fleet: Fleet) -> None:

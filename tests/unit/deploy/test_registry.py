@@ -30,6 +30,7 @@ from waypost._deploy.survey import ReleaseFolder
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import (
     Apply,
+    Attach,
     DrainHost,
     OperatorValues,
     Override,
@@ -341,6 +342,18 @@ async def test_only_an_abandoned_failure_is_cleared(
 
     assert bool(shop.server.node.catalog.declarations.runs.get("eu/migrate")) == remains
     assert "eu/migrate" in (await shop.stored()).jobs
+
+
+async def test_run_whose_end_was_never_reported_is_cleared(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    session = Attach("session", "elsewhere", 600_000, 600_000)
+    await shop.server.registry.write([session, RecordRun("eu/migrate", "id", "m1", "1", "session")])
+    runs = shop.server.node.catalog.declarations.runs
+    assert runs["eu/migrate"]
+
+    await shop.registry().finish({"eu.migrate": []})
+
+    assert not runs.get("eu/migrate")
 
 
 async def test_failure_of_an_accepted_version_remains_during_its_next_run(shop: _Shop) -> None:
