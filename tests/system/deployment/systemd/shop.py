@@ -17,6 +17,8 @@ DEPLOY_S: Final = 240.0
 """Only a deploy that hangs takes this long."""
 _CALLS_MAX: Final = 10_000
 """Ends the load of a test that hangs."""
+_JOB_UNIT: Final = re.compile(r"shop-(migrate|report)@.*\.service")
+"""Matches a unit that stays until the next deploy if its job is running when it is replaced."""
 _TABLES: Final = {
     "db": "[services.db.run]\nport = 5000\ndata = true",
     "migrate": "[jobs.migrate]",
@@ -185,8 +187,9 @@ class Shop:
         def found() -> list[str]:
             lines = machine.run(f"systemctl {listing} --plain --no-legend 'shop-*@*' || true")
             # A unit's name ends with the hash and the number of the replica.
-            names = {line.split()[0].rsplit("-", 2)[0] for line in lines.splitlines()}
-            return sorted(each for each in names if not each.startswith("shop-migrate@"))
+            units = [line.split()[0] for line in lines.splitlines()]
+            names = {unit.rsplit("-", 2)[0] for unit in units if not _JOB_UNIT.fullmatch(unit)}
+            return sorted(names)
 
         here = [k for k, at in self.places.items() if machine in at and k != "migrate"]
         wanted = sorted(f"shop-{each}@{versions[each]}" for each in here)
