@@ -354,7 +354,7 @@ class Fleet:
 
     def before_request(self, host: Host) -> None:
         self.counts["requests"] += 1
-        if self.counts["requests"] == self.kill_at:
+        if 0 < self.kill_at <= self.counts["requests"]:
             raise _Killed
 
         self.current = host

@@ -1,6 +1,7 @@
 """One simulated machine, with the parts of systemd that ``waypost deploy`` uses."""
 
 import re
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -131,6 +132,14 @@ class Host:
         for link in self.units.glob("multi-user.target.wants/*"):
             if link.name in self.loaded:
                 self.start(link.name)
+
+    def erase(self) -> None:
+        """Become a new machine with the same name and the same token file."""
+        shutil.rmtree(self.root)
+        self.units.mkdir(parents=True)
+        (self.root / "var/lib").mkdir(parents=True)
+        self.users.clear()
+        self.boot()
 
     def advance(self) -> None:
         """Let the units change whose time has come."""

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import may_run, record_of
-from tests.unit.deploy.tables import service, timer
+from tests.unit.deploy.tables import database, service, timer
 from waypost.errors import Rejected
 
 API = service("api", "all")
@@ -181,3 +181,14 @@ def test_machine_whose_acceptance_was_not_recorded_is_not_left_out(fleet: Fleet)
 
     with pytest.raises(Rejected, match="m2 still runs api"):
         fleet.deploy("r1", "m1")
+
+
+def test_successor_with_the_same_identity_keeps_its_new_token(fleet: Fleet) -> None:
+    fleet.install("r1", database("m2"))
+    fleet.m2.erase()
+    fleet.m2.host_name = "m9"
+    fleet.release("r2", database("m9"))
+
+    assert fleet.deploy("r2", leaves="db")
+
+    assert not any(fleet.registry.requests["write record"])  # No write has ended a token.

@@ -1,11 +1,8 @@
 """Tests for the way in which ``waypost deploy`` treats programs with data."""
 
-import shutil
-
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
-from tests.unit.deploy.host import Host
 from tests.unit.deploy.outcomes import may_run
 from tests.unit.deploy.tables import database, service
 from waypost.errors import Invalid
@@ -130,9 +127,7 @@ def test_missing_data_folder_is_refused_but_an_empty_one_is_not(fleet: Fleet) ->
 
 def test_replaced_machine_starts_without_its_data_only_with_the_option(fleet: Fleet) -> None:
     fleet.install("r1", database("m2"))
-    shutil.rmtree(fleet.m2.root)
-    fleet.m2 = Host(fleet, "m2", has_node=False)
-    fleet.hosts["m2"] = fleet.m2
+    fleet.m2.erase()
 
     with pytest.raises(Invalid, match="m2: db had its data in"):
         fleet.deploy("r1")

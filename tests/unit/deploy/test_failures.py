@@ -60,6 +60,15 @@ def test_rejection_concerns_only_its_version_and_outlasts_others(fleet: Fleet) -
         fleet.deploy("r1")
 
 
+def test_rejection_outlasts_a_killed_command(fleet: Fleet) -> None:
+    fleet.release("r1", service("api"), api="faulty")
+    fleet.after["stop api r1 m1"] = fleet.kill
+    assert not fleet.deploy("r1")
+
+    with pytest.raises(Rejected, match="rejected before"):
+        fleet.deploy("r1")
+
+
 def test_failure_on_one_machine_undoes_both(fleet: Fleet) -> None:
     fleet.install("r1", service("api", "all"))
     fleet.release("r2", service("api", "all"))

@@ -77,6 +77,16 @@ def test_success_that_only_its_machine_knows_counts(fleet: Fleet, machine: str) 
     assert fleet.output[0] == "migrate r1: done before."
 
 
+def test_machine_with_a_node_may_report_the_success_of_a_job_that_moves(fleet: Fleet) -> None:
+    fleet.release("r1", job("migrate", "m1"))
+    fleet.after["stop migrate r1 m1"] = fleet.kill
+    assert not fleet.deploy("r1")
+
+    fleet.install("r1", job("migrate", "m2"))
+
+    assert started(fleet) == []
+
+
 def test_success_that_only_a_copy_knows_counts(fleet: Fleet) -> None:
     fleet.release("r1", job("migrate", "m2"))
     fleet.after["start migrate r1 m2"] = lambda: fleet.registry.failing.add("write record")

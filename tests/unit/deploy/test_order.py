@@ -197,6 +197,7 @@ def test_return_to_a_later_release_is_no_rollback(fleet: Fleet) -> None:
     assert fleet.deploy("r2")
 
     assert not is_rollback(fleet)
+    assert fleet.registry.requests["prepare"] == [[]]
 
 
 @pytest.mark.slow
