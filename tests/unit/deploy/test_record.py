@@ -182,6 +182,15 @@ def test_acceptance_that_the_record_has_missed_is_adopted(fleet: Fleet) -> None:
     assert fleet.plain(record_of(fleet).programs["api"].machines["m1"].version) == "r2"
 
 
+def test_each_acceptance_is_recorded_at_once(fleet: Fleet) -> None:
+    fleet.release("r1", service("api") + worker("mail"))
+    fleet.after["start mail r1 m1"] = fleet.kill
+
+    assert not fleet.deploy("r1")
+
+    assert record_of(fleet).programs.keys() == {"api"}
+
+
 def test_deploy_that_another_has_overtaken_changes_nothing(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
