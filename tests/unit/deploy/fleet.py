@@ -230,9 +230,9 @@ class Fleet:
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder = folder
-        self.m1 = Host(self, "m1", has_node=True)
-        self.m2 = Host(self, "m2", has_node=False)
-        self.hosts = {"m1": self.m1, "m2": self.m2}
+        self.hosts = self._create_hosts()
+        self.m1 = self.hosts["m1"]
+        self.m2 = self.hosts["m2"]
         self.current = self.m1
         self.registry = Registry(self)
         self.modes = dict[tuple[str, str], str]()
@@ -371,6 +371,9 @@ class Fleet:
 
     def note(self, text: str) -> None:
         self.output.append(self.plain(text))
+
+    def _create_hosts(self) -> dict[str, Host]:
+        return {"m1": Host(self, "m1", has_node=True), "m2": Host(self, "m2", has_node=False)}
 
     def _forget_latest_deploy(self) -> None:
         self.events = []
