@@ -141,11 +141,12 @@ class RecordWriter:
         self._write()
 
     def take_off(self, step: Step) -> None:
-        """Forbid a program on the machines that it leaves, even if they boot or return."""
+        """Forbid a program on all machines but its new ones, even if they boot or return."""
         leaving = [name for name in self._program_of(step).machines if name not in step.versions]
-        if leaving or step.leaving:
-            self._supersede(step.name, leaving)
-            self._write()
+
+        # Even if none leaves, a machine may have accepted the program without the record's write.
+        self._supersede(step.name, leaving)
+        self._write()
 
     def put_back(self, step: Step, machine: str) -> None:
         """Undo ``take_off`` for a machine that has confirmed its version again."""
