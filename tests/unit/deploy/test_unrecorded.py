@@ -7,6 +7,7 @@ import pytest
 
 from tests.unit.deploy.supervised import SupervisedFleet
 from tests.unit.deploy.tables import database, service
+from waypost.errors import Rejected
 
 pytestmark = [
     pytest.mark.slow,
@@ -37,3 +38,14 @@ def test_data_stops_before_it_starts_elsewhere(
     fleet.release("r3", database("m1") + service("api", "all", version="1"))
 
     assert fleet.deploy("r3", "m1", leaves="db", without="m3"), fleet.output
+
+
+def test_machine_is_not_left_out_by_accident(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet = SupervisedFleet(tmp_path, monkeypatch)
+    move_unrecorded(fleet, "")
+    fleet.release("r3", database("m1"))
+
+    with pytest.raises(Rejected, match="m3 still runs db"):
+        fleet.deploy("r3", "m1", leaves="db")
