@@ -1,0 +1,346 @@
+"""Seeded histories of deploys and accidents on three simulated machines.
+
+``oracle`` has the checks. Each history ends with a clean deploy, which must succeed and converge.
+
+    python -m tests.unit.deploy.histories --seconds 60     # searches, and prints each failing seed
+    python -m tests.unit.deploy.histories --seed 7         # prints one history
+"""
+
+import argparse
+import itertools
+import random
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.unit.deploy.oracle import Command, Memory, Oracle, Violation
+from tests.unit.deploy.supervised import MACHINES, NODES, SupervisedFleet
+from tests.unit.deploy.tables import database, job, service, timer, worker
+from waypost._protocol.native.applications import ApplicationRecord
+from waypost.errors import WaypostError
+
+_STEPS = 16
+"""The length of a history. About half of its steps are deploys."""
+_STEP_S = 60.0
+"""The time between two steps, in which the leases of a lost machine expire."""
+_MACHINE_OPERATIONS = 35
+"""About the number of operations, and of requests, that each machine adds to a deploy."""
+_ACCEPTANCE_OPERATIONS = 12
+"""About the number of operations, and of requests, from a program's start to the next program."""
+_TIMEOUT_S = 20.0
+"""The value of --timeout, in which a restarted worker can show that it stays up."""
+
+
+class _Release(NamedTuple):
+    homes: dict[str, str]
+    """The machine of each program, or "all"."""
+    db_version: int
+
+
+class _Backup(NamedTuple):
+    record: ApplicationRecord | None
+    tokens: dict[tuple[str, str], str]
+    memory: Memory
+
+
+class History:
+    """One history, which depends only on its seed.
+
+    Attributes:
+        log: The steps so far, with the events and the output of each deploy.
+        deploys: The number of deploys so far.
+    """
+
+    def __init__(self, seed: int, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._random = random.Random(seed)
+        self._fleet = SupervisedFleet(folder, monkeypatch)
+        self._fleet.is_eager = self._chance(0.5)
+        self._oracle = Oracle(self._fleet)
+
+        homes = {"db": self._random.choice(MACHINES), "migrate": "m1", "api": "all"}
+        extra = self._random.choice(["mail", "report", "seed"])
+        homes[extra] = "all" if extra == "seed" else "m3"
+        self._releases = {"r1": _Release(homes, db_version=1)}
+        self._folder = "r1"
+        self._secret = 0
+        self._backups = list[_Backup]()
+
+        self.log = list[str]()
+        self.deploys = 0
+
+    def run(self) -> None:
+        """Raise ``Violation`` if a check fails. The exception has the log as a note."""
+        weights = {
+            self._deploy_at_random: 10,
+            self._lose_machine: 2,
+            self._return_machine: 3,
+            self._lose_quorum: 0.5,
+            self._back_up: 1,
+            self._restore: 1.5,
+        }
+        try:
+            self._back_up()
+            self._deploy_cleanly()
+            for step in self._random.choices(list(weights), list(weights.values()), k=_STEPS):
+                self._fleet.now_s += _STEP_S
+                step()
+                self._oracle.check()
+
+                if self._chance(0.7):
+                    self._regain_quorum()
+            self._converge()
+        except Exception as error:
+            error.add_note("\n".join(self.log))
+            raise
+
+    # Accidents
+
+    def _lose_machine(self) -> None:
+        host = self._fleet.machines[self._random.choice(MACHINES)]
+        if self._chance(0.5):
+            self.log.append(f"{host.name} loses its power")
+            host.cut_power()
+        else:
+            self.log.append(f"{host.name} is cut off")
+            host.disconnect()
+
+    def _return_machine(self) -> None:
+        lost = [name for name, host in self._fleet.machines.items() if not host.is_connected]
+        if lost:
+            self._bring_back(self._random.choice(lost))
+
+    def _bring_back(self, name: str) -> None:
+        self.log.append(f"{name} returns")
+        host = self._fleet.machines[name]
+        if not host.is_on:
+            host.is_reachable = self._chance(0.5)  # Otherwise, it has only its own stale node.
+            host.boot()
+
+        host.is_reachable = True
+        self._oracle.check()
+
+    def _lose_quorum(self) -> None:
+        self.log.append("the quorum is lost")
+        self._fleet.set_quorum(is_present=False)
+
+    def _regain_quorum(self) -> None:
+        if not self._fleet.has_quorum:
+            self.log.append("the quorum returns")
+            self._fleet.set_quorum(is_present=True)
+            self._oracle.check()
+
+    def _back_up(self) -> None:
+        self.log.append(f"backup {len(self._backups)}")
+        registry = self._fleet.registry
+        backup = _Backup(registry.record, dict(registry.tokens), self._oracle.back_up())
+        self._backups.append(backup)
+
+    def _restore(self) -> None:
+        number = self._random.randrange(len(self._backups))
+        self.log.append(f"restore {number}")
+
+        backup = self._backups[number]
+        self._fleet.registry.record = backup.record
+        self._fleet.registry.tokens = dict(backup.tokens)
+        self._oracle.restore(backup.memory)
+
+    # Deploys
+
+    def _deploy_at_random(self) -> None:
+        if not any(host.has_node for host in self._fleet.connected):
+            self._bring_back(self._random.choice(NODES))
+
+        if self._chance(0.2):
+            self._secret += 1
+
+        modes = dict[str, str]()
+        if self._chance(0.45):
+            self._add_release()
+            if self._chance(0.3):
+                program = self._random.choice(["db", "migrate", "api"])
+                modes[program] = "faulty" if program == "api" else "crash"
+        elif self._chance(0.6):
+            self._folder = self._random.choice(list(self._releases))
+
+        command = self._command_for(self._choose_machines(), move_chance=0.4)
+        self._deploy(command, modes, self._choose_fault(command))
+
+        for name in command.machines:
+            if not self._fleet.machines[name].is_on and self._chance(0.6):
+                self._bring_back(name)
+
+    def _add_release(self) -> None:
+        latest = self._releases[self._folder]
+        db_version = latest.db_version + self._chance(0.3)
+
+        self._folder = f"r{len(self._releases) + 1}"
+        self._releases[self._folder] = _Release(dict(latest.homes), db_version)
+
+    def _choose_machines(self) -> list[str]:
+        names = [host.name for host in self._fleet.connected]
+        lead = self._random.choice([name for name in names if name in NODES])
+
+        others = [name for name in names if name != lead and self._chance(0.75)]
+        return [lead, *others]
+
+    def _choose_fault(self, command: Command) -> str:
+        """Arrange the interruption of the next deploy, if any, and describe it."""
+        fault = self._random.choice(["", "", "", "kill", "power cut", "power cut", "no quorum"])
+        if not fault:
+            return ""
+
+        if self._chance(0.5):
+            distance = self._random.randint(1, _MACHINE_OPERATIONS * len(command.machines))
+            self._interrupt(fault, distance)
+            return f"{fault} at {distance}"
+
+        # Few random points would fall between a start, its acceptance and the record's write.
+        version = self._releases[command.folder].db_version
+        event = f"start db {version} {command.homes['db']}"
+        if self._chance(0.3):
+            event = f"start migrate {command.folder} {command.homes['migrate']}"
+
+        distance = self._random.randint(1, _ACCEPTANCE_OPERATIONS)
+        self._fleet.after[event] = lambda: self._interrupt(fault, distance)
+        return f"{fault} at {distance} after '{event}'"
+
+    def _interrupt(self, fault: str, distance: int) -> None:
+        """Let a fault strike after some further operations or requests."""
+        fleet = self._fleet
+        if fault == "power cut":
+            fleet.cut_at = fleet.counts["operations"] + distance
+        elif fault == "kill":
+            fleet.kill_at = fleet.counts["requests"] + distance
+        else:
+            fleet.lose_quorum_at = fleet.counts["requests"] + distance
+
+    def _command_for(self, machines: list[str], move_chance: float) -> Command:
+        """Edit the current folder's file, so that it names only some machines."""
+        homes = self._releases[self._folder].homes
+        for program, home in homes.items():
+            if home != "all" and (home not in machines or self._chance(move_chance)):
+                homes[program] = self._random.choice(machines)
+        return Command(self._folder, machines, dict(homes))
+
+    def _deploy(self, command: Command, modes: dict[str, str], fault: str) -> None:
+        fleet = self._fleet
+        fleet.release(command.folder, self._file_text(), f"SECRET={self._secret}\n", **modes)
+        without = [host.name for host in fleet.connected if host.name not in command.machines]
+        is_forgetful = bool(without) and self._chance(0.3)
+        if is_forgetful:
+            without.clear()
+        self.log.append(
+            f"deploy {command} without {without}, secret {self._secret}, {modes} {fault}"
+        )
+
+        has_succeeded = False
+        self._oracle.before_deploy(command)
+        try:
+            has_succeeded = fleet.deploy(
+                command.folder,
+                " ".join(command.machines),
+                leaves="db",
+                without=" ".join(without),
+                timeout_s=_TIMEOUT_S,
+            )
+        except WaypostError as error:
+            fleet.note(f"Error: {error.message}")
+        finally:
+            self.log += [f"    {line}" for line in (", ".join(fleet.events), *fleet.output)]
+
+        are_connected = all(fleet.machines[name].is_connected for name in command.machines)
+        is_interrupted = fleet.is_killed or not (are_connected and fleet.has_quorum)
+        fleet.modes.clear()
+        fleet.after.clear()
+        fleet.lose_quorum_at = -1
+        fleet.is_killed = False
+        self.deploys += 1
+
+        fleet.settle()
+        self._oracle.after_deploy(
+            command,
+            has_succeeded=has_succeeded,
+            is_interrupted=is_interrupted and not has_succeeded,
+        )
+        if not (has_succeeded or is_interrupted or is_forgetful or modes):
+            raise Violation("A deploy has failed without a cause.")
+
+    def _file_text(self) -> str:
+        release = self._releases[self._folder]
+        homes = release.homes
+        secret = {"env.SECRET": "${SECRET}"}
+
+        text = database(homes["db"], str(release.db_version))
+        text += job("migrate", homes["migrate"], calls=["db"], **secret)
+        text += service("api", "all", calls=["db"], after=["migrate"], **secret)
+        if "mail" in homes:
+            text += worker("mail", homes["mail"])
+        if "report" in homes:
+            text += timer("report", homes["report"])
+        if "seed" in homes:
+            text += job("seed", "all", version="1", **secret)
+        return text
+
+    def _deploy_cleanly(self) -> Command:
+        command = self._command_for(list(MACHINES), move_chance=0)
+        self._deploy(command, {}, "")
+        self._oracle.check()
+        return command
+
+    def _converge(self) -> None:
+        self._regain_quorum()
+        for name, host in self._fleet.machines.items():
+            if not host.is_connected:
+                self._bring_back(name)
+
+        command = self._deploy_cleanly()
+        for name, host in self._fleet.machines.items():
+            expected = self._titles_on(name, command)
+            if not host.running == host.booted == expected:
+                raise Violation(f"{name} runs {host.running}, and not {expected}.")
+
+    def _titles_on(self, machine: str, command: Command) -> list[str]:
+        titles = list[str]()
+        for program, home in command.homes.items():
+            label = self._releases[command.folder].db_version if program == "db" else command.folder
+            if home in (machine, "all") and program not in ("migrate", "seed"):
+                titles.append(f"{program} {label}")
+        return sorted(titles)
+
+    def _chance(self, probability: float) -> bool:
+        return self._random.random() < probability
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Search for a history that fails a check.")
+    parser.add_argument("--seed", type=int, default=0, help="the first seed")
+    parser.add_argument("--seconds", type=float, default=0, help="how long to try further seeds")
+    options = parser.parse_args()
+
+    deadline_s = time.monotonic() + options.seconds
+    deploys = 0
+    failures = 0
+    for seed in itertools.count(options.seed):
+        with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as monkeypatch:
+            history = History(seed, Path(folder).resolve(), monkeypatch)
+            try:
+                history.run()
+            except AssertionError as error:
+                failures += 1
+                print(f"Seed {seed}: {error}", flush=True)
+
+        deploys += history.deploys
+        if not options.seconds:
+            print("\n".join(history.log))
+        if time.monotonic() >= deadline_s:
+            print(f"{seed - options.seed + 1} histories, {deploys} deploys, {failures} failures")
+            break
+    return int(failures > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
