@@ -95,9 +95,12 @@ def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name:
 
 
 def machines_of(record: ApplicationRecord) -> dict[str, list[str]]:
-    """Return the programs that should run on each machine."""
+    """Return the programs that should run on each machine, without the one-time jobs."""
     programs = dict[str, list[str]]()
     for name, program in record.programs.items():
+        if program.kind == "job" and not program.is_scheduled:
+            continue
+
         for machine in program.machines:
             programs.setdefault(machine, []).append(name)
     return programs
