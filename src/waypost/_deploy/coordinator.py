@@ -120,7 +120,8 @@ class Deploy:
 
         alive = self._alive_elsewhere()
         programs = machines_of(self._plan.record)
-        if self._plan.record.is_deploying:  # An interrupted deploy may have missed a write.
+        if self._plan.record.completed < self._plan.record.deploy:
+            # That deploy may have lost a machine just before it could record an acceptance.
             programs = alive | programs
         absent = programs.keys() - self._fleet.machines.keys()
 

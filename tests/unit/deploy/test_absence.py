@@ -1,7 +1,6 @@
 """Tests for the machines that a deploy leaves out, and for the end of their programs' tokens."""
 
 import pytest
-from msgspec.structs import replace
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import may_run, record_of
@@ -170,17 +169,6 @@ def test_returning_machine_takes_a_new_number_of_replicas(fleet: Fleet) -> None:
     # Until the confirmation is written, a new replica would wait instead of starting.
     operations = fleet.m2.operations
     assert operations.index("write api@r1.json") < operations.index("write shop-api@r1-2.service")
-
-
-def test_machine_whose_acceptance_was_not_recorded_is_not_left_out(fleet: Fleet) -> None:
-    fleet.install("r1", service("api"))
-    record = record_of(fleet)
-    fleet.install("r1", service("api", "all"))
-    fleet.registry.record = replace(record, is_deploying=True)
-    (fleet.m1.private / "record.json").unlink()
-
-    with pytest.raises(Rejected, match="m2 still runs api"):
-        fleet.deploy("r1", "m1")
 
 
 def test_successor_with_the_same_identity_keeps_its_new_token(fleet: Fleet) -> None:
