@@ -68,6 +68,7 @@ BODIES: dict[int, object] = {
     wire.CLUSTER: admin_wire.ClusterRequest("status"),
     wire.BACKUP: "default",
     wire.ACCESS: admin_wire.AccessRequest("list"),
+    wire.APPLICATION: "shop",
     wire.AUDIT: 1_000,
     wire.ACCESS_LOG: 1_000,
     wire.AGENT_REPORT: agent_wire.AgentReport("orders", "127.1.0.1"),
