@@ -183,8 +183,9 @@ class DeployRegistry:
                 place = self._release.configuration.entries[change.key].place
                 raise Rejected(
                     f"{place}: The name belongs to {change.owner.name!r}, and two applications "
-                    "cannot share a program. Rename it. If it has moved to this file, first run "
-                    "'waypost apply --take-over'."
+                    "cannot share a program. Rename it, or first deploy that application without "
+                    "it. If that file is only applied, run 'waypost apply FILE --take-over' with "
+                    "this one."
                 )
 
     async def _own_entries(self) -> Entries:

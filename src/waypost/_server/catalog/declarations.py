@@ -133,6 +133,9 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
         source, before = sources.get(key), stored_entry(catalog, key, entry)
         if command.takes_over and source is not None and not applicant.may_take(source):
             return _refused(key, _conflict(command, source, applicant))
+        is_taken = command.takes_over and source is not None and source.name != command.source
+        if is_taken and (refusal := _refusal_of_deployed(catalog, key)):
+            return refusal
         is_own = source is not None and source.name == command.source and applicant.acts_for(source)
         action: EntryAction = "add" if before is None else "change"
         if written == before:
@@ -152,6 +155,21 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
             changes.append(EntryChange(*key, action, None if is_own else sources[key]))
     refused = _refusal_of_names(catalog, changes) or _refusal_of_result(catalog, command, changes)
     return refused or changes
+
+
+def _refusal_of_deployed(catalog: Catalog, key: EntryKey) -> Refused | None:
+    """Return a refusal if an entry's source still runs its program, which would then run twice."""
+    kind, name = key
+    source = catalog.declarations.sources[key].name
+    stored = catalog.applications.get(source)
+    if stored is None or kind not in NAMED_KINDS:
+        return None
+
+    for program in stored.record.programs.values():
+        if program.service == name and program.machines:
+            message = f"{source!r} still runs this program. First deploy {source!r} without it."
+            return _refused(key, Refused(Rejected.code, message))
+    return None
 
 
 def _refusal_of_names(catalog: Catalog, changes: list[EntryChange]) -> Refused | None:

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from tests.support.applications import placed, shop
 from tests.unit.server.catalog.test_holders import stamp, tokens, write
 from waypost._protocol.access.identities import OPERATOR, Grants
 from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord, Departure
@@ -103,6 +104,18 @@ def test_departure_spares_a_program_of_another_application(
     put(catalog, SHOP, 0, departure("m1"))
 
     assert (b"for m1" not in tokens(catalog)) == is_ended
+
+
+@pytest.mark.parametrize(("machines", "refusal"), [(["m1"], "rejected"), ([], "")])
+def test_program_is_not_taken_over_while_it_is_deployed(
+    catalog: Catalog, machines: list[str], refusal: str
+) -> None:
+    jobs = {"backup": DeclaredJob()}
+    write(catalog, OPERATOR, Apply("shop", jobs=jobs))
+    put(catalog, shop(placed("backup", *machines), deploy=30), 20)
+
+    assert not write(catalog, OPERATOR, Apply("shop", jobs=jobs, takes_over=True))
+    assert write(catalog, OPERATOR, Apply("blog", jobs=jobs, takes_over=True)) == refusal
 
 
 def test_pending_registration_fails_after_a_departure(catalog: Catalog) -> None:
