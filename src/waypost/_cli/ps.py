@@ -77,7 +77,12 @@ def _only(name: str, found: ApplicationList) -> ApplicationList:
 
 
 def _print_application(application: ApplicationHealth) -> None:
-    note = "(a deploy is running)" if application.is_deploying else ""
+    note = ""
+    if application.is_deploying:
+        note = "(a deploy is running, or was just interrupted)"
+    elif application.is_unfinished:
+        note = "(only a part of the latest release runs; deploy again, or roll back)"
+
     output.print_line(output.styled(application.name, "bold"), note)
 
     if application.placements:

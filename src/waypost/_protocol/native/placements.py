@@ -68,9 +68,11 @@ class ApplicationHealth(msgspec.Struct, frozen=True):
 
     name: str
     is_deploying: bool
-    """Whether a deploy is running."""
+    """Whether a deploy is running. One that was killed counts for two more minutes."""
     placements: list[PlacementHealth]
     """The programs in the order of their machines, and then of their names."""
+    is_unfinished: bool = False
+    """Whether a deploy has ended after replacing only some of the programs."""
 
 
 class ApplicationList(msgspec.Struct, frozen=True):

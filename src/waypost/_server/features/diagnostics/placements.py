@@ -180,7 +180,8 @@ class _Comparison:
             yield
 
         placements.sort(key=attrgetter("machine", "program"))
-        return ApplicationHealth(self._record.source, self._is_deploying, placements)
+        is_unfinished = bool(self._record.unfinished) and not self._is_deploying
+        return ApplicationHealth(self._record.source, self._is_deploying, placements, is_unfinished)
 
     def _is_declared(self, program: RecordedProgram) -> bool:
         """Return True unless a program was pruned, or another source has taken its name."""
@@ -206,6 +207,10 @@ class _Comparison:
         placements = list[PlacementHealth]()
         for machine, replicas in by_machine.items():
             latest_run = latest_runs.get(machine)
+            version = program.machines.get(machine, _NOWHERE).version
+            if latest_run and latest_run.version != version and not program.is_scheduled:
+                latest_run = None  # The row is about the version that has succeeded.
+
             placements.append(self._judge(name, program, machine, replicas, latest_run))
             yield
         return placements

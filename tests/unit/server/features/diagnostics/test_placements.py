@@ -291,3 +291,24 @@ async def test_data_that_an_interrupted_move_has_stopped_is_missing(server: Loca
     await store_record(server, shop(stopped))
 
     assert await states(server) == ["m1 api missing"]
+
+
+async def test_failure_of_a_later_version_is_not_that_of_a_one_time_job(
+    server: LocalServer,
+) -> None:
+    await store_record(server, shop(placed("backup", "m1")))
+
+    await write(server, RecordRun("backup", "id", "m1", "r13-abcdef", "", 1, "exited with code 1"))
+
+    assert await states(server) == ["m1 backup done"]
+
+
+@pytest.mark.parametrize("is_deploying", [False, True])
+async def test_partial_release_is_shown_once_its_deploy_has_ended(
+    server: LocalServer, is_deploying: bool
+) -> None:
+    await store_record(server, shop(unfinished=(FOLDER,), is_deploying=is_deploying))
+
+    [application] = (await server.features.diagnostics.applications()).applications
+
+    assert application.is_unfinished != is_deploying

@@ -24,7 +24,7 @@ export async function show() {
   return [h("h1", title()), applications.length ? applications.map(applicationCard) : h("section", h("p.soft", none))];
 }
 
-function applicationCard({ name, is_deploying: isDeploying, placements }) {
+function applicationCard({ name, is_deploying: isDeploying, is_unfinished: isUnfinished, placements }) {
   const [page, pager] = paged(placements, `offset.${name}`);
   const headings = [
     t("Machine", "机器"),
@@ -37,7 +37,9 @@ function applicationCard({ name, is_deploying: isDeploying, placements }) {
     t("Build", "Waypost 版本"),
   ];
   const none = t("It has no deployed programs.", "没有已部署的程序。");
-  return card([name, " ", isDeploying && badge("deploying")], table(headings, page.map(row), none), pager);
+  const unfinished = t("(only a part of the latest release runs)", "（最新发布只有一部分在运行）");
+  const title = [name, " ", isDeploying && badge("deploying"), isUnfinished && unfinished];
+  return card(title, table(headings, page.map(row), none), pager);
 }
 
 function row({ machine, program, state, version, wanted, replicas, age_ms: ageMs, folder, build }) {
