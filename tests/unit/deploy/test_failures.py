@@ -143,12 +143,12 @@ def test_old_version_that_has_never_stopped_still_runs(fleet: Fleet, old: str, n
 def test_log_is_that_of_the_replica_that_has_ended(fleet: Fleet) -> None:
     fleet.release("r1", service("api", replicas=3))
     fleet.m1.modes["api r1 2"] = "crash"
-    fleet.journal = [f"line {number}" for number in range(20)]
+    fleet.journal = [f"line {number}" for number in range(30)]
 
     assert not fleet.deploy("r1")
 
     assert "journalctl shop-api@r1-2.service" in fleet.m1.operations
-    assert fleet.output[1].split("\n    ")[1:] == fleet.journal[-15:]
+    assert fleet.output[1].split("\n    ")[1:] == fleet.journal[-25:]
 
 
 @pytest.mark.parametrize("failing", [[], ["journalctl"]])

@@ -16,6 +16,7 @@ from typing import Final
 
 import click
 
+from waypost._application.excerpts import excerpt_of
 from waypost._application.files import DEFAULT_FILE, read_configuration
 from waypost._application.local_programs import outside_addresses, replaceable_variables
 from waypost._application.program_checks import is_in_use
@@ -178,7 +179,7 @@ class _Application:
             self._stop()
         if failed is not None:
             warn(f"The application cannot start, because {failed.name} {failed.ending}.")
-            for line in failed.last_lines:
+            for line in excerpt_of(list(failed.last_lines)):
                 say(failed.prefix, line)
         return code
 

@@ -14,14 +14,13 @@ from typing import Final
 
 import click
 
+from waypost._application.excerpts import SEARCHED_LINES
 from waypost._application.local_programs import LocalProgram
 from waypost._cli.up.program_output import ProgramOutput
 from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
 from waypost._os import signals
 
-_LAST_LINES: Final = 15
-"""The number of lines that are repeated after a failure, which fits the end of a traceback."""
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
 """On a terminal, a program such as git would start a pager, which waits for a key forever."""
 
@@ -52,7 +51,7 @@ class Replica:
         self.is_ready = self.is_stopping = False
         self._started_s = self._stopped_s = 0.0
         self.status: int | None = None
-        self.last_lines = deque[str](maxlen=_LAST_LINES)
+        self.last_lines = deque[str](maxlen=SEARCHED_LINES)
         self._process: subprocess.Popen[bytes] | Standby | None = None
         self._output: ProgramOutput | None = None
         self._input: int | None = None
