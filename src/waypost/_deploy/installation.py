@@ -6,14 +6,16 @@ begins by removing the units that are not accepted, so an interrupted one needs 
 
 import os
 import sys
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+import threading
+from collections.abc import Collection, Generator, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from waypost._application import program_checks
+from waypost._application.excerpts import SEARCHED_LINES, excerpt_of
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.programs import INVALID_SCHEDULE
 from waypost._application.variables import ENV_FILE, env_file_text
@@ -25,14 +27,15 @@ from waypost._deploy.state import STATE_NAME, MachineState
 from waypost._deploy.survey import ReleaseFolder, local_spec_of, stops_first, variables_of
 from waypost._deploy.systemctl import reload_units, states_of, systemctl
 from waypost._deploy.units import Mark, UnitSpec
+from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation, instance_id_of
 from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)
 """The ports for replicas, which are below those that Linux gives to outgoing connections."""
-_LOG_LINES: Final = 15
-"""The number of lines that are shown after a failure, which fits the end of a traceback."""
+_REMINDER_S: Final = 10.0
+"""The longest time without a line, after which a pipeline's log would look stuck."""
 
 
 class _Candidate(NamedTuple):
@@ -156,7 +159,7 @@ class Installation:
             return []
 
         unit = min(states, key=lambda unit: states[unit].is_active)
-        return host.journal_lines(unit, _LOG_LINES)
+        return excerpt_of(host.journal_lines(unit, SEARCHED_LINES))
 
     # Changing
 
@@ -224,6 +227,8 @@ class Installation:
                 rivals = running
                 self._displaced.update(rivals)
 
+        self._extend_stop(name, running)
+
         candidate = _Candidate(record, {})
         self._trials[name] = candidate
         unit_names = units.replica_names(self._account(name), version, record.replicas)
@@ -265,7 +270,9 @@ class Installation:
 
     def suspend(self, name: str) -> None:
         """Stop a program that moves to another machine."""
-        systemctl("stop", self._booted_units(name, self.accepted()[name]))
+        booted = self._booted_units(name, self.accepted()[name])
+        self._stop(booted)
+        systemctl("reset-failed", booted, check=False)  # A kill is then reported only once.
 
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions whose data is not in use elsewhere."""
@@ -285,7 +292,9 @@ class Installation:
     def remove(self, name: str) -> None:
         """Remove a program, but neither its data nor the user that owns the data."""
         target = self._target(name)
-        systemctl("stop", [target])
+        with _reminders(f"{self._machine}: Waiting for {name} to stop"):
+            systemctl("stop", [target])
+
         for file in self._units / target, self._link_of(target), self.state.token_file(name):
             file.unlink(missing_ok=True)
         self._remove_leftovers(name)
@@ -321,6 +330,34 @@ class Installation:
         for name, accepted in self.accepted().items():
             if name in names:
                 systemctl("start", [self._target(name), *self._booted_units(name, accepted)])
+
+    # Stopping
+
+    def _extend_stop(self, name: str, running: Collection[str]) -> None:
+        """Give the old version the new one's time to stop, if that is longer."""
+        for unit in running:
+            file = self._units / unit
+            text = file.read_text()
+            extended = units.with_stop_timeout(text, self._release.programs[name].stop_s)
+            if extended != text:
+                host.write_file(file, extended)
+
+    def _stop(self, names: Collection[str]) -> None:
+        """Stop some units. Say so if that takes long, or if a program has to be killed."""
+        marks = self._marks()
+        titles = {unit: f"{marks[unit].program} {marks[unit].version}" for unit in names}
+        subject = ", ".join(sorted(set(titles.values())))
+
+        with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
+            systemctl("stop", names)
+
+        killed = {titles[unit] for unit, state in states_of(names).items() if state.has_timed_out}
+        for title in sorted(killed):
+            _tell(
+                f"{self._machine}: {title} was killed, because it had not stopped within its "
+                "drain. Its unfinished work may be lost. Raise drain in its table, or set the "
+                "stop_signal that it obeys."
+            )
 
     # Leftovers
 
@@ -362,7 +399,7 @@ class Installation:
             return
 
         # Without its file, a unit would lose the settings that let it drain.
-        systemctl("stop", names)
+        self._stop(names)
         systemctl("reset-failed", names, check=False)
 
         for unit in names:
@@ -532,6 +569,30 @@ class Installation:
 
     def _comment(self, name: str) -> str:
         return f"{name} of {self._source}"
+
+
+def _tell(text: str) -> None:
+    """Add a line to the command's output. The cleanup goes on if the command has ended."""
+    with suppress(OSError):
+        warn(text)
+
+
+@contextmanager
+def _reminders(text: str) -> Generator[None]:
+    """Print a text with the elapsed time, at intervals during a block."""
+    has_ended = threading.Event()
+
+    def remind() -> None:
+        elapsed_s = 0.0
+        while not has_ended.wait(_REMINDER_S):
+            elapsed_s += _REMINDER_S
+            _tell(f"{text} ({elapsed_s:g} s).")
+
+    threading.Thread(target=remind, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
 
 
 def _is_calendar_event(schedule: str) -> bool:

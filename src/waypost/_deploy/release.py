@@ -340,7 +340,7 @@ class Releaser:
         while True:
             if "waiting" in self._trial_states(step, instance_ids):
                 deadline_s = self._clock.now() + self._timeout_s
-                self._pause(subject, f"It is starting on {', '.join(instance_ids)}.")
+                self._pause(subject, _waiting_text(step, instance_ids))
                 continue
 
             machine, verdict = self._worst_verdict(step, version, instance_ids)
@@ -364,7 +364,7 @@ class Releaser:
                 up_since_s = self._clock.now()
             elif self._clock.now() >= up_since_s + STEADY_S:
                 return
-            self._pause(subject, f"It is starting on {', '.join(batch)}.")
+            self._pause(subject, _waiting_text(step, batch))
 
     def _await_success(self, step: Step, machine: str) -> None:
         """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
@@ -442,3 +442,8 @@ class Releaser:
 
         self._writer.refresh()
         self._clock.sleep(_POLL_S)
+
+
+def _waiting_text(step: Step, machines: Iterable[str]) -> str:
+    after = ", after the old version has stopped" if step.stops_first else ""
+    return f"It is starting on {', '.join(machines)}{after}."

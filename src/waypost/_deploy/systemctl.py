@@ -39,6 +39,11 @@ class UnitState(NamedTuple):
         return self.properties["ActiveState"] in ("failed", "inactive") and not self.is_starting
 
     @property
+    def has_timed_out(self) -> bool:
+        """Whether systemd has killed a service that did not stop in time."""
+        return self.properties.get("Result") == "timeout"
+
+    @property
     def restarts(self) -> int:
         """How often systemd has restarted a service by itself."""
         return int(self.properties.get("NRestarts", 0))

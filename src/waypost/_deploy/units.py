@@ -7,6 +7,7 @@ version, so the record and the boot cannot disagree. See systemd.unit(5) and sys
 No unit runs anything as root, and none contains the value of a variable.
 """
 
+import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 from typing import Final
@@ -21,6 +22,9 @@ _MARK: Final = "X-Waypost="
 _HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
 _RESTART_S: Final = 2
 """The pause before a restart. Without a limit on restarts, it keeps a crash loop cheap."""
+_ABORT_S: Final = 3
+"""How long ``waypost run`` may take to report a kill, which is a connection and one write."""
+_STOP_TIMEOUT: Final = re.compile(r"(?<=\nTimeoutStopSec=)\d+")
 _UNPRIVILEGED_PORT_MIN: Final = 1024
 _RESTRICTIONS: Final = (
     "NoNewPrivileges=yes",
@@ -147,7 +151,14 @@ def _process(spec: UnitSpec) -> list[str]:
 
     lines.append("KillMode=mixed")  # Only 'waypost run' gets the stop signal, so that it can drain.
     lines.append(f"TimeoutStopSec={spec.stop_s:.0f}")
+    if spec.kind != "job":  # On SIGABRT, 'waypost run' kills the program and records why.
+        lines += "TimeoutStopFailureMode=abort", f"TimeoutAbortSec={_ABORT_S}"
     return lines
+
+
+def with_stop_timeout(text: str, stop_s: float) -> str:
+    """Return the text of a unit that has at least some seconds to stop."""
+    return _STOP_TIMEOUT.sub(lambda old: f"{max(int(old[0]), stop_s):.0f}", text)
 
 
 def _permissions(spec: UnitSpec) -> list[str]:

@@ -37,6 +37,8 @@ class Program(Protocol):
 
     ended: "asyncio.Task[int]"
     """A task that completes when the program exits."""
+    why_killed: str
+    """A sentence without its subject, if Waypost has killed the program for its delay, or ""."""
 
     @property
     def exit_code(self) -> int:
@@ -93,6 +95,7 @@ class _SupervisedProgram:
         """The latest signal that ``end`` has sent."""
         self._stop_requests = set[int]()
         self._forwarded = set[int]()
+        self.why_killed = ""
         self.ended = asyncio.create_task(self._follow())
         """Its result is the exit status, or the negated number of the signal that killed it."""
 

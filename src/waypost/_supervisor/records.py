@@ -101,7 +101,7 @@ class Recorder:
         else:
             status = result.ended.result()
             failure = "" if self._has_ended_well(status) else status_text(status)
-            await self.end(shell_exit_code(status), failure)
+            await self.end(shell_exit_code(status), result.why_killed or failure)
         return result
 
     def _has_ended_well(self, status: int) -> bool:

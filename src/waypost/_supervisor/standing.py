@@ -20,6 +20,7 @@ import msgspec
 from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
 from waypost._net.host_names import server_names
+from waypost._os import signals
 from waypost._os.cache_files import replace_cache_file
 from waypost._os.terminal import warn
 from waypost._protocol.access.addresses import Address
@@ -210,6 +211,9 @@ class StandingGuard:
         task = asyncio.create_task(self._stop_when_superseded(program, stop))
         program.ended.add_done_callback(lambda _: task.cancel())
 
+        # systemd sends SIGABRT at the unit's timeout, which a later deploy may have raised.
+        signals.on_signals([signal.SIGABRT], lambda _: _kill_overdue(program))
+
         def on_signal(number: int) -> None:
             is_same_request = self._is_superseded and not self._has_signal
             self._has_signal = True
@@ -229,8 +233,13 @@ class StandingGuard:
         stop(signal.SIGTERM)
 
         await asyncio.sleep(self._stop_s)  # systemd's timeout applies only to its own stops.
-        warn(f"The program has not stopped within {self._stop_s:g} s, so it is killed.")
-        program.kill()
+        _kill_overdue(program)
+
+
+def _kill_overdue(program: Program) -> None:
+    program.why_killed = "was killed, because it had not stopped within its drain"
+    program.kill()
+    warn(f"The program {program.why_killed}.")
 
 
 def _read(path: Path, kind: type[_T]) -> _T | None:

@@ -38,6 +38,7 @@ class WindowsProgram:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
         self._stop_requests = set[int]()
+        self.why_killed = ""
         self.ended = asyncio.create_task(process.wait())
 
     @property

@@ -18,6 +18,7 @@ _ENDINGS = {
     "oom": ("failed", "Result=oom-kill\nExecMainCode=2\nExecMainStatus=9"),
     "signal": ("failed", "Result=signal\nExecMainCode=2\nExecMainStatus=9"),
     "core dump": ("failed", "Result=core-dump\nExecMainCode=3\nExecMainStatus=11"),
+    "stubborn": ("active", "Result=timeout\nExecMainCode=2\nExecMainStatus=9"),
     "quit": ("inactive", "Result=success\nExecMainCode=0\nExecMainStatus=0"),
 }
 """The state and the properties of a unit in each mode that ends it at once."""
@@ -202,6 +203,8 @@ class Host:
         elif self.states.get(unit, "failed") != "failed":
             assert (self.units / unit).exists(), "Without its file, a unit cannot drain."
             del self.states[unit]
+            if unit.endswith(".service") and self.mode(unit) == "stubborn":
+                self.states[unit] = "failed"
             self._changes.pop(unit, None)
             self.fleet.record(f"stop {title_of(unit)} {self.name}")
 

@@ -183,7 +183,9 @@ class RunCommand(_Command):
 
     def _on_exit(self, _: object) -> None:
         """Deregister at once, because the program has exited."""
-        if not self._signal:
+        if self._program.why_killed:
+            self._server.crash = f"the program {self._program.why_killed}"
+        elif not self._signal:
             self._server.crash = self._program.crash
         elif not self._is_program_stopping:
             warn(_ENDED_EARLY)

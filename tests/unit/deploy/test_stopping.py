@@ -1,0 +1,44 @@
+"""Tests for an old version that needs long to stop."""
+
+import pytest
+
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import service, worker
+
+
+@pytest.mark.parametrize(
+    "text",
+    [worker("mail"), worker("mail", "m2"), service("api")],
+    ids=["replaced", "moved", "removed"],
+)
+def test_killed_version_is_named_once(
+    fleet: Fleet, capsys: pytest.CaptureFixture[str], text: str
+) -> None:
+    fleet.install("r1", worker("mail"))
+    fleet.m1.modes["mail r1"] = "stubborn"
+
+    fleet.install("r2", text)
+
+    [line] = fleet.plain(capsys.readouterr().err).splitlines()
+    assert "m1: mail r1 was killed, because it had not stopped within its drain" in line
+
+
+def test_version_that_stops_in_time_is_not_named(
+    fleet: Fleet, capsys: pytest.CaptureFixture[str]
+) -> None:
+    fleet.install("r1", worker("mail"))
+
+    fleet.install("r2", worker("mail"))
+
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("drain", "timeout"), [("5m", "301"), ("5s", "61")])
+def test_old_version_gets_the_longer_drain(fleet: Fleet, drain: str, timeout: str) -> None:
+    fleet.install("r1", worker("mail", drain="60s"))
+    fleet.release("r2", worker("mail", drain=drain))
+    fleet.after["start mail r2 m1"] = fleet.kill
+
+    assert not fleet.deploy("r2")
+
+    assert fleet.m1.values("shop-mail@r1*", "TimeoutStopSec") == [timeout]
