@@ -49,9 +49,9 @@ def assign_shares(
     ``uses_weights`` states whether the policy multiplies the shares by the registered weights.
     """
     due_ns = NEVER
-    # Limit the number of ejections, so that at least half of the expected instances keep receiving
-    # calls. Envoy calls this the panic threshold.
-    room = len(candidates) - (len(expected) + 1) // 2
+    # At least half of the candidates keep receiving calls, as with Envoy's panic threshold.
+    # Unhealthy instances do not count, or each of them would keep a broken candidate in use.
+    room = len(candidates) // 2
     for endpoint in candidates:
         endpoint.share, endpoint.why = 1.0, ""
         if endpoint.joined_ns is None:

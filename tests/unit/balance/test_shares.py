@@ -66,6 +66,22 @@ def test_at_most_half_of_the_instances_are_ejected(policy: str) -> None:
     assert set(consumer.excluded()) == {"a", "b"}
 
 
+def test_critical_instance_does_not_keep_a_hung_one_in_use(policy: str) -> None:
+    consumer = Consumer(policy, "")
+    pool = consumer.pool
+    pool.replace([record("a"), record("b"), record("c", health="critical")])
+    hung = pool.endpoints[0]
+
+    for _ in range(3):
+        consumer.call(0.1, failing="a")
+        pool.start(hung)
+        consumer.now_ns += 2_000 * MS
+        pool.finish(hung, 2_000 * MS, "failed_after_sending")
+
+    assert consumer.excluded().keys() == {"a", "c"}
+    assert consumer.call(1, failing="a") == {"b": 100}
+
+
 @pytest.mark.parametrize("fault", ["failing", "slow"])
 def test_pool_wide_fault_ejects_no_instance(policy: str, fault: str) -> None:
     consumer = Consumer(policy, "abc")
