@@ -133,8 +133,9 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
     elif error.errno == errno.EPROTO:
         kind, why = "http_upgrade_failed", f"HTTP/2 did not start, because {error.strerror}"
         fix = (
-            "Check that the instance serves gRPC or HTTP/2 on this port, or register that port "
-            "with the name grpc. If it requires TLS, write the upstream with grpcs:// or https://."
+            "Check that the instance serves gRPC or HTTP/2 on this port. If it uses another port "
+            "for them, register that port instead. If it requires TLS, write the upstream with "
+            "grpcs:// or https://."
         )
     elif isinstance(error, ConnectionRefusedError):
         kind = "connection_refused"
