@@ -2,7 +2,14 @@
 
 import pytest
 
-from waypost._proxy.outbound.upstreams import loopback_exemptions, open_fixed, open_in_variable
+from tests.support.ports import free_port
+from waypost._proxy.outbound import drivers
+from waypost._proxy.outbound.upstreams import (
+    loopback_exemptions,
+    open_fixed,
+    open_in_pair,
+    open_in_variable,
+)
 from waypost.errors import Invalid
 
 
@@ -91,6 +98,13 @@ def test_local_ports_are_exempt_from_a_company_proxy(name: str) -> None:
         ("nats://queue.waypost", "--no_advertise"),
         ("redis+sentinel://cache.waypost", "redis://"),
         ("redis://cache.waypost", ""),
+        ("kafka.waypost:9092", "advertise"),
+        ("SSL://kafka.waypost:9093", "advertise"),
+        ("http://alerts.waypost:9093", ""),
+        ("db.waypost:9042", "own addresses"),
+        ("redis://cache.waypost:26379", "only the primary"),
+        ("mongodb://db.waypost:27017/shop?directConnection=true", ""),
+        ("cache.waypost:6379", ""),
     ],
 )
 def test_driver_that_can_bypass_the_proxy_gets_a_warning(url: str, remedy: str) -> None:
@@ -98,6 +112,24 @@ def test_driver_that_can_bypass_the_proxy_gets_a_warning(url: str, remedy: str) 
     upstream.sockets[0].close()
 
     assert remedy in upstream.warning if remedy else not upstream.warning
+
+
+def test_port_in_its_own_variable_gets_the_warning() -> None:
+    *_, upstream = open_in_pair("HOST", "PORT", {"HOST": "kafka.waypost", "PORT": "9092"})
+    upstream.sockets[0].close()
+
+    assert "advertise" in upstream.warning
+
+
+def test_fixed_port_gets_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    port = free_port()
+    monkeypatch.setitem(drivers._USUAL_PORTS, port, "kafka")  # The real port may be in use.
+
+    upstream = open_fixed(f"tcp://events:{port}")
+    for listener in upstream.sockets:
+        listener.close()
+
+    assert "advertise" in upstream.warning
 
 
 def test_scheme_that_needs_dns_is_refused() -> None:

@@ -1,4 +1,4 @@
-"""Recognizes the URLs of drivers that find their servers themselves, and then bypass the proxy."""
+"""Recognizes the upstreams of drivers that find their servers themselves, and bypass the proxy."""
 
 import re
 from typing import Final
@@ -8,15 +8,32 @@ from waypost.errors import Invalid
 _ONE_SERVER: Final = "Register only the primary, and call it with {}://."
 _REMEDIES: Final = {
     "mongodb": "Use one host with directConnection=true, and register only the primary.",
+    "kafka": "Let a single broker advertise the address of a fixed upstream, such as "
+    "127.0.0.1:9092. With several brokers, use their own addresses and TLS.",
     "nats": "Start the servers with --no_advertise.",
     "neo4j": _ONE_SERVER.format("bolt"),
     "sentinel": _ONE_SERVER.format("redis"),
     **dict.fromkeys(
-        ("cluster", "kafka", "cassandra", "couchbase"),
+        ("cluster", "cassandra", "couchbase"),
         "The proxy cannot serve this protocol, so use the servers' own addresses and TLS.",
     ),
 }
 """The remedy for each word of a scheme, such as ``redis+sentinel`` or ``rediss+cluster``."""
+_USUAL_PORTS: Final = {
+    4222: "nats",
+    9042: "cassandra",
+    9092: "kafka",
+    9093: "kafka",
+    11210: "couchbase",
+    26379: "sentinel",
+    27017: "mongodb",
+}
+"""The system behind each well-known port, because many drivers accept no scheme.
+
+Neo4j and Redis Cluster are missing, because drivers that stay with one server use the same ports.
+"""
+_HTTP_SCHEMES: Final = "http", "https", "ws", "wss", "grpc", "grpcs"
+"""The schemes whose port suggests nothing. For example, Alertmanager serves HTTP on 9093."""
 _STAYS: Final = re.compile(r"[?&;](directConnection|loadBalanced)=true\b", re.IGNORECASE)
 """The options with which MongoDB's drivers use only the address in the URL."""
 
@@ -31,12 +48,21 @@ def refuse_unusable(scheme: str) -> None:
         )
 
 
-def bypass_warning(scheme: str, host: str, url: str = "") -> str:
+def bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> str:
     """Return the warning for an upstream whose driver may leave the proxy, or ""."""
-    word = next((each for each in re.split(r"[+.-]", scheme) if each in _REMEDIES), None)
-    if word is None or (word == "mongodb" and _STAYS.search(url)):
+    named = [word for word in re.split(r"[+.-]", scheme) if word in _REMEDIES]
+    if named:
+        system = named[0]
+        subject = f"A driver for {scheme}://"
+    elif port in _USUAL_PORTS and scheme not in _HTTP_SCHEMES:
+        system = _USUAL_PORTS[port]
+        subject = f"The port {port} suggests {system}, whose drivers"
+    else:
+        return ""
+
+    if system == "mongodb" and _STAYS.search(url):
         return ""
     return (
-        f"A driver for {scheme}:// can connect to the addresses that {host} announces. Those "
-        f"connections bypass the proxy and its mutual TLS. {_REMEDIES[word]}"
+        f"{subject} can connect to the addresses that {host} announces. Those connections bypass "
+        f"the proxy and its mutual TLS. {_REMEDIES[system]}"
     )

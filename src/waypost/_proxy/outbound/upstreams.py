@@ -82,7 +82,7 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
     # Many clients try IPv6 first for "localhost", and some try nothing else.
     addresses = [address, "::1"] if address == LOOPBACK and port and _has_ipv6() else [address]
     sockets = [_listen(each, port) for each in addresses]
-    return Upstream(scheme, host, None, sockets, bypass_warning(scheme, host))
+    return Upstream(scheme, host, None, sockets, bypass_warning(scheme, host, port))
 
 
 def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstream]]:
@@ -99,7 +99,7 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
             return match[0]
         scheme, port = (match["scheme"] or "").lower(), int(match["port"] or 0) or None
         validate_host(host := match["host"].lower())
-        warning = bypass_warning(scheme, host, value)
+        warning = bypass_warning(scheme, host, port, value)
         upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)], warning))
         prefix = match["scheme"] and f"{_LOCAL_SCHEMES.get(scheme, match['scheme'])}://"
         return f"{prefix or ''}{match['user'] or ''}{upstream.address}"
@@ -132,7 +132,7 @@ def open_in_pair(
     validate_host(host := match["host"].lower())
     refuse_unusable(scheme := (match["scheme"] or "").lower())
     port, listener = int(env[port_name]) or None, _listen(LOOPBACK, 0)
-    upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host))
+    upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host, port))
     return LOOPBACK, str(listener.getsockname()[1]), upstream
 
 
