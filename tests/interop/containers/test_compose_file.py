@@ -20,7 +20,8 @@ pytestmark = pytest.mark.timeout(400)
 PAGE = Page("containers.md")
 FILES = {
     "docker": '#!/bin/sh\n[ "$1" = compose ] || { shift 3; exec "$@"; }\n',
-    ".env": "SECRET_KEY=secret",
+    ".env": "SECRET_KEY=secret\nREDIS_PASSWORD=tea",
+    "start-redis": Page("databases.md").files["start-redis"],
     "migrate.py": "import os, redis; redis.from_url(os.environ['DB']).set('schema', 'migrated')",
     "app.py": """
 import os, redis

@@ -39,18 +39,22 @@ waypost run orders --version 1 -- python -m http.server 8000 --bind 127.0.0.1 &
 waypost ready orders --version 1
 """
 REDIS = """
-waypost run redis --version 1 -- redis-server --save "" --port 6400 --bind 127.0.0.1 &
+export REDIS_PASSWORD=tea
+waypost run redis --version 1 -- \\
+    redis-server --save "" --port 6400 --bind 127.0.0.1 --requirepass tea &
 waypost ready redis --version 1
 """
 DATABASES = """
-export REDIS_PASSWORD=tea PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
+export REDIS_PASSWORD=tea POSTGRES_PASSWORD=milk
+export PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
 redis-server --save "" --bind 127.0.0.1 --requirepass tea &
 chmod 777 $data
 export as_nobody="setpriv --reuid=65534 --regid=65534 --clear-groups --pdeathsig KILL"
-$as_nobody initdb -D $data/1 -U shop --no-sync
+echo milk > $data/password && chmod 644 $data/password
+$as_nobody initdb -D $data/1 -U shop --no-sync --auth scram-sha-256 --pwfile $data/password
 $as_nobody postgres -D $data/1 -h 127.0.0.1 -k '' -F &
-until createdb -h 127.0.0.1 -U shop shop; do sleep 0.2; done
-$as_nobody pg_basebackup -D $data/2 -h 127.0.0.1 -U shop -R -c fast --no-sync
+until PGPASSWORD=milk createdb -h 127.0.0.1 -U shop shop; do sleep 0.2; done
+PGPASSWORD=milk $as_nobody pg_basebackup -D $data/2 -h 127.0.0.1 -U shop -R -c fast --no-sync
 $as_nobody postgres -D $data/2 -h 127.0.0.2 -k '' -F &
 until pg_isready -h 127.0.0.2; do sleep 0.2; done
 """
