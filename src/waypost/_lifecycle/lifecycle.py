@@ -183,6 +183,7 @@ class Lifecycle:
                 async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._updating:
                     pass
             await cancel_and_wait(registering)
+            self._stop_check_log()  # A server that stops is expected to fail its checks.
             if self._core is not None:
                 self._core.channel.suspend("")
             if self._ending == "drain":
@@ -391,11 +392,14 @@ class Lifecycle:
             "time to finish."
         )
 
-    async def _leave(self) -> None:
-        self._stop_following()
+    def _stop_check_log(self) -> None:
         if self._check_log is not None:
             self._check_log.cancel()
             self._check_log = None
+
+    async def _leave(self) -> None:
+        self._stop_following()
+        self._stop_check_log()
         if (core := self._core) is None:
             return
         if self._ending == "disconnect":

@@ -380,6 +380,26 @@ def test_check_reaches_the_program_but_opens_no_path(mesh: Mesh) -> None:
     assert "responded with 500" in poll_until(lambda: check("critical"), "the check fails")
 
 
+def test_slow_stop_logs_no_failing_check(own_mesh: Mesh) -> None:
+    ignored_signal = "--stop-signal", "WINCH"
+    served = own_mesh.serve("slow", "--check", "http=/", "--check-interval", "1s", *ignored_signal)
+
+    def status() -> str:
+        (state,) = json.loads(own_mesh.run("describe", "slow"))["checks"]
+        return str(state["status"])
+
+    poll_until(lambda: status() == "passing", "the check passes")
+    before = len(served.process.err)
+
+    served.process.send_signal(signal.SIGTERM)
+    poll_until(lambda: status() == "critical", "the proxy no longer listens")
+    time.sleep(2)  # A line would appear within one interval, and its absence is no event.
+
+    logged = served.process.err[before:]
+    assert "check" not in logged
+    assert "connection test" not in logged
+
+
 # Switching on
 
 

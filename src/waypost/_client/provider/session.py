@@ -306,7 +306,7 @@ class ClientSession:
                 if desired.has_default_host and is_own and _SEEN_ELSEWHERE in error.message:
                     warn_about_translation(instance.host, instance.port)
                 return
-            if verified.reachable:
+            if verified.reachable or desired.health == "draining":  # It may have closed its port.
                 return
         log.warning(
             "%s is registered at %s, but failed the registry's connection test. %s If consumers "
