@@ -142,6 +142,16 @@ _HEALTH: Final = (
         also_for=("register",),
     ),
     Option(
+        "check_header",
+        types.PAIR,
+        "A request header of the HTTP checks, such as Host=shop.example.com or "
+        "X-Forwarded-Proto=https.",
+        metavar="NAME=VALUE",
+        is_repeated=True,
+        needs="check",
+        also_for=("register",),
+    ),
+    Option(
         "check_interval",
         types.DURATION,
         "The time between health checks.",
@@ -301,6 +311,7 @@ _INSTANCE_KEYS: Final = (
 _KEYS_OF_FIELDS: Final = {
     "tags": "tag",
     "checks": "check",
+    "check.headers": "check_header",
     "check.interval": "check_interval",
     "check.timeout": "check_timeout",
 }
@@ -358,6 +369,8 @@ def validate_options(
 
     try:
         _validate_values(values, has_name=has_name)
+        if "check_header" in values and "check" not in unknown:
+            _validate_check_headers(values)
     except Invalid as error:
         key = _KEYS_OF_FIELDS.get(error.field) or error.field.partition(".")[0]
         prefix = f"Invalid value for {flag_of(key)}: " if key in flags else ""
@@ -385,6 +398,16 @@ def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if has_name:
         variables = {"version": values.get("version", "")}
         validate_settings(InstanceSettings("any", instance_options(values), variables))
+
+
+def _validate_check_headers(values: OptionValues) -> None:
+    if not any(text.startswith("http") for text in values["check"]):
+        message = "Only an HTTP check sends headers. Add one such as http=/health, or remove them."
+        raise Invalid(message, field="check_header")
+
+    names = [name.lower() for name, _ in values["check_header"]]
+    if len(set(names)) < len(names):
+        raise Invalid("A header appears twice. Name each header once.", field="check_header")
 
 
 def instance_options(values: OptionValues) -> dict[str, Any]:
@@ -426,7 +449,7 @@ def validate_settings(settings: InstanceSettings) -> None:
 
 
 def _check_of(text: str, values: OptionValues) -> "Check":
-    from waypost._client.provider.check import Check
+    from waypost._client.provider.check import ProgramCheck
 
     kind, equals, target = text.partition("=")
     if kind not in ("http", "tcp", "grpc") or (equals and not target):
@@ -443,5 +466,8 @@ def _check_of(text: str, values: OptionValues) -> "Check":
         target = f"/{target}"
 
     arguments: dict[str, Any] = {kind: target or True}
+    if kind == "http":  # As for any option, an empty value means that the header is not set.
+        arguments["headers"] = without_empty(dict(value_of(values, "check_header")))
+
     interval_s = value_of(values, "check_interval")
-    return Check(**arguments, interval=interval_s, timeout=values.get("check_timeout", 0.0))
+    return ProgramCheck(**arguments, interval=interval_s, timeout=values.get("check_timeout", 0.0))

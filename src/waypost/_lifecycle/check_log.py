@@ -14,8 +14,8 @@ from waypost.errors import WaypostError
 
 log = SafeLogger("waypost.integrations")
 
-_OUTPUT_CHARS_MAX: Final = 300
-"""The length of a logged reason. The output of a check can be a whole page."""
+_OUTPUT_CHARS_MAX: Final = 500
+"""The length of a logged reason, which fits a check's advice. Its output can be a whole page."""
 
 
 async def log_checks(core: ClientCore, registration: Registration, interval_s: float) -> None:

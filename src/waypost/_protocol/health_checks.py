@@ -175,6 +175,11 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     is_stopped: bool = False
     """For an agent's session, whether its holder has stopped cleanly. It still expires on time."""
+    keeps_origin: bool = False
+    """Whether a redirect to another host, port or scheme fails an ``http`` check.
+
+    The option ``check`` of a program sets this field, so a failure suggests ``check_header``.
+    """
 
     @property
     def probe_timeout_ms(self) -> int:

@@ -6,7 +6,7 @@ responds with only the result. Intervals, thresholds and timeouts therefore work
 """
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -37,8 +37,11 @@ class LocalChecks:
         probes: The probe for each secret path.
     """
 
-    def __init__(self, checks: Sequence[Check], program: Instance) -> None:
+    def __init__(
+        self, checks: Sequence[Check], program: Instance, is_stopping: Callable[[], bool]
+    ) -> None:
         """``program`` is the instance with the address on which the program listens."""
+        self._is_stopping = is_stopping
         self._prober = Probes(Dialer())
         self._statuses = dict[str, str]()
         self.for_nodes = list[Check]()
@@ -72,7 +75,8 @@ class LocalChecks:
         result = await self._prober.probe(check)
 
         has_changed = result.status != self._statuses.get(check.id, "passing")
-        if has_changed and result.status != "passing":
+        # A probe can still be in flight when the program gets its stop signal.
+        if has_changed and result.status != "passing" and not self._is_stopping():
             warn(f"The check {check.id!r} is {result.status}. {result.output[:500]}")
         self._statuses[check.id] = result.status
 
@@ -91,7 +95,7 @@ def _http_response(result: ProbeResult) -> bytes:
     # The response is not encrypted, so it must not contain the program's.
     text = result.output
     if result.http_status:
-        text = f"The program responded with {result.http_status}."
+        text = f"The program responded with {result.http_status}. {result.advice}".rstrip()
 
     body = text.encode()
     head = b"HTTP/1.1 %s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"

@@ -81,6 +81,7 @@ class ProtectedServer(ProgramServer):
         self._is_due = asyncio.Event()
         """Wakes the task that follows the program before its next regular look."""
         self._is_listening = False
+        self._has_stopped_proxy = False
         self._served: tuple[Listening, object] | None = None
         """The program's address and its checks, when the proxy last began to listen."""
         self._public: dict[str, Any] = {}
@@ -120,6 +121,7 @@ class ProtectedServer(ProgramServer):
             self._loop.call_soon_threadsafe(self._loop.stop)
 
     async def stop(self) -> None:
+        self._has_stopped_proxy = True
         if self._protecting is not None:
             await cancel_and_wait(self._protecting)
         if self._running is not None:
@@ -256,7 +258,8 @@ class ProtectedServer(ProgramServer):
 
         from waypost._supervisor.local_checks import LocalChecks
 
-        relayed = LocalChecks(checks, Instance(service, "", route.host, route.port))
+        program = Instance(service, "", route.host, route.port)
+        relayed = LocalChecks(checks, program, lambda: self._has_stopped_proxy)
         self._public = {"checks": relayed.for_nodes}
         self._probes = relayed.probes
 

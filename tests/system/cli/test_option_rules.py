@@ -25,9 +25,9 @@ serve: --config --name --host --port --http-port --insecure --cluster --join
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
 register: --port --host --id --weight --tag --meta --version --ttl
-    --check --check-interval --check-timeout --zone --ready-port
+    --check --check-header --check-interval --check-timeout --zone --ready-port
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger --confirmation
-    --stop-signal --check --check-interval --load-from --ready-port --no-patch
+    --stop-signal --check --check-header --check-interval --load-from --ready-port --no-patch
     --mtls --mtls-port --open --check-timeout --zone --upstream --allow-host --upstream-ca
     --access-log --file
 up: --without --allow-outside

@@ -11,6 +11,7 @@ from waypost.model._limits import TAGS_CHARS_MAX
 
 SERVICE = '[services.a.run]\ncommand = "a"'
 PROTECTED = f'[services.a]\nmtls = "optional"\n{SERVICE}'
+CHECKED = f'{SERVICE}\ncheck = "http"'
 WORKER = '[workers.a]\ncommand = "a"'
 JOB = '[jobs.a]\ncommand = "a"'
 
@@ -49,6 +50,10 @@ def _read(folder: Path, table: str, lines: str) -> None:
         (SERVICE, 'check = "/health"', "run.check: '/health' is not a valid health check."),
         (SERVICE, 'check = "http=health"', "run.check: "),
         (SERVICE, 'check = "tcp"\ncheck_interval = "1ms"', "run.check_interval: "),
+        (SERVICE, 'check_header.A = "a"', "run.check_header: check_header requires check."),
+        (SERVICE, 'check = "tcp"\ncheck_header.A = "a"', "run.check_header: Only an HTTP check"),
+        (CHECKED, 'check_header."A:" = "a"', "run.check_header: 'A:' is not a valid header name"),
+        (CHECKED, 'check_header = { A = "a", a = "b" }', "run.check_header: A header appears"),
         (SERVICE, 'check_timeout = "1s"', "run.check_timeout: check_timeout requires check."),
         (SERVICE, "port = 80\nready_port = 80", "run.ready_port: The readiness port cannot be"),
         (SERVICE, 'ready_port = 81\ncheck = "http=:81/"', "run.check: A health check requests"),
@@ -72,6 +77,7 @@ def test_invalid_constant_is_refused(tmp_path: Path, table: str, lines: str, err
         'drain = "$DRAIN"',
         'drain = "${DRAIN:-ten}"',
         'port = "$NUMBER"\nready_port = 80',
+        'check = ["tcp", "$CHECK"]\ncheck_header.Host = "a"',
         'check = "$CHECK"\ncheck_interval = "1s"',
         'upstreams.9000 = "b"\nupstream_ca = "only-on-the-machine.pem"',
         'upstreams.9000 = "b"\nallow_host = "*.Example.com"',

@@ -70,6 +70,10 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     id: str = ""
 
 
+class ProgramCheck(Check, frozen=True, kw_only=True, gc=False):
+    """The ``check`` of a file or a command line, which follows no redirect to another origin."""
+
+
 def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_checks.Check, ...]:
     """Resolve relative targets against an instance, and validate the checks."""
     counts: dict[str, int] = {}
@@ -93,6 +97,7 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
             deregister_after_ms=round(check.deregister_after * 1000),
             tls=check.tls and kind != "http",
             follow_redirects=check.follow_redirects,
+            keeps_origin=kind == "http" and isinstance(check, ProgramCheck),
         )
         is_relative = target[:1] in ("", "/", ":")
         made.append(_at_instance(definition, instance, check.tls) if is_relative else definition)

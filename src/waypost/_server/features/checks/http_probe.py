@@ -39,6 +39,8 @@ endless chunk extensions or trailers.
 """
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
+_REFUSALS_OF_HOSTS: Final = (400, 403, 421)
+"""The statuses for a host that a server does not allow, in Django, Rails and RFC 9110."""
 _PUBLIC_HEADERS: Final = frozenset(("accept", "content-type", "user-agent"))
 """The headers of a check that are also sent to another origin after a redirect.
 
@@ -54,10 +56,9 @@ def request_of(check: Check) -> bytes:
     path = quote(url.path or "/", _IN_URLS)
     if url.query:
         path += "?" + quote(url.query, _IN_URLS)
-    user, at, host = url.netloc.rpartition("@")
-    host = host if host.isascii() else host.encode("idna").decode()
+    user, at, _ = url.netloc.rpartition("@")
     headers = {
-        "host": host.removesuffix(":"),
+        "host": _sent_host(check),
         "user-agent": "Waypost health check",
         "accept": "*/*",
     }
@@ -72,6 +73,16 @@ def request_of(check: Check) -> bytes:
         headers["content-length"] = str(len(body))
     lines = [f"{check.method} {path} HTTP/1.1", *(f"{k}: {v}" for k, v in headers.items())]
     return "\r\n".join([*lines, "", ""]).encode("ascii", "replace") + body
+
+
+def _sent_host(check: Check) -> str:
+    """Return the ``Host`` header of a check's request."""
+    for name, value in check.headers.items():
+        if name.lower() == "host":
+            return value
+
+    host = urlsplit(check.target).netloc.rpartition("@")[2].removesuffix(":")
+    return host if host.isascii() else host.encode("idna").decode()
 
 
 def shown(check: Check) -> str:
@@ -155,22 +166,72 @@ class HttpResponseReader:
         return len(self._body) >= OUTPUT_BYTES_MAX or self._received >= _RESPONSE_BYTES_MAX
 
     def _found(self, head: Response) -> ProbeResult:
-        code, output = head.status, self._body.decode("utf-8", "replace")
-        text = f"{shown(self._check)}: {code} {head.reason[:200].decode('latin-1').strip()}"
+        check = self._check
+        code = head.status
+        text = f"{shown(check)}: {code} {head.reason[:200].decode('latin-1').strip()}"
         elsewhere = None
+        advice = ""
+
         locations = [value for name, value in head.headers if name.lower() == b"location"]
         location = locations[-1].decode("utf-8", "replace").strip() if locations else ""
         if location and code in _REDIRECTS:
             text += f" Location: {_without_password(location)[:500]}"
-            if self._check.follow_redirects:
-                elsewhere = _redirected(self._check, code, location)
-        text += f" Output: {output}"
+            if check.follow_redirects:
+                elsewhere = _redirected(check, code, location)
+
+        if check.keeps_origin:
+            if elsewhere is not None and _origin_of(elsewhere) != _origin_of(check):
+                advice = _advice_on_redirect(check, elsewhere)
+                elsewhere = None
+            elif code in _REFUSALS_OF_HOSTS:
+                advice = _advice_on_refusal(check)
+
+        if advice:  # It precedes the body, because most displays shorten the output.
+            text += f" - {advice}"
+        text += f" Output: {self._body.decode('utf-8', 'replace')}"
         return ProbeResult(
-            status_of(code), text, is_answered=True, elsewhere=elsewhere, http_status=code
+            status_of(code),
+            text,
+            is_answered=True,
+            elsewhere=elsewhere,
+            http_status=code,
+            advice=advice,
         )
 
     def _failure(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"{shown(self._check)}: {why}")
+
+
+def _origin_of(check: Check) -> tuple[str, str | None, int]:
+    """Return the scheme, the host and the port of a check's URL."""
+    url = urlsplit(check.target)
+    return url.scheme, url.hostname, _port_of(url)
+
+
+def _port_of(url: SplitResult) -> int:
+    return url.port or (443 if url.scheme == "https" else 80)
+
+
+def _advice_on_redirect(check: Check, redirected: Check) -> str:
+    """Explain why a redirect to another origin fails a check, and name the header that may help."""
+    schemes = urlsplit(check.target).scheme, urlsplit(redirected.target).scheme
+    claims_scheme = "x-forwarded-proto" in map(str.lower, check.headers)
+    if schemes == ("http", "https") and not claims_scheme:
+        header = "X-Forwarded-Proto=https"
+    else:
+        header = "Host=NAME with the program's public name"
+
+    return (
+        f"The check sent the host {_sent_host(check)}, and follows no redirect to another host, "
+        f"port or scheme. Set check_header to {header}, or check a path that does not redirect."
+    )
+
+
+def _advice_on_refusal(check: Check) -> str:
+    return (
+        f"The check sent the host {_sent_host(check)}. If the program has a list of allowed hosts, "
+        "add that host, or set check_header to Host=NAME with a name from the list."
+    )
 
 
 def _redirected(check: Check, code: int, location: str) -> Check | None:
@@ -208,8 +269,7 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
 
 def _is_same_server(before: SplitResult, after: SplitResult) -> bool:
     """Return True if a redirect keeps the origin, or only upgrades it from HTTP to HTTPS."""
-    old, new = (
-        (url.scheme, url.port or (443 if url.scheme == "https" else 80)) for url in (before, after)
-    )
+    old = before.scheme, _port_of(before)
+    new = after.scheme, _port_of(after)
     is_upgrade = (old, new) == (("http", 80), ("https", 443))
     return before.hostname == after.hostname and (old == new or is_upgrade)

@@ -38,3 +38,5 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """The check of a redirect's target, which must be run to get the final result."""
     http_status: int = 0
     """The status code of the response to an HTTP check, or 0."""
+    advice: str = ""
+    """The part of the output that explains how to fix the check. It never quotes the response."""
