@@ -266,7 +266,8 @@ class Deploy:
             self._writer.complete()
             self._end_absent_machines()
             are_healthy = self._releaser.check_doubtful()
-            return self._apply_file() and are_healthy
+            have_stayed_up = self._releaser.check_started()
+            return self._apply_file() and are_healthy and have_stayed_up
         except WaypostError as error:
             self._reporter.warning(
                 f"The release runs, but its file is not applied. {error.message}"

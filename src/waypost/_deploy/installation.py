@@ -7,6 +7,7 @@ begins by removing the units that are not accepted, so an interrupted one needs 
 import os
 import sys
 import threading
+import time
 from collections.abc import Collection, Generator, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
@@ -46,6 +47,16 @@ class _Candidate(NamedTuple):
     """The new units by name."""
 
 
+class _Acceptance(NamedTuple):
+    """The replicas of a program that this deploy has started and accepted."""
+
+    units: list[str]
+    time_s: float
+    """The Unix time of the acceptance."""
+    ending: str
+    """How a replica had ended by then, or "". The acceptance has started it again."""
+
+
 class Installation:
     """Changes the programs of a release on this machine, whose files are below ``root``."""
 
@@ -59,6 +70,7 @@ class Installation:
         self.state = MachineState(root, release.source)
 
         self._trials = dict[str, _Candidate]()
+        self._acceptances = dict[str, _Acceptance]()
         self._moving = set[str]()
         """The programs with data that leave this machine."""
         self._displaced = set[str]()
@@ -151,6 +163,16 @@ class Installation:
             if must_stay_up and state.uptime_s < STEADY_S:
                 return "keeps restarting" if state.restarts else "is starting"
         return ""
+
+    def crash(self, name: str) -> str:
+        """Return how a replica that this deploy has started and accepted has ended, or ""."""
+        acceptance = self._acceptances[name]
+        for unit, state in states_of(acceptance.units).items():
+            if not state.is_active:
+                return state.ending
+            if state.restarts:  # systemd does not log an exit with code 0.
+                return host.logged_ending(unit, acceptance.time_s) or "has exited"
+        return acceptance.ending
 
     def last_output(self, name: str) -> list[str]:
         """Return the log of a new replica, preferably of one that has ended."""
@@ -263,6 +285,8 @@ class Installation:
         target_text = units.target_text(self._source, name, record)
         host.write_file(self._units / self._target(name), target_text)
 
+        ending = self.trial(name).why
+        self._acceptances[name] = _Acceptance(list(candidate.units), time.time(), ending)
         del self._trials[name]
         self._remove_leftovers(name)
         self._start_accepted([name])

@@ -125,6 +125,9 @@ class Machine:
     def fault(self, name: str) -> str:
         return self._installation.fault(name)
 
+    def crash(self, name: str) -> str:
+        return self._installation.crash(name)
+
     def trial(self, name: str) -> Trial:
         return self._installation.trial(name)
 

@@ -102,11 +102,30 @@ class Releaser:
             obstacle = self._await_unchanged(step, began_s)
             if obstacle:
                 are_healthy = False
-                log = f"journalctl -t {self._fleet.lead_survey.source}-{step.name}"
-                report_step(self._reporter, step, "not healthy", f"{obstacle} Log: {log}")
+                self._report_unhealthy(step, obstacle)
             else:
                 self._report_kept(step)
         return are_healthy
+
+    def check_started(self) -> bool:
+        """Return True if no replica that this deploy has started and accepted has crashed."""
+        have_stayed_up = True
+        for step in self.done:
+            if step.kind != "job" and (crash := self._crash_of(step)):
+                have_stayed_up = False
+                self._report_unhealthy(step, f"{crash} Deploy a fix, or the previous folder.")
+        return have_stayed_up
+
+    def _crash_of(self, step: Step) -> str:
+        """Return a sentence about a new replica that has crashed, or ""."""
+        for machine in step.changing:
+            if ending := self._fleet.machines[machine].crash(step.name):
+                return f"It {ending} on {machine} after its successful start."
+        return ""
+
+    def _report_unhealthy(self, step: Step, why: str) -> None:
+        log = f"journalctl -t {self._fleet.lead_survey.source}-{step.name}"
+        report_step(self._reporter, step, "not healthy", f"{why} Log: {log}")
 
     def await_stop(self, names: Collection[str]) -> list[str]:
         """Let some programs drain on the machines that are left out, and return the late ones."""
@@ -148,6 +167,7 @@ class Releaser:
 
             instance_ids = self._start(step, batch)
             verdicts.append(self._await_verdict(step, version, instance_ids))
+        self._trial_states(step, step.changing)  # An earlier batch may have crashed meanwhile.
 
         if step.has_data:  # Remove it first, so that an interruption cannot make it run twice.
             self._remove_from_old_machines(step)
@@ -169,6 +189,7 @@ class Releaser:
         for batch in step.batches:
             self._start(step, batch)
             self._await_uptime(step, batch)
+        self._trial_states(step, step.changing)  # An earlier batch may have crashed meanwhile.
 
         self._remove_from_old_machines(step)
         self._accept_everywhere(step)

@@ -213,6 +213,26 @@ def journal_lines(unit: str, count: int) -> list[str]:
     return lines[:count][::-1]
 
 
+def logged_ending(unit: str, since_s: float) -> str:
+    """Return a unit's latest failure since a Unix time, in words that follow "It", or "".
+
+    A restart resets the unit's properties, so only systemd's own messages still have the failure.
+    """
+    run("journalctl", "--sync", check=False)
+    options = "--quiet", "--reverse", "--output=json", f"--lines={_NOTICES_MAX}"
+    matches = f"--since=@{int(since_s)}", "_PID=1", f"UNIT={unit}"
+    newest_first = run("journalctl", *options, *matches, check=False).stdout.split("\n")[:-1]
+
+    for text in newest_first:
+        entry = json.loads(text)
+        if entry.get("UNIT_RESULT") == "oom-kill":
+            return "ran out of memory"
+        if status := entry.get("EXIT_STATUS"):
+            has_exited = entry.get("EXIT_CODE") == "exited"
+            return f"exited with code {status}" if has_exited else f"was killed by signal {status}"
+    return ""
+
+
 def _message_text(message: Any) -> str:
     """Decode a message, which the journal exports as numbers if it has control characters."""
     with contextlib.suppress(TypeError):

@@ -400,6 +400,7 @@ class Fleet:
                 "comment_of": self._comment_of,
                 "ensure_user": self._ensure_user,
                 "journal_lines": self._journal_lines,
+                "logged_ending": lambda *_: "was killed by signal 11",
                 "unreachable_part": self._unreachable_part,
             },
             program_checks: {"is_in_use": lambda port: port in self.current.busy_ports},

@@ -307,3 +307,20 @@ def test_binary_and_missing_messages_become_text(commands: _Commands) -> None:
     commands.output = _journal(_output([97, 27, 255]), _output(None))
 
     assert systemd_host.journal_lines("api", 10) == ["a\x1b\N{REPLACEMENT CHARACTER}", ""]
+
+
+@pytest.mark.parametrize(
+    ("entry", "ending"),
+    [
+        ({"EXIT_CODE": "exited", "EXIT_STATUS": "3"}, "exited with code 3"),
+        ({"EXIT_CODE": "dumped", "EXIT_STATUS": "11"}, "was killed by signal 11"),
+        ({"UNIT_RESULT": "oom-kill"}, "ran out of memory"),
+        ({"UNIT_RESULT": "exit-code"}, ""),
+    ],
+)
+def test_journal_has_the_ending_before_a_restart(
+    commands: _Commands, entry: dict[str, str], ending: str
+) -> None:
+    commands.output = f'{{"MESSAGE": "Started"}}\n{json.dumps(entry)}\n'
+
+    assert systemd_host.logged_ending("shop-api@r1-1.service", 0) == ending
