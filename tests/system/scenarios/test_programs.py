@@ -13,6 +13,7 @@ from waypost._protocol.native.applications import ApplicationRecord, RecordedPro
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
+from waypost._server.catalog.runs import CRASH_GAP_MS
 from waypost._supervisor.records import PATIENCE_S, Recorder
 
 pytestmark = pytest.mark.virtual_time
@@ -154,7 +155,8 @@ async def test_crash_loop_is_one_lasting_problem(deployment: Deployment) -> None
         await worker.end("exited with code 1")
         await worker.start()
         await (advance(5) if number < 4 else stays(deployment, {"WorkerDown"}, 5))
-    await advance(7)
+    await stays(deployment, {"WorkerDown"}, 60)
+    await advance(CRASH_GAP_MS / 1000 - 60)
     assert not problems(deployment)
 
 

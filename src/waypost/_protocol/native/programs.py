@@ -34,7 +34,8 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     state: ProgramState
     """A worker is ``running``, ``degraded`` below its minimum, or ``down`` without a replica.
 
-    It is ``absent`` if it has none and that is no problem, as during a restart. A job has
+    It is ``absent`` if it has none and that is no problem, as during a restart. A replica that
+    keeps crashing makes it ``degraded``, or ``down`` if there is no other. A job has
     ``succeeded`` or ``failed`` according to its latest run that has ended, or it ``never ran``.
     """
     why: str

@@ -8,6 +8,7 @@ The runs of a program are in the order in which they were recorded. They end wit
 whose author pays for them.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,6 +22,8 @@ from waypost.model import ServiceName
 
 ENDED_MAX: Final = 10
 """The number of ended runs that a program retains, which shows a job on a few machines."""
+CRASH_GAP_MS: Final = 10 * 60_000
+"""The time without a crash that ends a row of crashes. Kubernetes resets its backoff as late."""
 
 
 def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
@@ -37,21 +40,49 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     if command.session and len(running) >= REPLICAS_MAX:
         message = f"The registry records only {REPLICAS_MAX} running copies of {name!r}."
         return Refused(Rejected.code, message)
-    (running if command.session else ended).append(
-        Run(
-            command.id,
-            command.host,
-            command.version,
-            command.session,
-            None if command.session else command.exit_code,
-            "" if command.session else command.failure,
-            catalog.now_ms,
-            catalog.wall_ms or catalog.now_ms,
-        )
+
+    run = Run(
+        command.id,
+        command.host,
+        command.version,
+        command.session,
+        None if command.session else command.exit_code,
+        "" if command.session else command.failure,
+        catalog.now_ms,
+        catalog.wall_ms or catalog.now_ms,
     )
+    if name in table.workers:
+        run = _with_crashes(run, table.runs.get(name, ()))
+
+    (running if command.session else ended).append(run)
     table.runs[name] = (*ended[-ENDED_MAX:], *running)
     catalog.applied.ran.append(name)
     return 0
+
+
+def _with_crashes(run: Run, records: Sequence[Run]) -> Run:
+    """Return a new record of a worker's run, with the row of crashes that it continues."""
+    own = next((record for record in records if record.id == run.id), None)
+    if own is not None and own.failure:  # The write was repeated.
+        return replace(run, crashes=own.crashes, first_crash_ms=own.first_crash_ms)
+
+    # Only the crashes before a run's start count, so replicas that crash together count once.
+    previous = own or _latest_crash(run, records)
+    if previous is not None and run.since_ms - previous.since_ms < CRASH_GAP_MS:
+        run = replace(run, crashes=previous.crashes, first_crash_ms=previous.first_crash_ms)
+
+    if not run.failure:
+        return run
+    first_crash_ms = run.first_crash_ms if run.crashes else run.since_ms
+    return replace(run, crashes=run.crashes + 1, first_crash_ms=first_crash_ms)
+
+
+def _latest_crash(run: Run, records: Sequence[Run]) -> Run | None:
+    """Return the latest crash of a run's version on its host."""
+    for record in reversed(records):
+        if record.failure and (record.host, record.version) == (run.host, run.version):
+            return record
+    return None
 
 
 def split_runs(catalog: Catalog, name: ServiceName) -> tuple[list[Run], list[Run]]:

@@ -30,6 +30,10 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cluster time of the record."""
     time_ms: int
     """The Unix time of the record."""
+    crashes: int = 0
+    """The crashes in a row of a worker's version on this host, including that of this run."""
+    first_crash_ms: int = 0
+    """The cluster time of the first of those crashes."""
 
 
 class DeclarationTable:

@@ -6,7 +6,9 @@ Every node derives them from the log, so a node that starts from a snapshot miss
 from typing import Final, NamedTuple
 
 from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.runs import CRASH_GAP_MS
 from waypost._server.catalog.state import Applied
+from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES, is_replaced
 from waypost._server.features.diagnostics.failures import located
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX
@@ -14,10 +16,6 @@ from waypost.model import InstanceId, Record, Revision, ServiceName
 
 LOST_MS: Final = 5 * 60_000
 """How long a crash is shown without a replacement. The service may no longer need the instance."""
-_LOOP_CRASHES: Final = 3
-"""The number of crashes on one machine, each after a restart, that makes a crash loop."""
-STABLE_MS: Final = 60_000
-"""The time without a crash after which a crash loop has ended."""
 _SERVICES_MAX: Final = 1_000
 """The number of services whose crashes are retained. No quota bounds removed instances."""
 
@@ -31,6 +29,9 @@ class _Loss(NamedTuple):
     left: int
     """The number of instances that the service had without this one, or -1 if it is replaced."""
     repeats: int
+    """The number of crashes in a row of this version on this host."""
+    version: str
+    first_crash_ms: int
 
 
 class Losses:
@@ -90,11 +91,22 @@ class Losses:
         if rule and not rule.accepts(instance.version):
             return  # The rollout reports this crash, and the instance needs no replacement.
         losses = self._recent(instance.service, catalog.now_ms)
-        restarted = [each for each in losses if each.host == instance.host and each.left < 0]
-        repeats = 1 + max((each.repeats for each in restarted), default=0)
+        place = instance.host, instance.version
+        restarted = [
+            loss for loss in losses if (loss.host, loss.version) == place and loss.left < 0
+        ]
         loss = _Loss(
-            instance.id, instance.host, located(instance), why, catalog.now_ms, left, repeats
+            id=instance.id,
+            host=instance.host,
+            label=located(instance),
+            why=why.rstrip("."),
+            at_ms=catalog.now_ms,
+            left=left,
+            repeats=1 + max((loss.repeats for loss in restarted), default=0),
+            version=instance.version,
+            first_crash_ms=min((loss.first_crash_ms for loss in restarted), default=catalog.now_ms),
         )
+
         self._losses.pop(instance.service, None)
         others = [each for each in losses if each not in restarted]
         self._losses[instance.service] = [*others, loss][-NAMES_MAX:]
@@ -102,15 +114,33 @@ class Losses:
             del self._losses[next(iter(self._losses))]
 
     def _recent(self, name: ServiceName, now_ms: int) -> list[_Loss]:
-        return [each for each in self._losses.get(name, ()) if now_ms - each.at_ms < LOST_MS]
+        return [loss for loss in self._losses.get(name, ()) if now_ms - loss.at_ms < CRASH_GAP_MS]
+
+    def loops(self, name: ServiceName) -> list[_Loss]:
+        """Return the latest crash of each of a service's current crash loops."""
+        now_ms = self._node.writes.cluster_ms(self._node.clock())
+
+        loops = list[_Loss]()
+        for loss in self._recent(name, now_ms):
+            if loss.repeats >= LOOP_CRASHES and not self._is_replaced(name, loss):
+                loops.append(loss)
+        return loops
+
+    def _is_replaced(self, name: ServiceName, loss: _Loss) -> bool:
+        records = self._node.catalog.records(name)
+        replicas = ((record.instance.version, record.since_ms) for record in records)
+        return is_replaced(loss.version, loss.first_crash_ms, replicas)
 
     def notes(self, name: ServiceName) -> dict[InstanceId, str]:
         """Return a sentence for each instance that keeps crashing, or has not been replaced."""
-        now_ms, notes = self._node.writes.cluster_ms(self._node.clock()), dict[InstanceId, str]()
-        for each in self._recent(name, now_ms):
-            is_missing = each.left >= 0
-            if each.repeats >= _LOOP_CRASHES and (is_missing or now_ms - each.at_ms < STABLE_MS):
-                notes[each.id] = f"{each.label} keeps crashing ({each.why.rstrip('.')})."
-            elif is_missing:
-                notes[each.id] = f"{each.label} was lost ({each.why.rstrip('.')})."
+        now_ms = self._node.writes.cluster_ms(self._node.clock())
+
+        notes = dict[InstanceId, str]()
+        for loss in self._recent(name, now_ms):
+            is_missing = loss.left >= 0 and now_ms - loss.at_ms < LOST_MS
+            if is_missing and loss.repeats < LOOP_CRASHES:
+                notes[loss.id] = f"{loss.label} was lost ({loss.why})."
+
+        for loss in self.loops(name):
+            notes[loss.id] = f"{loss.label} keeps crashing ({loss.why})."
         return notes

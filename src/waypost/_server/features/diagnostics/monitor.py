@@ -90,7 +90,7 @@ class Monitor:
         self.agents = AgentSurvey(node)
         self.services = ServiceProblems(node, traffic)
         self.programs = ProgramStates(node)
-        self.placements = PlacementStates(node)
+        self.placements = PlacementStates(node, states.losses)
         self._rollouts, self._states = rollouts, states
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""

@@ -16,6 +16,7 @@ from waypost._protocol.native.applications import (
     WRITE_INTERVAL_S,
     Placement,
     RecordedProgram,
+    machine_of_instance,
     short_name,
 )
 from waypost._protocol.native.declarations import EntryKind
@@ -32,6 +33,8 @@ from waypost._server.catalog.applications import Replica, replicas_of
 from waypost._server.catalog.runs import split_runs
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.declarations import Run
+from waypost._server.features.diagnostics.crash_loops import worker_loops
+from waypost._server.features.diagnostics.losses import Losses
 from waypost._server.features.diagnostics.programs import GRACE_NS, STEADY_MS
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
@@ -79,8 +82,9 @@ class _Duration(NamedTuple):
 class PlacementStates:
     """The only source of the state of a deployed program on a machine."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, losses: Losses) -> None:
         self._node = node
+        self._losses = losses
         self._faults: dict[str, dict[_Fault, _Duration]] = {}
         """The faults of each application at the latest update."""
         self._found: list[NodeProblem] = []
@@ -93,7 +97,9 @@ class PlacementStates:
 
         for _, stored in sorted(catalog.applications.items()):
             now_ms = self._node.writes.cluster_ms(self._node.clock())
-            application = yield from _Comparison(catalog, stored, now_ms).application()
+            application = yield from _Comparison(
+                catalog, self._losses, stored, now_ms
+            ).application()
             applications.append(application)
 
         return ApplicationList(applications, self._node.is_cut_off)
@@ -163,8 +169,11 @@ def _problems_of(application: str, faults: dict[_Fault, _Duration]) -> Iterator[
 class _Comparison:
     """Compares one application's record with the catalog."""
 
-    def __init__(self, catalog: Catalog, stored: StoredApplication, now_ms: int) -> None:
+    def __init__(
+        self, catalog: Catalog, losses: Losses, stored: StoredApplication, now_ms: int
+    ) -> None:
         self._catalog = catalog
+        self._losses = losses
         self._record = stored.record
         self._written_ms = stored.written_ms
         self._now_ms = now_ms
@@ -240,6 +249,8 @@ class _Comparison:
             state = "unrecorded"
         elif others and self._is_deploying:
             state = "deploying"
+        elif replicas and self._keeps_crashing(program, machine):
+            state = "unhealthy"
         elif replicas:
             state = _summary_of(groups)
         else:
@@ -259,6 +270,14 @@ class _Comparison:
             folder=placement.folder,
             build=placement.build,
         )
+
+    def _keeps_crashing(self, program: RecordedProgram, machine: str) -> bool:
+        if program.kind == "service":
+            losses = self._losses.loops(program.service)
+            return any(machine_of_instance(loss.id, loss.version) == machine for loss in losses)
+
+        runs = worker_loops(self._catalog, program.service, self._now_ms)
+        return any(short_name(run.host) == machine for run in runs)
 
     def _is_expected(self, program: RecordedProgram, replica: Replica) -> bool:
         """Return True if a replica may run although the record does not have it."""

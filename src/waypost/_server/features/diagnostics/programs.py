@@ -11,9 +11,10 @@ from msgspec.structs import replace
 
 from waypost._protocol.native.programs import ProgramHealth, ProgramRun, ProgramState
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._server.catalog.runs import split_runs
+from waypost._server.catalog.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.declarations import Run
+from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES, worker_loops
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, sorted_cooperatively
@@ -33,7 +34,7 @@ _LOST: Final = "lost contact with the registry, so it was probably killed or its
 _PROBLEMS: Final[dict[ProgramState, tuple[str, Severity, str]]] = {
     "down": ("WorkerDown", "error", "No replica of the worker {0} stays running."),
     "failed": ("JobFailed", "error", "The latest run of the job {0} has failed."),
-    "degraded": ("WorkerDegraded", "warning", "The worker {0} has too few replicas."),
+    "degraded": ("WorkerDegraded", "warning", "The worker {0} has missing or crashing replicas."),
 }
 """The kind, the severity and the message of each state that is a problem."""
 
@@ -105,11 +106,15 @@ class ProgramStates:
     def _of_worker(
         self, name: ServiceName, minimum: int, running: list[Run], ended: list[Run]
     ) -> tuple[ProgramState, str]:
+        now_ms = self._node.writes.cluster_ms(self._node.clock())
         count = len(running)
         if failure := _failure_of(ended[-1]) if ended else "":
-            now_ms = self._node.writes.cluster_ms(self._node.clock())
             count = sum(now_ms - each.since_ms >= STEADY_MS for each in running)
-        if not self._has_lasted(name, is_lacking=count < minimum):
+        lacks_replicas = self._has_lasted(name, is_lacking=count < minimum)
+
+        if loops := worker_loops(self._node.catalog, name, now_ms):
+            return _of_crash_loop(loops[-1], running, now_ms)
+        if not lacks_replicas:
             return "running" if running else "absent", ""
         why = f"It has {count} of the {minimum} that it needs. " if minimum > 1 else ""
         if failure:
@@ -153,6 +158,18 @@ class ProgramStates:
                     service="",
                     command=f"waypost list {plural} --namespace /",
                 )
+
+
+def _of_crash_loop(crash: Run, running: list[Run], now_ms: int) -> tuple[ProgramState, str]:
+    """Return the state of a worker that keeps crashing, which its restarts do not change."""
+    has_steady_replica = any(
+        run.crashes < LOOP_CRASHES or now_ms - run.since_ms >= CRASH_GAP_MS for run in running
+    )
+    why = (
+        f"{_named('A replica', crash)} has crashed {crash.crashes} times in a row, and last "
+        f"{crash.failure}. Read its log, and fix the cause."
+    )
+    return "degraded" if has_steady_replica else "down", why
 
 
 def _failure_of(ended: Run) -> str:

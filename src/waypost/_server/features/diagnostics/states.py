@@ -83,7 +83,7 @@ class ServiceStates:
         self, node: Node, missing: MissingServices, traffic: Traffic, faults: CallFaults
     ) -> None:
         self._node, self._missing, self._traffic, self._faults = node, missing, traffic, faults
-        self._losses = Losses(node)
+        self.losses = Losses(node)
         self._cache: dict[ServiceName, _Instances] = {}
         self._evicted_from: set[ServiceName] = set()
         """The services in which a usable instance has crashed, until another one is found."""
@@ -120,7 +120,7 @@ class ServiceStates:
         if (rule := catalog.routing(name)) is not None and rule.unmeasured:
             unmeasured = tuple(each for each in health.versions if each in rule.unmeasured)
             health = replace(health, unmeasured=unmeasured)
-        notes = self._losses.notes(name) | instances.failed
+        notes = self.losses.notes(name) | instances.failed
         reason: Reason | None
         state: ServiceState
         cause: Cause | None

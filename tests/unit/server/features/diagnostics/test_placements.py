@@ -312,3 +312,17 @@ async def test_partial_release_is_shown_once_its_deploy_has_ended(
     [application] = (await server.features.diagnostics.applications()).applications
 
     assert application.is_unfinished != is_deploying
+
+
+async def test_program_that_keeps_crashing_is_unhealthy(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1", "m2"), placed("mail", "m1")))
+    api = api_replica("m1")
+    await write(server, SESSION, api, api_replica("m2"))
+
+    for number in range(3):
+        run = replace(run_of("mail", "m1"), id=str(number), session="", failure="exited")
+        await write(server, run, Deregister("api", api.instance.id, crash="exited"))
+        await write(server, api)
+    await write(server, run_of("mail", "m1"))
+
+    assert await states(server) == ["m1 api unhealthy", "m1 mail unhealthy", "m2 api healthy"]

@@ -19,7 +19,8 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.features.diagnostics.losses import LOST_MS, STABLE_MS
+from waypost._server.catalog.runs import CRASH_GAP_MS
+from waypost._server.features.diagnostics.losses import LOST_MS
 from waypost.model import Instance
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -147,11 +148,41 @@ async def test_crash_shows_until_a_replacement_stays() -> None:
             assert await state(server) == "degraded"
             await server.register("web", "b")
             assert await state(server) == after_restart
-        await asyncio.sleep(STABLE_MS / 1000)
+        await asyncio.sleep(CRASH_GAP_MS / 1000)
         assert await state(server) == "registered"
 
         await server.registry.write([crash])
         await asyncio.sleep(LOST_MS / 1000)
+        assert await state(server) == "registered"
+
+
+async def crash_slowly(server: LocalServer) -> None:
+    """Let version 1 of web crash three times, after six minutes each."""
+    for _ in range(3):
+        await server.register("web", "a", version="1")
+        await asyncio.sleep(360)
+        await server.registry.write([Deregister("web", "a", crash="exit code 1")])
+
+
+async def test_slow_crash_loop_lasts_between_the_crashes() -> None:
+    async with running_server() as server:
+        await crash_slowly(server)
+        await server.register("web", "a", version="1")
+        await asyncio.sleep(360)
+
+        assert await state(server) == "degraded"
+        (problem,) = server.node.problems.of_service("web", with_private=False)
+        assert "keeps crashing (crashed: exit code 1)" in problem.message
+
+
+async def test_new_version_ends_a_crash_loop() -> None:
+    async with running_server() as server:
+        await crash_slowly(server)
+        await server.register("web", "a", version="1")
+        await server.register("web", "b", version="2")
+        assert await state(server) == "degraded"
+
+        await server.registry.write([Deregister("web", "a", crash="exit code 1")])
         assert await state(server) == "registered"
 
 
