@@ -104,6 +104,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "The latest run of the job {{ $labels.program }} has failed.", runbook: "docs/reference/runbook.md#waypostjobfailed"}
+      - alert: WaypostJobOverdue
+        expr: max by (job, program) (waypost_program_state{state="overdue"} unless on (job, instance) waypost_hears_majority == 0)
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "A run of the job {{ $labels.program }} holds up the next one.", runbook: "docs/reference/runbook.md#waypostjoboverdue"}
       - alert: WaypostReplicaMissing
         expr: max by (job) (waypost_problems{kind="ReplicaMissing"}) > 0
         for: 5m

@@ -8,7 +8,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from waypost._application import variables
-from waypost._application.options import OptionValues, validate_options, value_of, without_empty
+from waypost._application.options import (
+    TIMED_OUT,
+    OptionValues,
+    timeout_failure,
+    validate_options,
+    value_of,
+    without_empty,
+)
 from waypost._application.programs import (
     FileProgram,
     check_schedule,
@@ -67,6 +74,14 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
         if self.kind != "service":
             return self.drain_s + _EXIT_S
         return self.drain_s + float(value_of(self.options, "linger")) + _SHUTDOWN_S
+
+    def timeout_ending(self, exit_code: int | None, age_s: float) -> str:
+        """Describe the end of a ``waypost run`` if the timeout has caused it, or return ""."""
+        timeout_s = self.options.get("timeout")
+        # The age is needed because the job itself may use the same exit code.
+        if timeout_s and exit_code == TIMED_OUT and age_s >= timeout_s:
+            return timeout_failure(timeout_s)
+        return ""
 
     def expanded_env(self, environment: Environment) -> dict[str, str]:
         """Return the table's variables, each of which can use those before it."""

@@ -17,6 +17,7 @@ from waypost._client.settings.variables import (
     VERSION_VARIABLE,
 )
 from waypost._lifecycle.settings import DRAIN_S, STREAM_S, InstanceSettings
+from waypost._protocol.durations import format_duration
 from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_mtls_key, refuse_wildcard
 from waypost.errors import Invalid
 from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, library_of
@@ -30,6 +31,8 @@ OptionValues = Mapping[str, Any]
 
 NAME: Final = "NAME"
 """Stands for the program's name where an option needs one."""
+TIMED_OUT: Final = 124
+"""The exit code of ``waypost run`` after a job's timeout, which is also that of timeout(1)."""
 _LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
 _STOP_SIGNALS: Final = "TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"
 
@@ -56,6 +59,8 @@ class Option(NamedTuple):
     """The description for workers and jobs, if the option means something else for them."""
     is_key: bool = True
     """False if a file has another way to say the same."""
+    is_only_for_jobs: bool = False
+    """True if only a job's table has the option, so that it has no flag."""
 
     @property
     def flag(self) -> str:
@@ -286,6 +291,14 @@ _STOPPING: Final = (
     ),
 )
 
+_TIMEOUT: Final = Option(
+    "timeout",
+    types.DURATION,
+    "How long a run may take. The job then gets its stop signal, is killed after its drain, and "
+    "has failed. By default, there is no limit.",
+    is_only_for_jobs=True,
+)
+
 GROUPS: Final = {
     "The instance": _INSTANCE,
     "Health": _HEALTH,
@@ -295,6 +308,7 @@ GROUPS: Final = {
 }
 """The options under each heading of the help."""
 OPTIONS: Final = {option.key: option for group in GROUPS.values() for option in group}
+OPTIONS[_TIMEOUT.key] = _TIMEOUT
 
 _INSTANCE_KEYS: Final = (
     "port",
@@ -333,6 +347,11 @@ def value_of(values: OptionValues, key: str) -> Any:
     if option.default is not None:
         return option.type.parse(option.default)
     return () if option.is_repeated else None
+
+
+def timeout_failure(timeout_s: float) -> str:
+    """Describe a run that has taken too long, as a sentence without its subject."""
+    return f"exceeded its timeout of {format_duration(round(timeout_s * 1e9))}"
 
 
 def without_empty(values: OptionValues) -> dict[str, Any]:
@@ -387,6 +406,9 @@ def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if values.get("ttl") == 0 and "mtls" in values:
         message = "A permanent instance would outlive mutual TLS. Use a ttl above 0."
         raise Invalid(message, field="ttl")
+
+    if values.get("timeout") == 0:
+        raise Invalid("No run could succeed. For no limit, remove the key.", field="timeout")
 
     pairs = value_of(values, "meta")
     if len(dict(pairs)) < len(set(pairs)):

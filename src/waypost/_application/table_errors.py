@@ -20,6 +20,7 @@ from waypost._application.tables import (
     RunTable,
     ServiceTable,
     Table,
+    WorkerTable,
     values_of,
 )
 from waypost._protocol.access.identities import Grants, validate_grants
@@ -110,6 +111,8 @@ def _fix_for_unknown_key(
 
     if section in CALLER_TABLES and unknown == "run":
         return f" Move its keys to [{key_text(table_key)}]."
+    if table_type in (RunTable, WorkerTable) and unknown == "timeout":
+        return " Only a job has a timeout. Remove the key."
     if section in CALLER_TABLES and unknown in OPTIONS:
         kind = section.removesuffix("s")
         run_table = key_text(("services", name, "run"))

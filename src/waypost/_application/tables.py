@@ -41,7 +41,11 @@ CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
 """The keys of a ``calls`` table whose values are durations."""
 PROGRAM_OPTIONS: Final = [option for option in OPTIONS.values() if option.is_key]
 """The options of ``waypost run`` that are keys of a service's ``run`` table."""
+_SERVICE_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if not option.is_only_for_jobs]
 _WORKER_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if "worker" in option.also_for]
+_JOB_OPTIONS: Final = _WORKER_OPTIONS + [
+    option for option in PROGRAM_OPTIONS if option.is_only_for_jobs
+]
 _RUN_DURATIONS: Final = [
     option.key for option in PROGRAM_OPTIONS if option.type is value_types.DURATION
 ]
@@ -302,7 +306,9 @@ def _option_field(option: Option, *, is_service: bool) -> tuple[str, Any, UnsetT
         written = str
 
     text = f"As {option.flag}. {option.help}"
-    if option.worker_help and not is_service:
+    if option.is_only_for_jobs:
+        text = option.help
+    elif option.worker_help and not is_service:
         text = option.worker_help
 
     if option.type is value_types.DURATION:
@@ -316,13 +322,13 @@ def _option_field(option: Option, *, is_service: bool) -> tuple[str, Any, UnsetT
     return option.key, annotation, UNSET
 
 
-def _program_table(name: str, doc: str, extra: type[_Table] | None = None) -> type[_ProgramTable]:
+def _program_table(
+    name: str, doc: str, options: list[Option], extra: type[_Table] | None = None
+) -> type[_ProgramTable]:
     """Return the table of a service's program, or with ``extra``, that of a worker or a job."""
     fields = list[tuple[str, Any, Any]]()
-    if extra is None:
-        fields += (_option_field(option, is_service=True) for option in PROGRAM_OPTIONS)
-    else:
-        fields += (_option_field(option, is_service=False) for option in _WORKER_OPTIONS)
+    fields += (_option_field(option, is_service=extra is None) for option in options)
+    if extra is not None:
         for field in msgspec.structs.fields(extra):
             fields.append((field.name, field.type, field.default))
 
@@ -338,15 +344,21 @@ if TYPE_CHECKING:
     JobTable: TypeAlias = _ProgramTable
 else:
     RunTable = _program_table(
-        "RunTable", "The program of a service, for 'waypost up' and 'waypost run --file'."
+        "RunTable",
+        "The program of a service, for 'waypost up' and 'waypost run --file'.",
+        _SERVICE_OPTIONS,
     )
     WorkerTable = _program_table(
         "WorkerTable",
         "A program that runs all the time without a port, such as the consumer of a queue.",
+        _WORKER_OPTIONS,
         DeclaredWorkerTable,
     )
     JobTable = _program_table(
-        "JobTable", "A program that runs to its end, such as a migration.", _ScheduleTable
+        "JobTable",
+        "A program that runs to its end, such as a migration.",
+        _JOB_OPTIONS,
+        _ScheduleTable,
     )
 
 

@@ -16,6 +16,7 @@ _STYLES: Final = {
     "degraded": "yellow",
     "down": "red",
     "failed": "red",
+    "overdue": "red",
 }
 
 

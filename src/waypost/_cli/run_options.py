@@ -61,9 +61,8 @@ class _ClickType(_ParamType):
 
 def program_options(command: str) -> _Decorator:
     """Return a decorator that adds a command's options. Its parameters are named by their keys."""
-    options = [
-        option for option in OPTIONS.values() if command == "run" or command in option.also_for
-    ]
+    flags = [option for option in OPTIONS.values() if not option.is_only_for_jobs]
+    options = [option for option in flags if command == "run" or command in option.also_for]
     return with_options(*map(_click_option, options))
 
 

@@ -23,7 +23,14 @@ from waypost._application.variables import ENV_FILE, env_file_text
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.locks import machine_lock
-from waypost._deploy.messages import STEADY_S, AcceptedVersion, Beginning, LocalSpec, Trial
+from waypost._deploy.messages import (
+    STEADY_S,
+    AcceptedVersion,
+    Beginning,
+    LocalSpec,
+    OngoingRun,
+    Trial,
+)
 from waypost._deploy.state import STATE_NAME, MachineState
 from waypost._deploy.survey import ReleaseFolder, local_spec_of, stops_first, variables_of
 from waypost._deploy.systemctl import reload_units, states_of, systemctl
@@ -119,6 +126,13 @@ class Installation:
                 runs.setdefault(mark.program, {})[mark.job_key] = mark.version
         return runs
 
+    def ongoing_runs(self, name: str) -> list[OngoingRun]:
+        """Return the processes of all versions of a job, without those that wait for their turn."""
+        marks = self._marks()
+        jobs = [unit for unit, mark in marks.items() if mark.program == name and mark.runs_to_end]
+        running = [unit for unit, state in states_of(jobs).items() if state.is_activating]
+        return [OngoingRun(marks[unit].version, unit) for unit in running]
+
     def local_spec(self, name: str) -> LocalSpec:
         has_data_folder = self._exists(units.data_folder(self._account(name)))
         return local_spec_of(self._release, name, has_data_folder=has_data_folder)
@@ -144,7 +158,9 @@ class Installation:
         states = states_of(candidate.units).values()
         for state in states:
             if state.has_ended:
-                return Trial("failed", state.ending)
+                program = self._release.programs[name]
+                ending = program.timeout_ending(state.exit_code, state.uptime_s) or state.ending
+                return Trial("failed", ending)
 
         are_active = all(state.is_active for state in states)
         if candidate.record.kind == "job":
@@ -395,7 +411,9 @@ class Installation:
         for unit, state in states_of(jobs).items():
             # Only the unit knows of a success that an interrupted deploy has not recorded.
             is_unrecorded = state.is_active and not self._is_recorded(leftovers[unit])
-            if state.is_starting or (is_unrecorded and program is None):
+            # A replaced schedule's run that still waits for its turn would hold up the new version.
+            is_kept = state.is_starting if leftovers[unit].job_key else state.is_activating
+            if is_kept or (is_unrecorded and program is None):
                 del leftovers[unit]
 
         self._delete(list(leftovers))

@@ -12,7 +12,15 @@ from waypost._client import machine_tokens
 from waypost._deploy import systemd_host
 from waypost._deploy.installation import Installation
 from waypost._deploy.locks import ApplicationLock
-from waypost._deploy.messages import AcceptedVersion, Beginning, Outcome, Survey, Trial, Verdict
+from waypost._deploy.messages import (
+    AcceptedVersion,
+    Beginning,
+    OngoingRun,
+    Outcome,
+    Survey,
+    Trial,
+    Verdict,
+)
 from waypost._deploy.registry import DeployRegistry
 from waypost._deploy.survey import ReleaseFolder, read_release
 from waypost._protocol.native.applications import (
@@ -130,6 +138,9 @@ class Machine:
 
     def trial(self, name: str) -> Trial:
         return self._installation.trial(name)
+
+    def ongoing_runs(self, name: str) -> list[OngoingRun]:
+        return self._installation.ongoing_runs(name)
 
     def last_output(self, name: str) -> list[str]:
         return self._installation.last_output(name)

@@ -144,6 +144,13 @@ class Trial(msgspec.Struct, frozen=True):
     """How a replica has ended, such as "was killed by signal 9"."""
 
 
+class OngoingRun(msgspec.Struct, frozen=True):
+    """A process of a job on one machine."""
+
+    version: str
+    unit: str
+
+
 class Verdict(msgspec.Struct, frozen=True):
     """The registry's view of some new instances."""
 

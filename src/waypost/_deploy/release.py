@@ -12,7 +12,13 @@ from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import STEADY_S, Verdict
 from waypost._deploy.plan import Plan, Step, listed
 from waypost._deploy.record_writer import RecordWriter
-from waypost._deploy.reporting import Reporter, report_removal, report_step, report_unchanged
+from waypost._deploy.reporting import (
+    Reporter,
+    describe_run,
+    report_removal,
+    report_step,
+    report_unchanged,
+)
 from waypost._protocol.native.applications import instance_id_of
 
 _POLL_S: Final = 0.5
@@ -92,6 +98,8 @@ class Releaser:
 
         self._writer.settle(step)
         report_removal(self._reporter, step)
+        if step.kind == "job":
+            self._report_ongoing_runs(step)
 
     def check_doubtful(self) -> bool:
         """Return True if the unchanged programs are healthy, now that the others are new."""
@@ -229,6 +237,12 @@ class Releaser:
             report_step(self._reporter, step, "done")
         else:
             report_unchanged(self._reporter, step)
+
+    def _report_ongoing_runs(self, step: Step) -> None:
+        """Name the runs of a job that the deploy neither waits for nor interrupts."""
+        for machine in sorted({*step.old, *step.versions}):
+            for run in self._fleet.machines[machine].ongoing_runs(step.name):
+                self._reporter.warning(describe_run(step, machine, run))
 
     # Changing the machines
 
@@ -392,10 +406,19 @@ class Releaser:
         subject = f"{step.name} {step.versions[machine]}"
 
         while self._trial_states(step, [machine]) != {"done"}:
-            sentences = [f"It is running on {machine}."]
+            text = f"It is running on {machine}."
             if self._is_progress_due():
-                sentences += self._fleet.machines[machine].last_output(step.name)[-1:]
-            self._pause(subject, " ".join(sentences))
+                text = self._progress_of_job(step, machine)
+            self._pause(subject, text)
+
+    def _progress_of_job(self, step: Step, machine: str) -> str:
+        """Describe a one-time job's run, or the earlier run behind which it waits."""
+        for run in self._fleet.machines[machine].ongoing_runs(step.name):
+            if run.version != step.versions[machine]:
+                return describe_run(step, machine, run)
+
+        last_line = self._fleet.machines[machine].last_output(step.name)[-1:]
+        return " ".join((f"It is running on {machine}.", *last_line))
 
     def _await_healthy(self, name: str, version: str) -> None:
         """Give a running version time to start, but do not let its outage block a fix."""

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Sequence
 from typing import Protocol
 
+from waypost._deploy.messages import OngoingRun
 from waypost._deploy.plan import Step, listed
 
 
@@ -36,6 +37,21 @@ def report_removal(reporter: Reporter, step: Step) -> None:
     if any(step.old[machine].has_data for machine in step.leaving):
         why += " Its data stays."
     reporter.result(step.name, "", "removed", why)
+
+
+def describe_run(step: Step, machine: str, run: OngoingRun) -> str:
+    """Say what a job's run holds up, and how to stop it."""
+    if machine not in step.versions:
+        effect = "although the job has left that machine"
+    elif run.version == step.versions[machine]:
+        effect = "and holds up the next run"
+    else:
+        effect = "and holds up the new version"
+
+    return (
+        f"A run of {step.name} {run.version} is still going on {machine}, {effect}. "
+        f"To stop it, run 'systemctl stop {run.unit}' there."
+    )
 
 
 def report_intention(reporter: Reporter, step: Step) -> None:

@@ -246,7 +246,9 @@ def _check_table(program: FileProgram, account: str) -> None:
             "digits and hyphens in both together, and begin the source with a letter.",
         )
 
-    if program.table.data and not getattr(program.table, "version", ""):
+    # The restart of a worker or a job loses no requests.
+    is_service_with_data = program.kind == "service" and program.table.data
+    if is_service_with_data and not getattr(program.table, "version", ""):
         raise program.invalid(
             "data",
             'Each release would restart the program. Give it a version, such as version = "1".',

@@ -30,9 +30,14 @@ class UnitState(NamedTuple):
         return self.properties["ActiveState"] == "active"
 
     @property
+    def is_activating(self) -> bool:
+        """Whether the start has begun. For a job, that means that its process runs."""
+        return self.properties["ActiveState"] == "activating"
+
+    @property
     def is_starting(self) -> bool:
         """Whether the unit starts, or waits for its turn. A job starts until it has exited."""
-        return self.properties["ActiveState"] == "activating" or bool(self.properties.get("Job"))
+        return self.is_activating or bool(self.properties.get("Job"))
 
     @property
     def has_ended(self) -> bool:
@@ -52,6 +57,12 @@ class UnitState(NamedTuple):
     def uptime_s(self) -> float:
         """The time since a service's main process started."""
         return time.monotonic() - int(self.properties["ExecMainStartTimestampMonotonic"]) / 1e6
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code of the main process, or None if it has not exited."""
+        has_exited = self.properties.get("ExecMainCode") == _EXITED
+        return int(self.properties["ExecMainStatus"]) if has_exited else None
 
     @property
     def ending(self) -> str:

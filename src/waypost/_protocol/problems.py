@@ -31,6 +31,7 @@ KINDS: Final = (
     "WorkerDown",
     "WorkerDegraded",
     "JobFailed",
+    "JobOverdue",
     "ReplicaMissing",
     "ReplicaUnrecorded",
     "ProgramStopped",

@@ -5,6 +5,6 @@ it. ``windows`` takes the place of both on Windows.
 
 For a service, ``program_server`` finds the program's address, ``load`` reads the queue of a model
 server, and ``mtls`` and ``local_checks`` put the inbound proxy in front. For a worker or a job,
-``records`` reports the start and the end to the registry. ``standing`` stops a deployed program
-that a later deploy has superseded.
+``records`` reports the start and the end to the registry, and ``job_times`` knows when a job should
+have ended. ``standing`` stops a deployed program that a later deploy has superseded.
 """

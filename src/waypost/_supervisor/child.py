@@ -187,7 +187,8 @@ class _SupervisedProgram:
             # its children. Send the signal again, so that the supervisor delivers it to those
             # children.
             self.send(self._stop_signal)
-            with contextlib.suppress(TimeoutError):
+            # The connection is reset if the supervisor exits before it has read that signal.
+            with contextlib.suppress(TimeoutError, ConnectionError):
                 async with asyncio.timeout(DESCENDANTS_S):
                     await self._reader.read()
         elif are_others_left and status == 0 and await self._goes_on():

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from waypost._application.options import TIMED_OUT
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.write_sender import WriteSender
@@ -33,10 +34,12 @@ from waypost._supervisor.child import (
     Guard,
     Program,
     Start,
+    Stop,
     follow_unregistered,
     shell_exit_code,
     status_text,
 )
+from waypost._supervisor.job_times import TimeLimit
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
@@ -64,12 +67,19 @@ class _Link(NamedTuple):
 class Recorder:
     """Keeps the record of one process, from its start to its end."""
 
-    def __init__(self, name: str, kind: str, options: Mapping[str, Any]) -> None:
-        """Prepare the record of a worker or a job, with the options of ``waypost run``."""
+    def __init__(
+        self, name: str, kind: str, options: Mapping[str, Any], due_in_s: float | None = None
+    ) -> None:
+        """Prepare the record of a worker or a job, with the options of ``waypost run``.
+
+        ``due_in_s`` is the time until the next run of a job with a schedule.
+        """
         self._name = name
         self._kind = kind
         self._server = options["server"]
         self._namespace = options["namespace"]
+        self._due_in_s = due_in_s
+        self._limit = TimeLimit(name, options)
 
         host = _text(socket.gethostname())
         version = _text(options.get("version", ""))
@@ -83,16 +93,27 @@ class Recorder:
         self._link: _Link | None = None
         self._opened_s = 0.0
 
-    async def follow(self, start: Start, stop_signal: int, guard: Guard) -> Program | OSError:
-        """Do the work of ``follow_unregistered``, and record the program's start and end."""
+    async def follow(self, start: Start, stop_signal: int, guard: Guard) -> Program | OSError | int:
+        """Do the work of ``follow_unregistered``, and record the program's start and end.
+
+        Return ``TIMED_OUT`` for a job that has exceeded its timeout, however it has then ended.
+        """
         # The proxy's client, which has its own thread, already reports its connections.
         thread = threading.get_ident()
         logging.getLogger("waypost.client").addFilter(
             lambda record: record.thread != thread or record.levelno > logging.INFO
         )
 
+        def guard_with_limit(program: Program, stop: Stop) -> Stop:
+            self._limit.watch(program, stop)
+            return guard(program, stop)
+
         self.open()
-        result = await follow_unregistered(start, stop_signal, self._note_stop, guard)
+        result = await follow_unregistered(start, stop_signal, self._note_stop, guard_with_limit)
+
+        if self._limit.failure:
+            await self.end(TIMED_OUT, self._limit.failure)
+            return TIMED_OUT
 
         if isinstance(result, OSError):
             code = NOT_FOUND if isinstance(result, FileNotFoundError) else NOT_EXECUTABLE
@@ -204,7 +225,7 @@ class Recorder:
                 # A refused write also enters the log, so it is not repeated blindly.
                 if not has_tried or await self._lacks_record(connection):
                     has_tried = True
-                    await _write(writes, replace(self._run, session=self._session))
+                    await _write(writes, self._running_record())
             except WaypostError as error:
                 if error.retryable:
                     pause_s = RETRY_S
@@ -212,6 +233,14 @@ class Recorder:
                     self._warn(error)
 
             await asyncio.sleep(pause_s)
+
+    def _running_record(self) -> RecordRun:
+        run = replace(self._run, session=self._session)
+        if self._due_in_s is None:
+            return run
+
+        elapsed_s = asyncio.get_running_loop().time() - self._opened_s
+        return replace(run, due_in_ms=max(0, round((self._due_in_s - elapsed_s) * 1000)))
 
     async def _attach(self, connection: NodeConnection) -> None:
         """Attach the session that the record names to a connection."""

@@ -114,6 +114,19 @@ def test_failed_job_is_a_problem_until_a_run_succeeds(
     assert "migrate" not in problems(site)
 
 
+@pytest.mark.parametrize("on_stop", ["exit 0", ":"], ids=["obeys", "must be killed"])
+def test_job_fails_after_its_timeout(site: Site, on_stop: str) -> None:
+    site.apply('[jobs.migrate]\ncommand = "true"\ntimeout = "1s"\ndrain = "1s"')
+    script = f"trap 'echo stopped; {on_stop}' TERM; while true; do sleep 0.1; done"
+
+    with start(site.cli, login(site, "migrate"), "migrate", "sh", "-c", script) as job:
+        done = job.wait()
+
+    assert (done.code, done.out) == (124, "stopped\n")
+    assert "exceeded its timeout of 1s" in done.err
+    assert "exceeded its timeout of 1s" in problems(site)["migrate"]
+
+
 def test_job_with_an_invalid_table_has_failed(site: Site) -> None:
     with start(site.cli, login(site, "broken"), "broken") as job:
         assert "does not exist" in job.wait().err

@@ -403,6 +403,19 @@ def fail_a_job(lab: Lab) -> Iterator[NodeProcess]:
     assert start("migrate").wait().code == 0
 
 
+@causes("JobOverdue", "error")
+def hang_a_scheduled_job(lab: Lab) -> Iterator[NodeProcess]:
+    if not shutil.which("systemd-analyze"):
+        pytest.skip("needs systemd-analyze (apt-get install systemd)")
+
+    command = "sh -c 'until test -e repaired; do sleep 0.1; done'"
+    node, start = _declare(lab, f'[jobs.report]\ncommand = "{command}"\nschedule = "*:*:*"')
+    job = start("report")
+    yield node
+    (lab.folder / "repaired").touch()
+    assert job.wait().code == 0
+
+
 def _deploy_api(lab: Lab) -> NodeProcess:
     """Start a node whose record says that the service "api" should run on the machine "m1"."""
     node, _ = _declare(lab, 'source = "shop"\n[services.api]\nmin_instances = 0')

@@ -21,7 +21,7 @@ ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}, "LeasesExpiring": {"ServiceDegraded"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
 WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"}
-WITH_OWN_METRIC |= {"WorkerDown", "WorkerDegraded", "JobFailed"}
+WITH_OWN_METRIC |= {"WorkerDown", "WorkerDegraded", "JobFailed", "JobOverdue"}
 """The kinds whose alerts do not select a metric by its label ``kind``."""
 NOT_ABOUT_THE_CLUSTER = {*WITH_OWN_METRIC, "LoginFailing", "MtlsUnconfirmed", "MtlsNotEnforced"}
 """The errors that the web console shows without its banner."""

@@ -30,11 +30,13 @@ class Recorded(Program):
         self._arguments = name, "worker" if name == "mail" else "job"
         self._options = {"server": server, "namespace": None, "version": "r1-abcdef"}
         self.failure, self.ending_s = "", 0.0
+        self.due_in_s: float | None = None
         deployment.programs.append(self)
 
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
-        recorder, loop = Recorder(*self._arguments, self._options), asyncio.get_running_loop()
+        recorder = Recorder(*self._arguments, self._options, self.due_in_s)
+        loop = asyncio.get_running_loop()
         recorder.open()
         yield
         began_s = loop.time()
@@ -123,6 +125,26 @@ async def test_quick_retry_of_a_killed_job_ends_its_failure(deployment: Deployme
         await (await started(deployment, "migrate", "m2")).end()
 
         await stays(deployment, set(), 60)
+
+
+@pytest.mark.parametrize("unrecorded_s", [0, 30])
+async def test_run_is_a_problem_from_the_next_due_time_to_its_end(
+    deployment: Deployment, unrecorded_s: int
+) -> None:
+    await deployment.start_cluster()
+    job = Recorded(deployment, "migrate", "m1")
+    job.due_in_s = 60
+    await job.start()
+    await advance(unrecorded_s)
+    await declare(deployment, minimum=0)
+
+    await stays(deployment, set(), 58 - unrecorded_s)
+    await advance(5)
+    await stays(deployment, {"JobOverdue"}, 5)
+
+    await job.end()
+    await advance(1)
+    assert not problems(deployment)
 
 
 async def test_restarts_of_replicas_and_nodes_are_no_problem(deployment: Deployment) -> None:

@@ -15,6 +15,7 @@ LATE_S = 9.0
 """How long a unit in the mode "late crash" stays up."""
 _ENDINGS = {
     "crash": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=3"),
+    "code 124": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=124"),
     "oom": ("failed", "Result=oom-kill\nExecMainCode=2\nExecMainStatus=9"),
     "signal": ("failed", "Result=signal\nExecMainCode=2\nExecMainStatus=9"),
     "core dump": ("failed", "Result=core-dump\nExecMainCode=3\nExecMainStatus=11"),
@@ -219,6 +220,8 @@ class Host:
         elif mode in ("slow", "queued"):
             self.states[unit] = "activating" if mode == "slow" else "queued"
             self._changes[unit] = (self.fleet.now_s + SLOW_S, "active")
+        elif mode == "hung":
+            self.states[unit] = "activating"
         elif mode == "late crash":
             self._changes[unit] = (self.fleet.now_s + LATE_S, "failed")
 

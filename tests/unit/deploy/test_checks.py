@@ -16,7 +16,7 @@ MISTAKES = {
     "api is placed on 'm9', but the host names in this deploy are m1, m2": service("api", "m9"),
     "$HOSTNAME is not set": worker("mail", command="true $HOSTNAME"),
     "Cannot find the program": worker("mail", "m2", command="./missing"),
-    "Give it a version": worker("mail", data=True),
+    "Give it a version": service("api", data=True),
     "up to 31 lowercase": worker("x" * 27),
     "gives each replica its own id": service("api", id="one"),
     "The schedule is invalid": timer("report", schedule="1\n2"),

@@ -1,10 +1,10 @@
-"""Tests for the number of times that ``waypost deploy`` runs a one-time job."""
+"""Tests for the number of times that ``waypost deploy`` runs a job, and for runs that hang."""
 
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import started
-from tests.unit.deploy.tables import job
+from tests.unit.deploy.tables import job, timer, worker
 
 
 @pytest.mark.parametrize(
@@ -120,3 +120,75 @@ def test_new_secret_does_not_repeat_an_interrupted_job(fleet: Fleet, mode: str) 
     assert fleet.deploy("r1")
 
     assert started(fleet) == []
+
+
+def start_run(fleet: Fleet, release: str, mode: str) -> str:
+    """Start the job "report" on m1 as its timer would, and return its unit."""
+    fleet.m1.modes[f"report {release}"] = mode
+    (file,) = fleet.m1.units.glob(f"shop-report@{release}-*.service")
+    fleet.m1.start(file.name)
+    return file.name
+
+
+@pytest.mark.parametrize(
+    ("release", "text", "effect"),
+    [
+        ("r2", timer("report"), "and holds up the new version"),
+        ("r1", timer("report"), "and holds up the next run"),
+        ("r2", timer("report", "m2"), "although the job has left that machine"),
+        ("r2", timer("other"), "although the job has left that machine"),
+    ],
+    ids=["replaced", "unchanged", "moved", "removed"],
+)
+def test_hung_run_is_named_and_left(fleet: Fleet, release: str, text: str, effect: str) -> None:
+    fleet.install("r1", timer("report"))
+    unit = start_run(fleet, "r1", "hung")
+
+    fleet.install(release, text)
+
+    assert (
+        f"Warning: A run of report r1 is still going on m1, {effect}. "
+        "To stop it, run 'systemctl stop shop-report@r1-1.service' there."
+    ) in fleet.output
+    assert fleet.m1.states[unit] == "activating"
+
+
+def test_waiting_run_of_a_replaced_schedule_never_starts(fleet: Fleet) -> None:
+    fleet.install("r1", timer("report"))
+    unit = start_run(fleet, "r1", "queued")
+
+    fleet.install("r2", timer("report"))
+
+    assert unit not in fleet.m1.states
+    assert "still going" not in str(fleet.output)
+
+
+def test_waiting_job_names_the_run_before_it(fleet: Fleet) -> None:
+    fleet.install("r1", timer("report"))
+    start_run(fleet, "r1", "hung")
+    fleet.release("r2", job("report"), report="queued")
+
+    assert fleet.deploy("r2")
+
+    assert fleet.output[0].startswith("[10 s] report r2: A run of report r1 is still going on m1")
+
+
+@pytest.mark.parametrize(
+    ("age_s", "reason"), [(1, "exited with code 124"), (5, "exceeded its timeout of 5s")]
+)
+def test_timeout_is_the_reason_only_after_that_time(fleet: Fleet, age_s: int, reason: str) -> None:
+    fleet.release("r1", job("migrate", timeout="5s"), migrate="code 124")
+    fleet.after["start migrate r1 m1"] = lambda: fleet.sleep(age_s)
+
+    assert not fleet.deploy("r1")
+
+    assert f"migrate r1: failed. It {reason} on m1." in fleet.output
+
+
+@pytest.mark.parametrize("table", [worker("beat", data=True), timer("beat", data=True)])
+def test_program_with_data_and_no_version_follows_the_releases(fleet: Fleet, table: str) -> None:
+    fleet.install("r1", table)
+
+    fleet.install("r2", table)
+
+    assert fleet.events == ["stop beat r1 m1", "start beat r2 m1", "apply"]

@@ -62,8 +62,8 @@ if TYPE_CHECKING:
     from waypost._application.programs import FileProgram
     from waypost._supervisor.child import Guard, Program, Start
 
-    _Follow = Coroutine[Any, Any, Program | OSError]
-    """Returns the program after it has ended, or the error if it cannot be run."""
+    _Follow = Coroutine[Any, Any, Program | OSError | int]
+    """Returns the ended program, the error of its start, or an exit code that replaces its own."""
 
 _T = TypeVar("_T")
 _Sockets = Iterable[socket.socket]
@@ -135,6 +135,7 @@ def run(
 
     \b
     Exit codes: that of the program, or 126 or 127 if it cannot be run.
+    The code is 124 if a job exceeds its timeout.
     If signal N kills the program, it also ends this command.
     As PID 1, the code is then 128 + N, or 0 if this command sent N to stop the program.
     """
@@ -219,6 +220,8 @@ def _run(
 
     if isinstance(result, OSError):
         return report_failed_start(launch.command[0], result)
+    if isinstance(result, int):
+        return result
 
     status = result.ended.result()
     if sys.platform != "win32" and status < 0:
@@ -241,7 +244,7 @@ def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
 
 
 def _guard_of(program: "LocalProgram | None", confirmation: Path | None, server: str) -> "Guard":
-    """Return the guard that stops a superseded service or worker. A running job always finishes."""
+    """Return the guard that stops a superseded service or worker. A running job continues."""
     if program is None or confirmation is None or program.kind == "job":
         from waypost._supervisor.child import unguarded
 
@@ -400,10 +403,12 @@ def _start_caller(
     if program is None:
         return follow_unregistered(start, stop_signal)
 
+    from waypost._supervisor.job_times import seconds_until_next_run
     from waypost._supervisor.records import Recorder
 
     guard = _guard_of(program, confirmation, options["server"])
-    return Recorder(program.name, program.kind, options).follow(start, stop_signal, guard)
+    due_in_s = seconds_until_next_run(program.times) if program.times else None
+    return Recorder(program.name, program.kind, options, due_in_s).follow(start, stop_signal, guard)
 
 
 def _start_provider(

@@ -89,6 +89,8 @@ class Replica:
             return "has stopped" if self.is_stopping else "was stopped by a signal"
         if self.status is not None and self.status < 0:
             return f"was killed by signal {-self.status}"
+        if ending := self.program.timeout_ending(self.status, self.age_s):
+            return ending
         return f"exited with code {self.status}" if self.status else "has finished"
 
     def start(self, file: Path, env: Mapping[str, str]) -> None:

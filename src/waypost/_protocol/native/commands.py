@@ -170,6 +170,8 @@ class RecordRun(msgspec.Struct, frozen=True, array_like=True, tag=73, gc=False):
     exit_code: int | None = None
     failure: str = ""
     """How the process has failed, such as "exited with code 3", or "" if it has not."""
+    due_in_ms: int | None = None
+    """The time until the next run is due, if the process runs and is a job with a schedule."""
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):

@@ -7,7 +7,9 @@ import msgspec
 REPLICAS_MAX: Final = 100
 """The number of running copies that the registry records for one worker or job."""
 
-ProgramState = Literal["running", "degraded", "down", "absent", "succeeded", "failed", "never ran"]
+ProgramState = Literal[
+    "running", "degraded", "down", "absent", "succeeded", "failed", "overdue", "never ran"
+]
 
 
 class ProgramRun(msgspec.Struct, frozen=True, gc=False):
@@ -37,6 +39,7 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     It is ``absent`` if it has none and that is no problem, as during a restart. A replica that
     keeps crashing makes it ``degraded``, or ``down`` if there is no other. A job has
     ``succeeded`` or ``failed`` according to its latest run that has ended, or it ``never ran``.
+    It is ``overdue`` while a run is still going although the next one is due.
     """
     why: str
     """Sentences that explain a problem, or "" if there is none."""

@@ -50,6 +50,7 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
         "" if command.session else command.failure,
         catalog.now_ms,
         catalog.wall_ms or catalog.now_ms,
+        command.due_in_ms,
     )
     if name in table.workers:
         run = _with_crashes(run, table.runs.get(name, ()))

@@ -138,7 +138,7 @@ GROUPS: Final = {
             "waypost_program_state",
             "gauge",
             "1 for the state of a worker (running, absent, degraded or down) or of a job "
-            "(succeeded, failed or never ran).",
+            "(succeeded, failed, overdue or never ran).",
             ("program", "kind", "state"),
         ),
         Definition(

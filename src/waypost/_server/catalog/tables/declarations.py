@@ -30,6 +30,8 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cluster time of the record."""
     time_ms: int
     """The Unix time of the record."""
+    due_in_ms: int | None = None
+    """The time from the record until the next run of a scheduled job is due."""
     crashes: int = 0
     """The crashes in a row of a worker's version on this host, including that of this run."""
     first_crash_ms: int = 0

@@ -34,6 +34,7 @@ _LOST: Final = "lost contact with the registry, so it was probably killed or its
 _PROBLEMS: Final[dict[ProgramState, tuple[str, Severity, str]]] = {
     "down": ("WorkerDown", "error", "No replica of the worker {0} stays running."),
     "failed": ("JobFailed", "error", "The latest run of the job {0} has failed."),
+    "overdue": ("JobOverdue", "error", "The job {0} has missed a scheduled run."),
     "degraded": ("WorkerDegraded", "warning", "The worker {0} has missing or crashing replicas."),
 }
 """The kind, the severity and the message of each state that is a problem."""
@@ -92,7 +93,7 @@ class ProgramStates:
             minimum = catalog.declarations.workers[name].min_instances
             state, why = self._of_worker(name, minimum, running, ended)
         else:
-            state, why = self._of_job(name, ended)
+            state, why = self._of_job(name, running, ended)
         count = len(running)
         if not with_all_runs:
             running, ended = running[-_LISTED_MAX:], ended[-1:]
@@ -123,9 +124,16 @@ class ProgramStates:
             why += "Start it with 'waypost run --file', or change the declaration."
         return "degraded" if count else "down", why
 
-    def _of_job(self, name: ServiceName, ended: list[Run]) -> tuple[ProgramState, str]:
+    def _of_job(
+        self, name: ServiceName, running: list[Run], ended: list[Run]
+    ) -> tuple[ProgramState, str]:
         if not self._has_lasted(name, is_lacking=any(each.session for each in ended)):
             ended = [each for each in ended if not each.session]  # These may still reconnect.
+
+        if overdue := [run for run in running if self._is_overdue(run)]:
+            why = f"{_named('The run', overdue[0])} is still going, and holds up the next one."
+            return "overdue", f"{why} Stop it, and give the job a timeout or a longer interval."
+
         if not ended:
             return "never ran", ""
         if not (failure := _failure_of(ended[-1])):
@@ -134,6 +142,10 @@ class ProgramStates:
             "failed",
             f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again.",
         )
+
+    def _is_overdue(self, run: Run) -> bool:
+        now_ms = self._node.writes.cluster_ms(self._node.clock())
+        return run.due_in_ms is not None and now_ms - run.since_ms >= run.due_in_ms
 
     def _has_lasted(self, name: ServiceName, *, is_lacking: bool) -> bool:
         """Note whether a program lacks something now, and return True if the grace has ended."""
@@ -150,7 +162,8 @@ class ProgramStates:
         for state, (kind, severity, message) in _PROBLEMS.items():
             names = {k: "" for k, v in self._faulty.items() if v.state == state and shows(k)}
             for problem in per_service(kind, severity, "", message, names):
-                name, plural = problem.service, "jobs" if state == "failed" else "workers"
+                name = problem.service
+                plural = "jobs" if kind.startswith("Job") else "workers"
                 yield replace(
                     problem,
                     message=f"{problem.message} {self._faulty[name].why if name else ''}".strip(),

@@ -4,7 +4,14 @@ import { h } from "./dom.js";
 import { card, paged, table, time } from "./parts.js";
 import { stateWord, t } from "./words.js";
 
-const TONES = { running: "good", succeeded: "good", degraded: "warn", down: "bad", failed: "bad" };
+const TONES = {
+  running: "good",
+  succeeded: "good",
+  degraded: "warn",
+  down: "bad",
+  failed: "bad",
+  overdue: "bad",
+};
 
 export function programCard(programs) {
   const [page, pager] = paged(programs, "programs");

@@ -41,6 +41,7 @@ const STATES = {
   succeeded: "成功",
   failed: "失败",
   "never ran": "从未运行",
+  overdue: "逾期未结束",
   missing: "缺失",
   unrecorded: "未记录",
   deploying: "部署中",
