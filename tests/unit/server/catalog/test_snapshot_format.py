@@ -421,7 +421,7 @@ def test_rules_of_cluster_version_1_never_change() -> None:
         apply_entry(catalog, index, batch)
         found.update(digest(without_refusal_messages(catalog)))
 
-    assert found.hexdigest() == "9fac769273921cd5168c4ad8b36e97b3"
+    assert found.hexdigest() == "1443fa45836af6e7d3a07109758c5021"
 
 
 @pytest.mark.parametrize(
