@@ -231,22 +231,28 @@ async def follow_unregistered(
     stop_signal: int,
     on_stop: Callable[[], None] = lambda: None,
     guard: Guard = unguarded,
+    *,
+    is_job: bool = False,
 ) -> Program | OSError:
     """Forward all signals, and return the program after it has ended, or the error of its start.
 
-    Unless ``stop_signal`` is 0, the program gets it in place of SIGTERM and SIGINT.
+    Unless ``stop_signal`` is 0, the program gets it in place of SIGTERM and SIGINT. A job ends when
+    its command exits, while any other program lives on in a daemon that listens on a port.
     """
 
     def stop(number: int) -> None:
         on_stop()
         program.end(stop_signal or number)
 
-    async def has_daemon() -> bool:
+    async def goes_on() -> bool:
+        if is_job:
+            return False
+
         addresses = await asyncio.to_thread(lambda: listeners_of(descendants()))
         return bool(addresses)
 
     try:
-        program = await start(has_daemon)
+        program = await start(goes_on)
     except OSError as error:
         return error
 

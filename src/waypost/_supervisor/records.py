@@ -109,7 +109,10 @@ class Recorder:
             return guard(program, stop)
 
         self.open()
-        result = await follow_unregistered(start, stop_signal, self._note_stop, guard_with_limit)
+        is_job = self._kind == "job"
+        result = await follow_unregistered(
+            start, stop_signal, self._note_stop, guard_with_limit, is_job=is_job
+        )
 
         if self._limit.failure:
             await self.end(TIMED_OUT, self._limit.failure)
