@@ -15,7 +15,7 @@ from typing import Final
 import click
 import msgspec
 
-from waypost._cli import output
+from waypost._cli import exits, output
 from waypost._cli.client_log import log_events
 from waypost._cli.options import is_json_chosen
 from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Events, Lifecycle, Server, announcement
@@ -165,11 +165,14 @@ class RunCommand(_Command):
             await program.close()
 
         if self._error is not None:
-            raise self._error
+            raise click.exceptions.Exit(exits.exit_code_of(self._error))
         return program
 
     def _on_error(self, error: WaypostError) -> None:
-        """Stop as on SIGTERM, and make ``run`` raise the error afterwards."""
+        """Print the error, stop as on SIGTERM, and make the command end with the error's code."""
+        with contextlib.suppress(OSError):
+            warn(str(error))  # The program may take long to exit, or miss the signal.
+
         self._error = error
         self._on_signal(signal.SIGTERM)
 
