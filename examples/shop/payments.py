@@ -1,5 +1,6 @@
 """The payments service (gRPC) charges for orders. Version 2.0 has a bug, to show a rollback."""
 
+import os
 import random
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -21,7 +22,7 @@ class Payments(services.PaymentsServicer):
 def main() -> None:
     server = grpc.server(ThreadPoolExecutor(4))
     services.add_PaymentsServicer_to_server(Payments(), server)
-    server.add_insecure_port("127.0.0.1:0")
+    server.add_insecure_port(f"127.0.0.1:{os.environ.get('PORT', '0')}")
     server.start()
     server.wait_for_termination()
 

@@ -23,4 +23,4 @@ createServer(async (request, response) => {
     console.error(error);
     response.writeHead(502).end();
   }
-}).listen(0, "127.0.0.1");
+}).listen(process.env.PORT ?? 0, "127.0.0.1");

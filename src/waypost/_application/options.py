@@ -71,7 +71,8 @@ _INSTANCE: Final = (
     Option(
         "port",
         types.INTEGER,
-        "The port to register. [default: the one that the program listens on]",
+        "The port to register. [default: $PORT in a file, or else the one that the program "
+        "listens on]",
         needs=NAME,
     ),
     Option(

@@ -81,11 +81,6 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         return getattr(self.table, "schedule", "")
 
     @property
-    def uses_port(self) -> bool:
-        """Whether the program is told to listen on ``$PORT``."""
-        return "PORT" in variables_in([self.command, self.table.env])
-
-    @property
     def variable_names(self) -> set[str]:
         """The variables that the table's values use."""
         return variables_in(msgspec.structs.astuple(self.table))

@@ -1,7 +1,9 @@
 """The program of ``waypost run`` as a server, whether or not a hook observes it.
 
-``--port`` wins, then the address that a hook states, and then the program's only open port. If the
-program does not listen on ``--port`` itself, that port belongs to a proxy or a port mapping.
+A chosen port wins, and a program of a file always has one. If the program does not listen on it,
+the port belongs to a proxy or a port mapping. Without a chosen port, the order is the address of a
+hook in the code, ``$PORT`` once the program opens it, the address of a hook that the command has
+added, and the program's only open port.
 """
 
 import asyncio
@@ -11,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from waypost._client.core import ClientCore
 from waypost._client.provider.own_host import may_be_local
@@ -56,6 +58,14 @@ _NO_PORT_FIX: Final = (
 _OTHER_PORTS_MAX: Final = 10
 """The number of other ports to name, which keeps the metadata short."""
 
+PortSource = Literal["--port", "port", "$PORT"]
+"""The flag, the key or the variable that has chosen the port."""
+_PORT_FIXES: Final[dict[PortSource, str]] = {
+    "--port": "Check --port. A published port needs the published host in $WAYPOST_INSTANCE_HOST.",
+    "port": "Make it listen there, or correct the key 'port' in its table.",
+    "$PORT": "Make it listen on $PORT, or set the key 'port' in its table.",
+}
+
 
 class _Clues(NamedTuple):
     """The facts on which a search is based. The search starts again when they change."""
@@ -74,10 +84,12 @@ class ProgramServer(ObservedServer):
     Attributes:
         stop_program: The function that ends the program after the drain.
         on_error: The function that stops the program, and ends the command with an error.
+        port_source: The origin of the chosen port, if there is one.
     """
 
     stop_program: Callable[[], Awaitable[None]]
     on_error: Callable[[WaypostError], None]
+    port_source: PortSource = "--port"
 
     def __init__(
         self, settings: InstanceSettings, listener: socket.socket, secret: str, load_from: str
@@ -201,20 +213,20 @@ class ProgramServer(ObservedServer):
         return monotonic() > self._began_s + WARN_S
 
     async def _guess(self, stated: Listening | None) -> Listening | str:
-        """Return the program's only address or the one in ``$PORT``, or else the obstacle."""
+        """Return the address in ``$PORT`` or the program's only one, or else the obstacle."""
         if stated is not None and stated.port:
-            return stated
+            return await self._stated_or_named(stated)
 
         before = await self._open_addresses(stated)
         await asyncio.sleep(_GUESS_S)
         addresses = await self._open_addresses(stated) if before else set[Listening]()
 
         ports = sorted({address.port for address in addresses})
-        named = {address for address in addresses if _is_in_port_variable(address.port)}
-        if self.listening and self.listening in addresses:  # The server has restarted.
-            candidates = {self.listening}
-        elif named:
+        named = {address for address in addresses if address.port == _port_variable()}
+        if named:
             candidates = named
+        elif self.listening and self.listening in addresses:  # The server has restarted.
+            candidates = {self.listening}
         elif len(ports) > 1:
             return f"it has the ports {ports_text(ports)}. Choose one with --port."
         elif addresses == before:
@@ -227,6 +239,16 @@ class ProgramServer(ObservedServer):
             if await accepts(best):
                 return best
         return UNIX_ONLY if stated else f"{_NO_PORT} {_NO_PORT_FIX}"
+
+    async def _stated_or_named(self, stated: Listening) -> Listening:
+        """Return a hook's address, unless it is uncertain and the program serves on ``$PORT``."""
+        port = _port_variable()
+        if port is None or self._is_certain(stated, stated, None):
+            return stated
+
+        best = preferred({stated, *await program_addresses()}, port)
+        is_serving = best.port == port and await accepts(best)
+        return best if is_serving else stated
 
     async def _find_port(self, stated: Listening | None, port: int) -> Listening | str:
         """Return the address that serves the chosen port, or the reason why there is none."""
@@ -244,11 +266,12 @@ class ProgramServer(ObservedServer):
         inner = preferred(addresses, port) if addresses else None
         if inner is not None and inner.port == port:
             is_serving = is_open or await accepts(inner)
-            return inner if is_serving else _closed_port_text(local)
+            return inner if is_serving else self._closed_port_text(local, set())
 
-        may_be_forwarded = is_open or is_published
-        if not may_be_forwarded:
-            return _closed_port_text(local)
+        # A port mapping needs a fixed port, so a program must open $PORT itself.
+        may_be_mapped = is_published and self.port_source != "$PORT"
+        if not is_open and not may_be_mapped:
+            return self._closed_port_text(local, addresses)
         if stated is not None:
             return stated
         if inner is not None and await accepts(inner):
@@ -258,6 +281,16 @@ class ProgramServer(ObservedServer):
             self._is_hidden = True
             return Listening("", port)
         return _NO_PORT
+
+    def _closed_port_text(self, chosen: Listening, others: set[Listening]) -> str:
+        """Describe a closed port, with the other addresses on which the program listens."""
+        where = join_host_port(chosen.host or "localhost", chosen.port)
+        problem = f"nothing accepts connections at {where}."
+
+        ports = sorted({address.port for address in others})
+        if ports:
+            problem += f" The program listens only on {ports_text(ports)}."
+        return f"{problem} {_PORT_FIXES[self.port_source]}"
 
     def _may_have_hidden_socket(self) -> bool:
         """Return True if the open port may be the program's, although no look finds its socket."""
@@ -283,6 +316,8 @@ class ProgramServer(ObservedServer):
         is_visible = not is_closed(found)
         scan_pause_s = _WATCH_S
         next_scan_s = 0.0
+        better_port = port or _port_variable()
+        was_better_open = False
 
         while True:
             await asyncio.sleep(_WATCH_S)
@@ -290,13 +325,21 @@ class ProgramServer(ObservedServer):
                 return
 
             needs_scans = self._is_hidden or not is_certain
-            if needs_scans and monotonic() >= next_scan_s:
+            if not needs_scans:
+                continue
+
+            # A look at one port is cheap, but only a scan shows whether the port is the program's.
+            is_better_open = better_port is not None and not is_closed(Listening("", better_port))
+            has_better_opened = is_better_open and not was_better_open
+            was_better_open = is_better_open
+
+            if has_better_opened or monotonic() >= next_scan_s:
                 next_scan_s = monotonic() + scan_pause_s
                 scan_pause_s = min(2 * scan_pause_s, _SCAN_S_MAX)
 
                 ports = {address.port for address in await self._open_addresses(stated)}
                 has_become_visible = self._is_hidden and bool(ports)
-                if port in ports or has_become_visible:
+                if better_port in ports or has_become_visible:
                     return
                 self._note_other_ports(found, ports)
 
@@ -304,14 +347,14 @@ class ProgramServer(ObservedServer):
         """Return True if no socket that the program opens later can be a better choice."""
         if port:
             return found.port == port
-        if found.port == PLACEHOLDER_PORT:
+        if found.port in (PLACEHOLDER_PORT, _port_variable()):
             return True
         # A hook that the command has added may belong to a helper, such as a metrics exporter.
         return found == stated and any(worker.state.is_in_code for worker in self.selected)
 
     def _note_other_ports(self, found: Listening, ports: set[int]) -> None:
         """Store the ports that are not registered, and warn if the user has not chosen one."""
-        is_chosen = "port" in self.settings.options or _is_in_port_variable(found.port)
+        is_chosen = "port" in self.settings.options or found.port == _port_variable()
         others = [] if is_chosen else sorted(ports - {found.port})[:_OTHER_PORTS_MAX]
         if others and not self.other_ports:
             warn(
@@ -370,27 +413,43 @@ async def accepts(address: Listening) -> bool:
     """Return True if a program accepts connections at an address, or takes datagrams there.
 
     A completed TCP handshake is no proof, because many servers listen before they have loaded the
-    application. This function therefore also waits until the accept queue is empty.
+    application. This function therefore also waits until the program has accepted the connection.
     """
     try:
         hosts = await server_names().resolve(address.host or "localhost")
-        writer = await try_each(hosts, partial(_connect, address.port))
+        reader, writer = await try_each(hosts, partial(_connect, address.port))
     except OSError:
         return takes_datagrams(address.port)
 
     try:
-        while count_waiting(address.port):  # noqa: ASYNC110  (there is no event to wait for)
-            await asyncio.sleep(_PROBE_S)
+        # A server that handles one connection at a time would wait for a request on this one.
+        writer.write_eof()
+
+        # The queue of a busy server may never be empty, but the server reacts to the end of input.
+        while count_waiting(address.port):
+            if await _has_reacted(reader):
+                break
+    except OSError:  # Some servers reset the connection, but so does the close of a listener.
+        return not is_closed(address)
     finally:
         writer.close()
     return True
 
 
-async def _connect(port: int, host: str) -> asyncio.StreamWriter:
+async def _has_reacted(reader: asyncio.StreamReader) -> bool:
+    """Return True if the server sends data or closes the connection within a short time."""
+    try:
+        async with asyncio.timeout(_PROBE_S):
+            await reader.read(1)
+    except TimeoutError:
+        return False
+    return True
+
+
+async def _connect(port: int, host: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     # Each address needs its own timeout, because Windows takes up to 2 s to report a refusal.
     async with asyncio.timeout(_CONNECT_S):
-        _, writer = await asyncio.open_connection(host, port)
-        return writer
+        return await asyncio.open_connection(host, port)
 
 
 async def _is_here(host: str) -> bool:
@@ -402,19 +461,13 @@ async def _is_here(host: str) -> bool:
         return False
 
 
-def _is_in_port_variable(port: int) -> bool:
-    """Return True if ``$PORT`` names this port."""
-    return str(port) == os.environ.get("PORT")
+def _port_variable() -> int | None:
+    """Return the port in ``$PORT``, if the variable has one."""
+    text = os.environ.get("PORT", "")
+    is_port = text.isdecimal() and 0 < int(text) < 65536
+    return int(text) if is_port else None
 
 
 def ports_text(ports: Iterable[int]) -> str:
     """Format ports as a list for a message."""
     return ", ".join(str(port) for port in ports)
-
-
-def _closed_port_text(address: Listening) -> str:
-    where = join_host_port(address.host or "localhost", address.port)
-    return (
-        f"nothing accepts connections at {where}. "
-        "Check --port. A published port needs the published host in $WAYPOST_INSTANCE_HOST."
-    )

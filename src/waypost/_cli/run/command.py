@@ -256,17 +256,17 @@ def _guard_of(program: "LocalProgram | None", confirmation: Path | None, server:
 
 
 def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgram":
-    """Fill in a program's variables. A service also gets its ``$PORT``."""
+    """Fill in a program's variables. A service also gets ``$PORT``, and must listen there."""
     from waypost._application.local_programs import fixed_port, on_this_machine
 
     if written.kind != "service":
         return on_this_machine(written, os.environ, flags)
 
     port = str(flags.get("port") or fixed_port(written, os.environ) or _offered_port())
-    os.environ["PORT"] = port  # The search for the port reads it too.
+    os.environ["PORT"] = port
 
     program = on_this_machine(written, os.environ, flags)
-    if program.uses_port and port.isdecimal():
+    if port.isdecimal():
         program = replace(program, options={**program.options, "port": int(port)})
     return program
 
@@ -453,6 +453,11 @@ def _start_provider(
             open_paths=value_of(options, "open"),
             expects_enforcement=program is not None and program.mtls == "enforced",
         )
+
+    if program is not None and not is_given("port"):
+        from waypost._application.local_programs import fixed_port
+
+        server.port_source = "port" if fixed_port(program, os.environ) else "$PORT"
 
     guard = _guard_of(program, confirmation, options["server"])
     return RunCommand(server, ready_socket, stop_signal).run(start, guard)
