@@ -27,6 +27,37 @@ listeners = [socket.create_server(("127.0.0.2", int(port))) for port in sys.argv
 while True:
     listeners[0].accept()
 """
+SERIAL = """
+import socket, sys, time
+
+listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+callers = []
+while True:
+    # One more caller arrives for each that is served, so the accept queue is never empty.
+    callers.append(socket.create_connection(listener.getsockname()))
+    callers[-1].sendall(b"x")
+    if len(callers) > 2:
+        with listener.accept()[0] as connection:
+            connection.recv(1)
+        callers.pop(0).close()
+        time.sleep(0.01)
+"""
+SIDE_PORT_FIRST = """
+import os, signal, socket, sys, threading
+
+def serve(port):
+    listener = socket.create_server(("127.0.0.1", int(port)))
+    threading.Thread(target=lambda: [*iter(listener.accept, None)], daemon=True).start()
+
+signal.signal(signal.SIGUSR1, lambda *_: serve(os.environ["PORT"]))
+if sys.argv[1] == "hooked":
+    from aiohttp import web
+
+    web.run_app(web.Application(), host="127.0.0.1", port=0)
+else:
+    serve(0)
+    threading.Event().wait()
+"""
 MIXED = """
 import socket, sys, threading
 from aiohttp import web
@@ -110,6 +141,30 @@ def test_port_variable_chooses_among_several_ports(cli: Cli, server: str) -> Non
     arguments = "run", "chosen", "--", sys.executable, "-c", UNHOOKED, *ports
     with cli.start(*arguments, server=server, env={"PORT": ports[0]}) as process:
         process.wait_for_stderr(f"at 127.0.0.2:{ports[0]}.")
+
+
+@pytest.mark.parametrize("kind", ["plain", "hooked"])
+def test_port_variable_replaces_a_port_that_opened_first(
+    cli: Cli, server: str, registry: BlockingRegistry, kind: str
+) -> None:
+    port = free_port()
+    arguments = "run", kind, "--", sys.executable, "-c", SIDE_PORT_FIRST, kind
+
+    def registered_ports() -> list[int]:
+        return [instance.port for instance in registry.resolve(kind).instances]
+
+    with cli.start(*arguments, server=server, env={"PORT": str(port)}) as process:
+        process.wait_for_stderr("Waypost registered")
+        process.send_signal(signal.SIGUSR1)
+
+        process.expect(lambda: registered_ports() == [port], "only $PORT is registered")
+
+
+def test_busy_server_with_one_worker_is_registered(cli: Cli, server: str) -> None:
+    port = str(free_port())
+    command = sys.executable, "-c", SERIAL, port
+    with cli.start("run", "serial", "--port", port, "--", *command, server=server) as process:
+        process.wait_for_stderr("Waypost registered")
 
 
 @pytest.mark.parametrize("line", ["run", "run web --", "run web uvicorn app:app"])

@@ -330,6 +330,60 @@ def test_port_in_the_variable_is_preferred_to_other_open_ports(up: Up) -> None:
     assert _get(_replicas(process)["web"]).endswith(" None None")
 
 
+@pytest.mark.parametrize(("key", "fix"), [("", "$PORT, or set"), ("port = FREE", "or correct")])
+def test_program_on_another_port_is_not_registered(up: Up, key: str, fix: str) -> None:
+    port = free_port()
+    key = key.replace("FREE", str(free_port()))
+    command = f"python -m http.server --bind 127.0.0.1 {port}"
+    process = up(f'[services.web.run]\ncommand = "{command}"\n{key}')
+
+    process.wait_for_stderr(f"The program listens only on {port}.")
+
+    err = process.stop().err
+    assert f"{fix} the key 'port'" in err
+    assert "Waypost registered" not in err
+
+
+def test_job_ends_although_it_leaves_a_daemon(up: Up, cli: Cli) -> None:
+    (cli.directory / "job.py").write_text(
+        "import os, signal, socket\n"
+        "listener = socket.create_server(('127.0.0.1', 0))\n"
+        "if os.fork() == 0:\n"
+        "    os.setsid()\n"
+        "    signal.pause()\n"
+    )
+    process = up(f"""
+        [jobs.migrate]
+        command = "python job.py"
+        [services.web.run]\n{SERVE}
+        after = ["migrate"]
+    """)
+
+    assert "web" in _replicas(process)
+
+
+def test_refusal_is_printed_once_and_before_the_program_exits(up: Up, cli: Cli) -> None:
+    (cli.directory / "deaf.py").write_text(
+        "import os, signal, socket\n"
+        "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
+        "listener = socket.create_server(('', int(os.environ['PORT'])))\n"
+        "while not os.path.exists('exit'):\n"
+        "    listener.settimeout(0.05)\n"
+        "    try:\n"
+        "        listener.accept()[0].close()\n"
+        "    except TimeoutError:\n"
+        "        pass\n"
+    )
+    process = up('[services.web]\nmtls = "enforced"\nrun.command = "python deaf.py"')
+
+    process.wait_for_stderr("which bypasses --mtls")
+    (cli.directory / "exit").touch()
+
+    output, _, summary = process.wait().err.partition("because web exited with code")
+    assert output.count("which bypasses --mtls") == 1
+    assert summary
+
+
 def test_later_crash_is_reported_and_the_rest_keeps_running(up: Up) -> None:
     replicas = _replicas(process := up(WEB_AND_ORDERS))
 
