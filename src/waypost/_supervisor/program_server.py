@@ -120,6 +120,10 @@ class ProgramServer(ObservedServer):
 
     def _locate(self, stated: Listening | None) -> Listening | None:
         """Return the address that is known so far, and search again if the clues have changed."""
+        serves_no_port = stated is not None and stated.port == PLACEHOLDER_PORT
+        if serves_no_port and self.port_source == "$PORT":  # Celery's hook says so, for example.
+            self.settings.options.pop("port", None)
+
         is_starting = stated is None and bool(self.in_phase("starting"))
         clues = _Clues(stated, self.settings.get("port"), is_starting)
         if clues != self._clues:
