@@ -27,7 +27,10 @@ _FRAME: Final = re.compile(
     )""",
     re.VERBOSE,
 )
-_ERROR: Final = re.compile(r"(?:Error|Exception)\b|\b(?i:error|fatal|panic)\b")
+_ERROR: Final = re.compile(
+    r"(?:Error|Exception)\b|\b(?i:error|fatal|panic)\b|is not registered yet"
+)
+"""Matches most error messages, and the line in which 'waypost run' names a wrong port."""
 
 
 def excerpt_of(lines: Sequence[str]) -> list[str]:

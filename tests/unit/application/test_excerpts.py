@@ -51,3 +51,9 @@ def test_only_the_latest_errors_are_shown() -> None:
     errors = [f"ERROR number {number}" for number in range(50)]
 
     assert excerpt_of([*errors, *BUFFERED]) == [*errors[-5:], "[175 omitted]", *BUFFERED[-25:]]
+
+
+def test_reason_for_a_missing_registration_is_shown() -> None:
+    reason = "web is not registered yet, because nothing accepts connections at localhost:20000."
+
+    assert reason in excerpt_of([reason, *BUFFERED])
