@@ -38,7 +38,7 @@ class Program(Protocol):
     ended: "asyncio.Task[int]"
     """A task that completes when the program exits."""
     why_killed: str
-    """A sentence without its subject, if Waypost has killed the program for its delay, or ""."""
+    """Why Waypost has killed the program, in words that follow "It", or ""."""
 
     @property
     def exit_code(self) -> int:
@@ -87,10 +87,12 @@ class _SupervisedProgram:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         goes_on: Callable[[], Awaitable[bool]],
+        descendants_s: float | None,
     ) -> None:
         self._reader = reader
         self._writer = writer
         self._goes_on = goes_on
+        self._descendants_s = descendants_s
         self._stop_signal = 0
         """The latest signal that ``end`` has sent."""
         self._stop_requests = set[int]()
@@ -189,7 +191,7 @@ class _SupervisedProgram:
             self.send(self._stop_signal)
             # The connection is reset if the supervisor exits before it has read that signal.
             with contextlib.suppress(TimeoutError, ConnectionError):
-                async with asyncio.timeout(DESCENDANTS_S):
+                async with asyncio.timeout(self._descendants_s):
                     await self._reader.read()
         elif are_others_left and status == 0 and await self._goes_on():
             await self._reader.read()
@@ -197,12 +199,13 @@ class _SupervisedProgram:
 
 
 async def follow_program(
-    supervisor: socket.socket, goes_on: Callable[[], Awaitable[bool]]
+    supervisor: socket.socket, descendants_s: float | None, goes_on: Callable[[], Awaitable[bool]]
 ) -> Program:
     """Return the program that a supervisor is starting.
 
     Args:
         supervisor: The socket returned by ``fork_supervisor``.
+        descendants_s: How long a stop waits for child processes, or None for no limit.
         goes_on: A callback that is invoked if the program exits with status 0 but leaves child
             processes running. It should return True if those processes are still serving requests,
             which is the case when a program daemonizes.
@@ -223,7 +226,7 @@ async def follow_program(
         writer.close()
         errno = int(numbers[0])
         raise OSError(errno, os.strerror(errno))
-    return _SupervisedProgram(reader, writer, goes_on)
+    return _SupervisedProgram(reader, writer, goes_on, descendants_s)
 
 
 async def follow_unregistered(

@@ -366,14 +366,14 @@ def declare_more_instances(lab: Lab) -> Iterator[NodeProcess]:
     lab.register(node, "orders", "second")
 
 
-def _declare(lab: Lab, text: str) -> tuple[NodeProcess, Callable[[str], Process]]:
+def _declare(lab: Lab, text: str) -> tuple[NodeProcess, Callable[..., Process]]:
     """Apply a file to a new node. Return the node, and a function that starts a program."""
     node = lab.single()
     (path := lab.folder / "programs.toml").write_text(text)
     assert lab.run(node, "apply", str(path))[0] == 0
 
-    def start(name: str) -> Process:
-        command = sys.executable, "-m", "waypost", "run", "--file", path, name
+    def start(name: str, *options: str) -> Process:
+        command = sys.executable, "-m", "waypost", "run", "--file", path, *options, name
         return lab.cleanup.enter_context(Process([*command, "--server", node.address]))
 
     return node, start
@@ -410,7 +410,7 @@ def hang_a_scheduled_job(lab: Lab) -> Iterator[NodeProcess]:
 
     command = "sh -c 'until test -e repaired; do sleep 0.1; done'"
     node, start = _declare(lab, f'[jobs.report]\ncommand = "{command}"\nschedule = "*:*:*"')
-    job = start("report")
+    job = start("report", "--confirmation", str(lab.folder / "none"))  # As in a deploy's unit.
     yield node
     (lab.folder / "repaired").touch()
     assert job.wait().code == 0

@@ -394,7 +394,7 @@ def _start_caller(
     confirmation: Path | None,
 ) -> "_Follow":
     """Start a program that is not registered. A file's worker or job is recorded instead."""
-    start = _start(launch, sockets)
+    start = _start(launch, sockets, is_of_file=program is not None)
 
     from waypost._cli.client_log import log_events
     from waypost._supervisor.child import follow_unregistered
@@ -407,7 +407,8 @@ def _start_caller(
     from waypost._supervisor.records import Recorder
 
     guard = _guard_of(program, confirmation, options["server"])
-    due_in_s = seconds_until_next_run(program.times) if program.times else None
+    has_timer = program.times and confirmation is not None  # A run by hand holds nothing up.
+    due_in_s = seconds_until_next_run(program.times) if has_timer else None
     return Recorder(program.name, program.kind, options, due_in_s).follow(start, stop_signal, guard)
 
 
@@ -434,7 +435,7 @@ def _start_provider(
     launch.env.update(channel.variable_for(hook_key(settings.name), address))
 
     own_sockets = filter(None, (*sockets, listener, ready_socket))
-    start = _start(launch, own_sockets)
+    start = _start(launch, own_sockets, is_of_file=program is not None)
 
     from waypost._cli.run.provider import RunCommand
     from waypost._supervisor.program_server import ProgramServer
@@ -463,7 +464,7 @@ def _start_provider(
     return RunCommand(server, ready_socket, stop_signal).run(start, guard)
 
 
-def _start(launch: _Launch, sockets: _Sockets) -> "Start":
+def _start(launch: _Launch, sockets: _Sockets, *, is_of_file: bool) -> "Start":
     """Start the program as a child that does not hold the ``sockets`` of this process."""
     if sys.platform == "win32":
         from waypost._supervisor.windows import start_program
@@ -472,9 +473,10 @@ def _start(launch: _Launch, sockets: _Sockets) -> "Start":
 
     supervisor = fork_supervisor(*launch, sockets)
 
-    from waypost._supervisor.child import follow_program
+    from waypost._supervisor.child import DESCENDANTS_S, follow_program
 
-    return partial(follow_program, supervisor)
+    # In a file, drain limits the stop, also of a program that a shell script has started.
+    return partial(follow_program, supervisor, None if is_of_file else DESCENDANTS_S)
 
 
 def _environment(options: Mapping[str, Any]) -> dict[str, str]:

@@ -15,7 +15,7 @@ command = "redis-server --port $PORT --save ''"
 port = 6379
 version = "1"
 [workers.export]
-command = "{python} -m celery --app tasks worker --concurrency 1"
+command = "sh -c '{python} -m celery --app tasks worker --concurrency 1; echo done'"
 calls = ["broker"]
 drain = "{drain}"
 """
@@ -69,7 +69,8 @@ def test_kill_is_reported_and_a_raised_drain_saves_the_task(tmp_path: Path) -> N
 
         begin_task("second")
         with m1.start("waypost deploy /srv/r3 2>&1") as deploy:
-            deploy.wait_for_stdout("to stop (10 s)")
+            # Without a file, the children of a shell get only 35 s.
+            deploy.expect(lambda: "to stop (40 s)" in deploy.out, "progress", timeout_s=120)
             m1.write("/srv/may-end", "")
             result = deploy.wait()
 
