@@ -50,7 +50,7 @@ def excerpt_of(lines: Sequence[str]) -> list[str]:
     excerpt = [lines[index] for index in shown[:1]]
     for previous, index in pairwise(shown):
         if omitted := index - previous - 1:
-            excerpt.append(f"[{omitted} omitted]")
+            excerpt.append(f"[lines omitted: {omitted}]")
         excerpt.append(lines[index])
     return excerpt
 

@@ -82,6 +82,8 @@ class Installation:
         """The programs with data that leave this machine."""
         self._displaced = set[str]()
         """The units that have stopped for a trial."""
+        self._killed = set[str]()
+        """The versions whose kill has been reported."""
         self._deploy = 0
         self._revision = 0
 
@@ -154,6 +156,8 @@ class Installation:
                 raise program.invalid("schedule", INVALID_SCHEDULE)
 
     def trial(self, name: str) -> Trial:
+        self._report_kills(self._displaced & self._marks().keys())
+
         candidate = self._trials[name]
         states = states_of(candidate.units).values()
         for state in states:
@@ -186,7 +190,7 @@ class Installation:
         for unit, state in states_of(acceptance.units).items():
             if not state.is_active:
                 return state.ending
-            if state.restarts:  # systemd does not log an exit with code 0.
+            if state.restarts:  # The log has no ending after an exit with code 0.
                 return host.logged_ending(unit, acceptance.time_s) or "has exited"
         return acceptance.ending
 
@@ -310,9 +314,7 @@ class Installation:
 
     def suspend(self, name: str) -> None:
         """Stop a program that moves to another machine."""
-        booted = self._booted_units(name, self.accepted()[name])
-        self._stop(booted)
-        systemctl("reset-failed", booted, check=False)  # A kill is then reported only once.
+        self._stop(self._booted_units(name, self.accepted()[name]))
 
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions whose data is not in use elsewhere."""
@@ -332,9 +334,7 @@ class Installation:
     def remove(self, name: str) -> None:
         """Remove a program, but neither its data nor the user that owns the data."""
         target = self._target(name)
-        with _reminders(f"{self._machine}: Waiting for {name} to stop"):
-            systemctl("stop", [target])
-
+        systemctl("stop", [target])  # This does not wait for its units.
         for file in self._units / target, self._link_of(target), self.state.token_file(name):
             file.unlink(missing_ok=True)
         self._remove_leftovers(name)
@@ -384,15 +384,22 @@ class Installation:
 
     def _stop(self, names: Collection[str]) -> None:
         """Stop some units. Say so if that takes long, or if a program has to be killed."""
-        marks = self._marks()
-        titles = {unit: f"{marks[unit].program} {marks[unit].version}" for unit in names}
-        subject = ", ".join(sorted(set(titles.values())))
-
+        subject = ", ".join(self._titles_of(names))
         with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
             systemctl("stop", names)
+        self._report_kills(names)
 
-        killed = {titles[unit] for unit, state in states_of(names).items() if state.has_timed_out}
-        for title in sorted(killed):
+    def _titles_of(self, names: Collection[str]) -> list[str]:
+        marks = self._marks()
+        return sorted({f"{marks[unit].program} {marks[unit].version}" for unit in names})
+
+    def _report_kills(self, names: Collection[str]) -> None:
+        killed = [unit for unit, state in states_of(names).items() if state.has_timed_out]
+        for title in self._titles_of(killed):
+            if title in self._killed:
+                continue
+
+            self._killed.add(title)
             _tell(
                 f"{self._machine}: {title} was killed, because it had not stopped within its "
                 "drain. Its unfinished work may be lost. Raise drain in its table, or set the "
@@ -411,7 +418,7 @@ class Installation:
         for unit, state in states_of(jobs).items():
             # Only the unit knows of a success that an interrupted deploy has not recorded.
             is_unrecorded = state.is_active and not self._is_recorded(leftovers[unit])
-            # A replaced schedule's run that still waits for its turn would hold up the new version.
+            # A one-time job keeps its place in the queue. A scheduled run must have begun.
             is_kept = state.is_starting if leftovers[unit].job_key else state.is_activating
             if is_kept or (is_unrecorded and program is None):
                 del leftovers[unit]

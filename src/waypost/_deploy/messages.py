@@ -74,6 +74,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
     replicas: _Replicas
+    stop_s: float
+    """How long a replica may take to stop."""
     stops_first: bool
     """Whether the old version must stop before the new one starts, for its data or its port."""
     is_canary: bool

@@ -50,7 +50,13 @@ class RecordWriter:
 
         # With the time, the number is also above those of a record that was lost with its copies.
         self.number = max(plan.record.deploy + 1, fleet.lead_survey.time_ms)
-        self.record = replace(plan.record, deploy=self.number, serial=0, is_deploying=True)
+        self.record = replace(
+            plan.record,
+            deploy=self.number,
+            serial=0,
+            is_deploying=True,
+            stop_ms=_longest_stop_ms(fleet),
+        )
         self.stopping = stopping
 
         self._departures = list[Departure]()
@@ -266,3 +272,10 @@ class RecordWriter:
         self._written_s = self._now()
         self._fleet.lead.write_record(self.record, self._stored_number, self._departures)
         self._departures = []
+
+
+def _longest_stop_ms(fleet: Fleet) -> int:
+    stops_s = [0.0]
+    for survey in fleet.surveys.values():
+        stops_s += [local.stop_s for local in survey.local.values()]
+    return round(max(stops_s) * 1000)

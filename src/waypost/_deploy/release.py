@@ -397,9 +397,11 @@ class Releaser:
         while True:
             if "waiting" in self._trial_states(step, batch):
                 up_since_s = self._clock.now()
+                self._pause(subject, _waiting_text(step, batch))
             elif self._clock.now() >= up_since_s + STEADY_S:
                 return
-            self._pause(subject, _waiting_text(step, batch))
+            else:
+                self._pause(subject, f"It is starting on {', '.join(batch)}.")
 
     def _await_success(self, step: Step, machine: str) -> None:
         """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
@@ -489,5 +491,6 @@ class Releaser:
 
 
 def _waiting_text(step: Step, machines: Iterable[str]) -> str:
-    after = ", after the old version has stopped" if step.stops_first else ""
-    return f"It is starting on {', '.join(machines)}{after}."
+    if step.stops_first:
+        return f"It starts on {', '.join(machines)} once the old version has stopped."
+    return f"It is starting on {', '.join(machines)}."

@@ -128,6 +128,7 @@ def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -
         is_pinned="version" in program.options,
         digest=_digest_of(program, release.path),
         replicas=program.replicas,
+        stop_s=program.stop_s,
         stops_first=stops_first(program),
         is_canary=program.is_canary and not program.table.data,
         has_mtls="mtls" in program.options,

@@ -44,7 +44,7 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     ports: tuple[int, ...] = ()
     runs_to_end: bool = False
-    """Whether the unit is a job's process, which a deploy must never interrupt."""
+    """Whether the unit is a job's process, which a deploy never interrupts once it runs."""
     accepted: AcceptedVersion | None = None
     """The record in a target."""
     job_key: str = ""

@@ -55,7 +55,7 @@ def test_shop_serves_orders(shop: Process, cli: Cli) -> None:
     with _start_from_readme(cli, " catalog") as third:
         third.wait_for_stderr("Waypost registered")
         os.kill(old["pid"], signal.SIGTERM)
-        shop.wait_for_stderr("It is not restarted.")
+        shop.wait_for_stderr("catalog-2 has finished.")
         reports = shop.err.count("Orders:")
         shop.expect(lambda: shop.err.count("Orders:") > reports, "it counts the orders again")
 

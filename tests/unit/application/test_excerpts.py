@@ -39,7 +39,7 @@ def test_error_is_shown(lines: list[str], error: int, after: list[str]) -> None:
 
 
 def test_long_trace_keeps_both_ends() -> None:
-    assert excerpt_of(RUBY) == [*RUBY[:4], "[84 omitted]", *RUBY[-3:]]
+    assert excerpt_of(RUBY) == [*RUBY[:4], "[lines omitted: 84]", *RUBY[-3:]]
 
 
 @pytest.mark.parametrize("lines", [[], BUFFERED[:25], RUBY[:8]])
@@ -50,7 +50,11 @@ def test_short_output_is_complete(lines: list[str]) -> None:
 def test_only_the_latest_errors_are_shown() -> None:
     errors = [f"ERROR number {number}" for number in range(50)]
 
-    assert excerpt_of([*errors, *BUFFERED]) == [*errors[-5:], "[175 omitted]", *BUFFERED[-25:]]
+    assert excerpt_of([*errors, *BUFFERED]) == [
+        *errors[-5:],
+        "[lines omitted: 175]",
+        *BUFFERED[-25:],
+    ]
 
 
 def test_reason_for_a_missing_registration_is_shown() -> None:

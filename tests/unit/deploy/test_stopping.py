@@ -3,7 +3,8 @@
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
-from tests.unit.deploy.tables import service, worker
+from tests.unit.deploy.outcomes import record_of
+from tests.unit.deploy.tables import database, service, worker
 
 
 @pytest.mark.parametrize(
@@ -42,3 +43,21 @@ def test_old_version_gets_the_longer_drain(fleet: Fleet, drain: str, timeout: st
     assert not fleet.deploy("r2")
 
     assert fleet.m1.values("shop-mail@r1*", "TimeoutStopSec") == [timeout]
+
+
+def test_killed_version_is_named_although_its_successor_fails(
+    fleet: Fleet, capsys: pytest.CaptureFixture[str]
+) -> None:
+    fleet.install("r1", database())
+    fleet.m1.modes["db 7"] = "stubborn"
+    fleet.release("r2", database(version="8"), db="unhealthy")
+
+    assert not fleet.deploy("r2")
+
+    assert "m1: db 7 was killed" in fleet.plain(capsys.readouterr().err)
+
+
+def test_record_allows_for_the_longest_stop(fleet: Fleet) -> None:
+    fleet.install("r1", service("api") + worker("mail", "m2", drain="5m"))
+
+    assert record_of(fleet).stop_ms == 301_000

@@ -83,6 +83,8 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The number of times that this deploy has written the record."""
     is_deploying: bool = False
     """Whether this deploy was still running. An interrupted deploy leaves it set."""
+    stop_ms: int = 0
+    """The longest time that a program may take to stop, during which this deploy cannot write."""
     completed: int = 0
     """The number of the latest deploy that has succeeded."""
     current: str = ""

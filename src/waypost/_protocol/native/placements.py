@@ -68,7 +68,7 @@ class ApplicationHealth(msgspec.Struct, frozen=True):
 
     name: str
     is_deploying: bool
-    """Whether a deploy is running. One that was killed counts for two more minutes."""
+    """Whether a deploy is running. One that was killed counts for a few more minutes."""
     placements: list[PlacementHealth]
     """The programs in the order of their machines, and then of their names."""
     is_unfinished: bool = False

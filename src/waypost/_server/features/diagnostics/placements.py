@@ -178,7 +178,7 @@ class _Comparison:
         self._written_ms = stored.written_ms
         self._now_ms = now_ms
 
-        is_recent = now_ms - stored.written_ms < DEPLOY_SILENCE_MS
+        is_recent = now_ms - stored.written_ms < DEPLOY_SILENCE_MS + stored.record.stop_ms
         self._is_deploying = stored.record.is_deploying and is_recent
 
     def application(self) -> Steps[ApplicationHealth]:

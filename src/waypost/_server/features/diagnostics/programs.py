@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.native.programs import ProgramHealth, ProgramRun, ProgramState
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._server.catalog.runs import CRASH_GAP_MS, split_runs
+from waypost._server.catalog.runs import split_runs
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES, worker_loops
@@ -28,6 +28,8 @@ It allows for a restart. Together with the lease, a dead machine is still report
 """
 STEADY_MS: Final = 10_000
 """How long a replica must run to count after a failure. A crash loop is then one problem."""
+_RECOVERED_MS: Final = 60_000
+"""How long a replica must run after a crash loop to count as up. Most programs load faster."""
 _LISTED_MAX: Final = 5
 """The number of running processes that a list of all programs shows for each."""
 _LOST: Final = "lost contact with the registry, so it was probably killed or its machine is down"
@@ -176,11 +178,11 @@ class ProgramStates:
 def _of_crash_loop(crash: Run, running: list[Run], now_ms: int) -> tuple[ProgramState, str]:
     """Return the state of a worker that keeps crashing, which its restarts do not change."""
     has_steady_replica = any(
-        run.crashes < LOOP_CRASHES or now_ms - run.since_ms >= CRASH_GAP_MS for run in running
+        run.crashes < LOOP_CRASHES or now_ms - run.since_ms >= _RECOVERED_MS for run in running
     )
     why = (
-        f"{_named('A replica', crash)} has crashed {crash.crashes} times in a row, and last "
-        f"{crash.failure}. Read its log, and fix the cause."
+        f"{_named('A replica', crash)} has crashed {crash.crashes} times in a row. The last time, "
+        f"it {crash.failure}. Read its log, and fix the cause."
     )
     return "degraded" if has_steady_replica else "down", why
 

@@ -60,9 +60,12 @@ async def test_third_crash_is_a_problem_until_the_worker_stays_up(life_s: float)
         await worker.crash(3, life_s)
         await worker.start()
 
-        await asyncio.sleep(GAP_S - 10)
-        problems = await worker.problems()
-        assert "3 times in a row, and last exited with code 3." in problems["WorkerDown"]
+        await asyncio.sleep(30)
+        assert (await worker.problems()).keys() == {"WorkerDown"}
+
+        await asyncio.sleep(GAP_S - 40)
+        message = (await worker.problems())["WorkerDegraded"]
+        assert "3 times in a row. The last time, it exited with code 3." in message
 
         await asyncio.sleep(10)
         assert not await worker.problems()

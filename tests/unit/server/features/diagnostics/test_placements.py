@@ -326,3 +326,12 @@ async def test_program_that_keeps_crashing_is_unhealthy(server: LocalServer) -> 
     await write(server, run_of("mail", "m1"))
 
     assert await states(server) == ["m1 api unhealthy", "m1 mail unhealthy", "m2 api healthy"]
+
+
+async def test_deploy_is_not_interrupted_while_a_program_may_stop(server: LocalServer) -> None:
+    await store_record(server, shop(is_deploying=True, stop_ms=60_000))
+    await advance(DEPLOY_SILENCE_MS / 1000 + 30)
+
+    [application] = (await server.features.diagnostics.applications()).applications
+
+    assert application.is_deploying
