@@ -20,7 +20,6 @@ import msgspec
 from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
 from waypost._net.host_names import server_names
-from waypost._os import signals
 from waypost._os.cache_files import replace_cache_file
 from waypost._os.terminal import warn
 from waypost._protocol.access.addresses import Address
@@ -211,9 +210,6 @@ class StandingGuard:
         task = asyncio.create_task(self._stop_when_superseded(program, stop))
         program.ended.add_done_callback(lambda _: task.cancel())
 
-        # systemd sends SIGABRT at the unit's timeout, which a later deploy may have raised.
-        signals.on_signals([signal.SIGABRT], lambda _: _kill_overdue(program))
-
         def on_signal(number: int) -> None:
             is_same_request = self._is_superseded and not self._has_signal
             self._has_signal = True
@@ -233,10 +229,11 @@ class StandingGuard:
         stop(signal.SIGTERM)
 
         await asyncio.sleep(self._stop_s)  # systemd's timeout applies only to its own stops.
-        _kill_overdue(program)
+        kill_overdue(program)
 
 
-def _kill_overdue(program: Program) -> None:
+def kill_overdue(program: Program) -> None:
+    """Kill a program that has had its time to stop, and keep the reason for its record."""
     program.why_killed = "was killed, because it had not stopped within its drain"
     program.kill()
     warn(f"The program {program.why_killed}.")

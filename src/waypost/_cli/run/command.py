@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
     from waypost._application.local_programs import LocalProgram
     from waypost._application.programs import FileProgram
-    from waypost._supervisor.child import Guard, Program, Start
+    from waypost._supervisor.child import Guard, Program, Start, Stop
 
     _Follow = Coroutine[Any, Any, Program | OSError | int]
     """Returns the ended program, the error of its start, or an exit code that replaces its own."""
@@ -250,9 +250,17 @@ def _guard_of(program: "LocalProgram | None", confirmation: Path | None, server:
 
         return unguarded
 
-    from waypost._supervisor.standing import StandingGuard
+    from waypost._os.signals import on_signals
+    from waypost._supervisor.standing import StandingGuard, kill_overdue
 
-    return StandingGuard(confirmation, server, program.stop_s).watch
+    standing = StandingGuard(confirmation, server, program.stop_s)
+
+    def guard(running: "Program", stop: "Stop") -> "Stop":
+        # systemd sends SIGABRT at the unit's timeout, which a later deploy may have raised.
+        on_signals([signal.SIGABRT], lambda _: kill_overdue(running))
+        return standing.watch(running, stop)
+
+    return guard
 
 
 def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgram":
