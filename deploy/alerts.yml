@@ -98,7 +98,7 @@ groups:
         expr: max by (job, program) (waypost_program_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "The worker {{ $labels.program }} has missing or crashing replicas.", runbook: "docs/reference/runbook.md#waypostworkerdegraded"}
+        annotations: {summary: "The worker {{ $labels.program }} has missing or failing replicas.", runbook: "docs/reference/runbook.md#waypostworkerdegraded"}
       - alert: WaypostJobFailed
         expr: max by (job, program) (waypost_program_state{state="failed"} unless on (job, instance) waypost_hears_majority == 0)
         for: 1m

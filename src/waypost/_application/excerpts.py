@@ -52,7 +52,7 @@ def excerpt_of(lines: Sequence[str]) -> list[str]:
         if omitted := index - previous - 1:
             excerpt.append(f"[lines omitted: {omitted}]")
         excerpt.append(lines[index])
-    return excerpt
+    return [line.expandtabs(4) for line in excerpt]  # A terminal's filter would escape a tab.
 
 
 def _mark_frames(lines: Sequence[str]) -> list[bool]:

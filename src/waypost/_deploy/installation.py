@@ -38,6 +38,7 @@ from waypost._deploy.units import Mark, UnitSpec
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation, instance_id_of
+from waypost._protocol.native.programs import KILLED_AT_STOP
 from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)
@@ -401,9 +402,8 @@ class Installation:
 
             self._killed.add(title)
             _tell(
-                f"{self._machine}: {title} was killed, because it had not stopped within its "
-                "drain. Its unfinished work may be lost. Raise drain in its table, or set the "
-                "stop_signal that it obeys."
+                f"{self._machine}: {title} {KILLED_AT_STOP}. Its unfinished work may be lost. "
+                "Raise drain in its table, or set the stop_signal that it obeys."
             )
 
     # Leftovers

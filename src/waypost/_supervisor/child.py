@@ -249,6 +249,8 @@ async def follow_unregistered(
 
     async def goes_on() -> bool:
         if is_job:
+            with contextlib.suppress(OSError):
+                warn("The job's command has exited, so the processes that it has left are stopped.")
             return False
 
         addresses = await asyncio.to_thread(lambda: listeners_of(descendants()))

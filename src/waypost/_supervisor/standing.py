@@ -26,6 +26,7 @@ from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.native import wire
 from waypost._protocol.native.applications import Confirmation, Supersession
+from waypost._protocol.native.programs import KILLED_AT_STOP
 from waypost._protocol.native.standing import (
     REASONS,
     STANDING_INTERVAL_S,
@@ -234,7 +235,7 @@ class StandingGuard:
 
 def kill_overdue(program: Program) -> None:
     """Kill a program that has had its time to stop, and keep the reason for its record."""
-    program.why_killed = "was killed, because it had not stopped within its drain"
+    program.why_killed = KILLED_AT_STOP
     program.kill()
     warn(f"The program {program.why_killed}.")
 

@@ -360,6 +360,7 @@ def test_job_ends_although_it_leaves_a_daemon(up: Up, cli: Cli) -> None:
     """)
 
     assert "web" in _replicas(process)
+    process.wait_for_stderr("the processes that it has left are stopped")
 
 
 def test_refusal_is_printed_once_and_before_the_program_exits(up: Up, cli: Cli) -> None:

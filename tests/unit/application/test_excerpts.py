@@ -6,7 +6,7 @@ from waypost._application.excerpts import excerpt_of
 
 RUBY = [
     "/srv/app/config/boot.rb:4:in `fetch': Missing secret_key_base for production",
-    *(f"\tfrom /usr/lib/ruby/railties/engine.rb:{line}:in `load'" for line in range(90)),
+    *(f"    from /usr/lib/ruby/railties/engine.rb:{line}:in `load'" for line in range(90)),
 ]
 RAKE = [
     "ActiveRecord::NoDatabase: We could not find your database",

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.native.commands import Outcome, RecordRun, Refused
-from waypost._protocol.native.programs import REPLICAS_MAX
+from waypost._protocol.native.programs import KILLED_AT_STOP, REPLICAS_MAX
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.declarations import Run
 from waypost.errors import Rejected
@@ -72,7 +72,7 @@ def _with_crashes(run: Run, records: Sequence[Run]) -> Run:
     if previous is not None and run.since_ms - previous.since_ms < CRASH_GAP_MS:
         run = replace(run, crashes=previous.crashes, first_crash_ms=previous.first_crash_ms)
 
-    if not run.failure:
+    if run.failure in ("", KILLED_AT_STOP):
         return run
     first_crash_ms = run.first_crash_ms if run.crashes else run.since_ms
     return replace(run, crashes=run.crashes + 1, first_crash_ms=first_crash_ms)

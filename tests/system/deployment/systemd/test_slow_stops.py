@@ -65,7 +65,7 @@ def test_kill_is_reported_and_a_raised_drain_saves_the_task(tmp_path: Path) -> N
         begin_task("first")
         output = m1.run("waypost deploy /srv/r2 2>&1")
         assert "was killed, because it had not stopped within its drain" in output
-        assert "had not stopped within its drain" in m1.run("waypost list workers --json")
+        assert "had not stopped within its drain" in m1.attempt("waypost status --json").out
 
         begin_task("second")
         with m1.start("waypost deploy /srv/r3 2>&1") as deploy:

@@ -215,15 +215,18 @@ def _port_of(url: SplitResult) -> int:
 def _advice_on_redirect(check: Check, redirected: Check) -> str:
     """Explain why a redirect to another origin fails a check, and name the header that may help."""
     schemes = urlsplit(check.target).scheme, urlsplit(redirected.target).scheme
-    claims_scheme = "x-forwarded-proto" in map(str.lower, check.headers)
-    if schemes == ("http", "https") and not claims_scheme:
-        header = "X-Forwarded-Proto=https"
+    sent_headers = set(map(str.lower, check.headers))
+
+    if schemes == ("http", "https") and "x-forwarded-proto" not in sent_headers:
+        fix = "Set check_header to X-Forwarded-Proto=https, or check"
+    elif "host" not in sent_headers:
+        fix = "Set check_header to Host=NAME with the program's public name, or check"
     else:
-        header = "Host=NAME with the program's public name"
+        fix = "Check"
 
     return (
         f"The check sent the host {_sent_host(check)}, and follows no redirect to another host, "
-        f"port or scheme. Set check_header to {header}, or check a path that does not redirect."
+        f"port or scheme. {fix} a path that does not redirect."
     )
 
 

@@ -9,7 +9,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.programs import ProgramHealth, ProgramRun, ProgramState
+from waypost._protocol.native.programs import (
+    KILLED_AT_STOP,
+    ProgramHealth,
+    ProgramRun,
+    ProgramState,
+)
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._server.catalog.runs import split_runs
 from waypost._server.catalog.state import Applied
@@ -30,6 +35,8 @@ STEADY_MS: Final = 10_000
 """How long a replica must run to count after a failure. A crash loop is then one problem."""
 _RECOVERED_MS: Final = 60_000
 """How long a replica must run after a crash loop to count as up. Most programs load faster."""
+_KILL_SHOWN_MS: Final = 10 * 60_000
+"""How long a worker's kill is a problem, which is long enough for an alert to fire."""
 _LISTED_MAX: Final = 5
 """The number of running processes that a list of all programs shows for each."""
 _LOST: Final = "lost contact with the registry, so it was probably killed or its machine is down"
@@ -37,7 +44,7 @@ _PROBLEMS: Final[dict[ProgramState, tuple[str, Severity, str]]] = {
     "down": ("WorkerDown", "error", "No replica of the worker {0} stays running."),
     "failed": ("JobFailed", "error", "The latest run of the job {0} has failed."),
     "overdue": ("JobOverdue", "error", "The job {0} has missed a scheduled run."),
-    "degraded": ("WorkerDegraded", "warning", "The worker {0} has missing or crashing replicas."),
+    "degraded": ("WorkerDegraded", "warning", "The worker {0} has missing or failing replicas."),
 }
 """The kind, the severity and the message of each state that is a problem."""
 
@@ -118,6 +125,9 @@ class ProgramStates:
         if loops := worker_loops(self._node.catalog, name, now_ms):
             return _of_crash_loop(loops[-1], running, now_ms)
         if not lacks_replicas:
+            if killed := [run for run in ended if _is_recent_kill(run, now_ms)]:
+                why = f"{_named('A replica', killed[-1])} {KILLED_AT_STOP}."
+                return "degraded", f"{why} Raise drain, or set the stop_signal that it obeys."
             return "running" if running else "absent", ""
         why = f"It has {count} of the {minimum} that it needs. " if minimum > 1 else ""
         if failure:
@@ -173,6 +183,10 @@ class ProgramStates:
                     service="",
                     command=f"waypost list {plural} --namespace /",
                 )
+
+
+def _is_recent_kill(run: Run, now_ms: int) -> bool:
+    return run.failure == KILLED_AT_STOP and now_ms - run.since_ms < _KILL_SHOWN_MS
 
 
 def _of_crash_loop(crash: Run, running: list[Run], now_ms: int) -> tuple[ProgramState, str]:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from tests.support.nodes import LocalServer, running_server
 from waypost._protocol.native.commands import Apply, RecordRun
 from waypost._protocol.native.declarations import DeclaredWorker
+from waypost._protocol.native.programs import KILLED_AT_STOP
 from waypost._server.catalog.runs import CRASH_GAP_MS, ENDED_MAX
 from waypost.model import Instance
 
@@ -86,6 +87,19 @@ async def test_stops_are_no_crashes() -> None:
             await worker.end(await worker.start(), failure="")
         await worker.start()
 
+        assert not await worker.problems()
+
+
+async def test_kills_after_the_drain_are_shown_briefly_and_are_no_crashes() -> None:
+    async with declared_worker() as worker:
+        for _ in range(3):
+            await worker.end(await worker.start(), failure=KILLED_AT_STOP)
+        await worker.start()
+
+        await asyncio.sleep(30)
+        assert f"on m1 {KILLED_AT_STOP}. Raise drain" in (await worker.problems())["WorkerDegraded"]
+
+        await asyncio.sleep(10 * 60)
         assert not await worker.problems()
 
 
