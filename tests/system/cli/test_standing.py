@@ -26,7 +26,7 @@ drain = "1s"
 [jobs.backup]
 command = "sh -c 'echo started; read line'"
 """
-WHY = "db r1 must not run on m1, because a later deploy has succeeded without it"
+WHY = "db r1 must not run on m1, because a later deploy has succeeded, and did not"
 
 
 @pytest.fixture
