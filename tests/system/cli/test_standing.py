@@ -95,14 +95,15 @@ def test_trial_starts_although_the_record_is_newer(cli: Cli, server: Server) -> 
 
 
 def test_superseded_job_is_skipped(cli: Cli, server: Server) -> None:
+    cli.run("apply", str(cli.directory / "a.toml"), server=connection_string_for(server))
     put_record(record_on("m2", 2), server)
-    revision = server.node.revision
     with start(cli, server, "backup") as job:
         result = job.wait()
 
     assert (result.code, result.out) == (0, "")
     assert WHY in result.err
-    assert server.node.revision == revision
+    assert "backup" in server.node.catalog.declarations.jobs
+    assert not server.node.catalog.declarations.runs.get("backup")
 
 
 def test_running_job_finishes(cli: Cli, server: Server) -> None:
