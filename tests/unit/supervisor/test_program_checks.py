@@ -79,6 +79,14 @@ async def test_redirect_to_another_origin_fails_with_a_remedy(
     assert f"check_header to {remedy}" in result.output
 
 
+async def test_headers_that_are_right_are_not_advised_again() -> None:
+    redirect = "301 Moved\r\nLocation: https://shop.invalid/up/"
+
+    result, _ = await probe(checks_with(HOST, HTTPS), redirect)
+
+    assert "or scheme. Check a path that does not redirect." in result.output
+
+
 async def test_check_in_code_follows_a_redirect_to_another_origin() -> None:
     async with target(ok()) as other:
         redirect = f"302 Found\r\nLocation: http://127.0.0.1:{other.port}/"

@@ -215,11 +215,12 @@ def _port_of(url: SplitResult) -> int:
 def _advice_on_redirect(check: Check, redirected: Check) -> str:
     """Explain why a redirect to another origin fails a check, and name the header that may help."""
     schemes = urlsplit(check.target).scheme, urlsplit(redirected.target).scheme
-    sent_headers = set(map(str.lower, check.headers))
+    claims_scheme = "x-forwarded-proto" in map(str.lower, check.headers)
+    is_same_host = urlsplit(redirected.target).netloc.lower() == _sent_host(check).lower()
 
-    if schemes == ("http", "https") and "x-forwarded-proto" not in sent_headers:
+    if schemes == ("http", "https") and not claims_scheme:
         fix = "Set check_header to X-Forwarded-Proto=https, or check"
-    elif "host" not in sent_headers:
+    elif not is_same_host:
         fix = "Set check_header to Host=NAME with the program's public name, or check"
     else:
         fix = "Check"
