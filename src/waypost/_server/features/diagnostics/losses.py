@@ -5,7 +5,6 @@ Every node derives them from the log, so a node that starts from a snapshot miss
 
 from typing import Final, NamedTuple
 
-from waypost._protocol.native.programs import KILLED_AT_STOP
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.runs import CRASH_GAP_MS
 from waypost._server.catalog.state import Applied
@@ -55,8 +54,6 @@ class Losses:
             elif kind == "down" and not self._count(name):
                 self._arrivals.pop(name, None)
         for record in applied.crashed:
-            if KILLED_AT_STOP in record.why:  # Somebody has stopped it on purpose.
-                continue
             left = -1 if self._take_replacement(record) else self._count(record.instance.service)
             self._add(record, record.why, left)
         for record, _incarnation in applied.superseded:
