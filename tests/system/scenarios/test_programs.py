@@ -177,8 +177,11 @@ async def test_crash_loop_is_one_lasting_problem(deployment: Deployment) -> None
         await worker.end("exited with code 1")
         await worker.start()
         await (advance(5) if number < 4 else stays(deployment, {"WorkerDown"}, 5))
-    await stays(deployment, {"WorkerDown"}, 60)
-    await advance(CRASH_GAP_MS / 1000 - 60)
+    await stays(deployment, {"WorkerDown"}, 40)
+
+    await advance(30)  # The replica has now run for over a minute.
+    await stays(deployment, {"WorkerDegraded"}, 30)
+    await advance(CRASH_GAP_MS / 1000 - 100)
     assert not problems(deployment)
 
 
