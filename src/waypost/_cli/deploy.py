@@ -67,6 +67,11 @@ class _Printer:
 )
 @click.option("--dry-run", is_flag=True, help="Make all checks, and show what would change.")
 @click.option(
+    "--now",
+    is_flag=True,
+    help="Skip all canaries, even for a release that was rejected. The checks and the order stay.",
+)
+@click.option(
     "--leave-data",
     multiple=True,
     metavar="NAME",
@@ -98,6 +103,7 @@ def deploy(
     folder: str,
     targets: str,
     dry_run: bool,
+    now: bool,
     leave_data: tuple[str, ...],
     without: tuple[str, ...],
     anyway: bool,
@@ -134,6 +140,7 @@ def deploy(
             leaves_data=leave_data,
             without=[short_name(name) for name in without],
             anyway=anyway,
+            skips_canaries=now,
         )
 
         run = Deploy(machines, path, _Printer(), options)

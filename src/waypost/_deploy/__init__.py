@@ -6,7 +6,8 @@ registry. ``messages`` has the values that they exchange.
 
 On the user's side, ``coordinator`` has the course of a whole deploy. ``fleet`` locks and surveys
 the machines, and ``record`` reads the application's history. ``plan`` turns both into one step for
-each program. ``release`` performs a step, which ``record_writer`` records and ``reporting`` shows.
+each program, and ``schedule`` decides when it begins. ``release`` performs a step, which
+``record_writer`` records and ``reporting`` shows.
 
 On a machine, ``survey`` reads and checks the release folder, and ``manifests`` notices when its
 files change. ``installation`` manages the ``units`` through ``systemctl`` and ``systemd_host``.

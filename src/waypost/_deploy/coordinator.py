@@ -12,7 +12,8 @@ from waypost._deploy.plan import Step, listed, make_plan
 from waypost._deploy.record import machines_of, repaired
 from waypost._deploy.record_writer import RecordWriter
 from waypost._deploy.release import Clock, Failed, Releaser
-from waypost._deploy.reporting import Reporter, describe_withdrawal, report_intention
+from waypost._deploy.reporting import Reporter, describe_withdrawal, report_intention, report_step
+from waypost._deploy.schedule import Schedule
 from waypost._protocol.native.applications import ApplicationRecord
 from waypost.errors import Rejected, WaypostError
 
@@ -33,6 +34,8 @@ class DeployOptions(NamedTuple):
     without: Collection[str] = ()
     """The machines that may be left out although they still run."""
     anyway: bool = False
+    skips_canaries: bool = False
+    """Whether every new version only has to become healthy, even one that was rejected."""
 
 
 class Deploy:
@@ -57,14 +60,21 @@ class Deploy:
         copies = [self._fleet.surveys[name].copy for name in self._fleet.trusted]
         record = repaired(stored, filter(None, copies))
 
-        self._plan = make_plan(self._fleet, record, options.leaves_data, anyway=options.anyway)
-        self._differences = self._check_registry()
+        self._plan = make_plan(
+            self._fleet,
+            record,
+            options.leaves_data,
+            anyway=options.anyway,
+            skips_canaries=options.skips_canaries,
+        )
+        self._differences = self._check_registry(retries_rejected=options.skips_canaries)
 
         stopping = self._check_absent_machines(options.without)
         self._writer = RecordWriter(self._fleet, self._plan, stored.deploy, stopping, clock.now)
         self._releaser = Releaser(
             self._fleet, self._plan, self._writer, reporter, options.timeout_s, clock
         )
+        self._schedule = Schedule(self._plan, self._releaser.pause)
 
         for warning in self._plan.warnings:
             reporter.warning(warning)
@@ -94,7 +104,7 @@ class Deploy:
 
     # Before the first change
 
-    def _check_registry(self) -> list[str]:
+    def _check_registry(self, *, retries_rejected: bool) -> list[str]:
         """Raise the registry's objections, or return the lines that describe its changes."""
         rejected = dict[str, list[str]]()
         without_mtls = list[str]()
@@ -111,7 +121,7 @@ class Deploy:
             if not all(survey.local[step.name].has_mtls for survey in surveys):
                 without_mtls.append(step.name)
 
-        return self._fleet.lead.check_registry(rejected, without_mtls)
+        return self._fleet.lead.check_registry({} if retries_rejected else rejected, without_mtls)
 
     def _check_absent_machines(self, without: Collection[str]) -> set[str]:
         """Return the machines that are left out on purpose and still run, or raise ``Rejected``."""
@@ -161,20 +171,22 @@ class Deploy:
         canaries = [step.name for step in self._plan.steps if step.is_canary]
         self._fleet.lead.prepare_registry(canaries)
 
-        step = None
         try:
             self._begin()
-            for step in self._plan.steps:
-                self._releaser.perform(step)
+            self._schedule.run(self._releaser.perform)
         except Failed as failure:
+            step = self._schedule.current
             assert step is not None
             self._report_failure(step, failure)
             self._abort_rollout(step, failure)
             self._withdraw(step)
+
+            if failure.result == "rejected":
+                self._reporter.note("To deploy this release anyway, without canaries, add --now.")
             return False
         except WaypostError as error:
             self._reporter.warning(error.message)
-            self._withdraw(step)
+            self._withdraw(self._schedule.current)
             return False
         return True
 
@@ -221,10 +233,18 @@ class Deploy:
         machines = self._fleet.machines.values()
         done = self._releaser.done
 
+        unjudged = [step for step in self._schedule.ongoing if step.batches and step not in done]
+        for step in unjudged:
+            if step is not failed:
+                report_step(self._reporter, step, "canceled", "It is removed without a verdict.")
+
+        self._schedule.wait_for(self._releaser.end_trials())
         results = [self._attempt(machine.withdraw) for machine in machines]
         is_complete = all(results)
 
         if is_complete:  # Otherwise, a trial might run on, which needs its grants and its canary.
+            for step in unjudged:
+                self._attempt(partial(self._cancel_rollout, step))
             for step in self._plan.steps:
                 self._attempt(partial(self._resume, step))
             self._attempt(lambda: self._fleet.lead.restore_registry([step.name for step in done]))
@@ -240,6 +260,14 @@ class Deploy:
                 f"{failed.name} stays stopped, so that it cannot run on two machines. Deploy "
                 "again to start it."
             )
+
+    def _cancel_rollout(self, step: Step) -> None:
+        """Let the next deploy judge the versions of a service that were removed."""
+        if step.kind != "service":
+            return
+
+        for version in sorted(set(step.versions.values()) - step.old_versions):
+            self._fleet.lead.cancel(step.name, version)
 
     def _resume(self, step: Step) -> None:
         """Run a program with data on its old machines again, unless it has left them."""
@@ -265,7 +293,7 @@ class Deploy:
         try:
             self._writer.complete()
             self._end_absent_machines()
-            are_healthy = self._releaser.check_doubtful()
+            are_healthy = self._schedule.wait_for(self._releaser.check_doubtful())
             have_stayed_up = self._releaser.check_started()
             return self._apply_file() and are_healthy and have_stayed_up
         except WaypostError as error:
@@ -281,7 +309,7 @@ class Deploy:
         if not retired:
             return
 
-        if late := self._releaser.await_stop(retired):
+        if late := self._schedule.wait_for(self._releaser.await_stop(retired)):
             self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
         self._writer.end_tokens(retired)
 

@@ -6,10 +6,9 @@ begins by removing the units that are not accepted, so an interrupted one needs 
 
 import os
 import sys
-import threading
 import time
-from collections.abc import Collection, Generator, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
@@ -24,6 +23,7 @@ from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.locks import machine_lock
 from waypost._deploy.messages import (
+    BOOT_S,
     STEADY_S,
     AcceptedVersion,
     Beginning,
@@ -43,8 +43,6 @@ from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)
 """The ports for replicas, which are below those that Linux gives to outgoing connections."""
-_REMINDER_S: Final = 10.0
-"""The longest time without a line, after which a pipeline's log would look stuck."""
 
 
 class _Candidate(NamedTuple):
@@ -83,6 +81,8 @@ class Installation:
         """The programs with data that leave this machine."""
         self._displaced = set[str]()
         """The units that have stopped for a trial."""
+        self._stops = dict[str, set[str]]()
+        """The units of each program whose stop has begun, until ``finish_stop`` sees its end."""
         self._killed = set[str]()
         """The versions whose kill has been reported."""
         self._deploy = 0
@@ -184,6 +184,14 @@ class Installation:
             if must_stay_up and state.uptime_s < STEADY_S:
                 return "keeps restarting" if state.restarts else "is starting"
         return ""
+
+    def is_starting(self, name: str) -> bool:
+        """Return True if an accepted replica has only just started, and has not crashed since."""
+        for state in states_of(self._booted_units(name, self.accepted()[name])).values():
+            is_young = state.is_active and state.uptime_s < BOOT_S
+            if (state.is_starting or is_young) and not state.restarts:
+                return True
+        return False
 
     def crash(self, name: str) -> str:
         """Return how a replica that this deploy has started and accepted has ended, or ""."""
@@ -287,7 +295,7 @@ class Installation:
             systemctl("start", candidate.units, "--no-block")
 
     def accept(self, name: str) -> AcceptedVersion:
-        """Make a trial permanent, and stop the program's other units."""
+        """Make a trial permanent, and begin to stop the program's other units."""
         candidate = self._trials[name]
         record = candidate.record
         schedule = self._release.programs[name].times
@@ -309,13 +317,36 @@ class Installation:
         ending = self.trial(name).why
         self._acceptances[name] = _Acceptance(list(candidate.units), time.time(), ending)
         del self._trials[name]
-        self._remove_leftovers(name)
+        self._begin_stop(self._removable(name))
         self._start_accepted([name])
         return record
 
     def suspend(self, name: str) -> None:
-        """Stop a program that moves to another machine."""
-        self._stop(self._booted_units(name, self.accepted()[name]))
+        """Begin to stop a program that moves to another machine."""
+        self._begin_stop(self._booted_units(name, self.accepted()[name]))
+
+    def end_trials(self) -> list[str]:
+        """Begin to stop all trials, and return the programs that need ``finish_stop``."""
+        self._trials.clear()
+
+        # Only ``withdraw`` can tell which runs of a job must stay.
+        leftovers = self._leftovers(None)
+        jobs = {mark.program for mark in leftovers.values() if mark.runs_to_end}
+        self._begin_stop([unit for unit, mark in leftovers.items() if mark.program not in jobs])
+        return sorted(self._stops.keys() - jobs)
+
+    def finish_stop(self, name: str) -> list[str]:
+        """Return the versions of a program that are still stopping. If none is, clean up."""
+        states = states_of(sorted(self._stops.get(name, ())))
+        if stopping := [unit for unit, state in states.items() if state.is_stopping]:
+            marks = self._marks()
+            return [marks[unit].version for unit in stopping]
+
+        # Someone may have started a suspended unit again. The others are stopped as leftovers.
+        self._stop(sorted(states.keys() - self._leftovers(name).keys()))
+        self._stops.pop(name, None)
+        self._remove_leftovers(name)
+        return []
 
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions whose data is not in use elsewhere."""
@@ -333,12 +364,12 @@ class Installation:
         self._start_accepted(names)
 
     def remove(self, name: str) -> None:
-        """Remove a program, but neither its data nor the user that owns the data."""
+        """Begin to remove a program, but neither its data nor the user that owns the data."""
         target = self._target(name)
         systemctl("stop", [target])  # This does not wait for its units.
         for file in self._units / target, self._link_of(target), self.state.token_file(name):
             file.unlink(missing_ok=True)
-        self._remove_leftovers(name)
+        self._begin_stop(self._removable(name))
 
     def _confirm(self, name: str, accepted: AcceptedVersion) -> None:
         if accepted.has_data:  # A later deploy looks for the folder, even if a job has never run.
@@ -383,11 +414,16 @@ class Installation:
             if extended != text:
                 host.write_file(file, extended)
 
+    def _begin_stop(self, names: Collection[str]) -> None:
+        """Let some units drain, while the deploy goes on watching its other programs."""
+        marks = self._marks()
+        for unit in names:
+            self._stops.setdefault(marks[unit].program, set()).add(unit)
+        systemctl("stop", names, "--no-block")
+
     def _stop(self, names: Collection[str]) -> None:
-        """Stop some units. Say so if that takes long, or if a program has to be killed."""
-        subject = ", ".join(self._titles_of(names))
-        with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
-            systemctl("stop", names)
+        """Stop some units, and say so if a program has to be killed."""
+        systemctl("stop", names)
         self._report_kills(names)
 
     def _titles_of(self, names: Collection[str]) -> list[str]:
@@ -410,6 +446,11 @@ class Installation:
 
     def _remove_leftovers(self, program: str | None) -> None:
         """Remove the units of a program, or of all, that are neither accepted nor on trial."""
+        self._delete(self._removable(program))
+        self.state.keep_only((mark.program, mark.version) for mark in self._marks().values())
+
+    def _removable(self, program: str | None) -> list[str]:
+        """Stop the timers among the leftovers, and return all leftovers but the runs that stay."""
         reload_units()
         leftovers = self._leftovers(program)
         systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
@@ -422,9 +463,7 @@ class Installation:
             is_kept = state.is_starting if leftovers[unit].job_key else state.is_activating
             if is_kept or (is_unrecorded and program is None):
                 del leftovers[unit]
-
-        self._delete(list(leftovers))
-        self.state.keep_only((mark.program, mark.version) for mark in self._marks().values())
+        return list(leftovers)
 
     def _leftovers(self, program: str | None) -> dict[str, Mark]:
         needed = [unit for candidate in self._trials.values() for unit in candidate.units]
@@ -624,24 +663,6 @@ def _tell(text: str) -> None:
     """Add a line to the command's output. The cleanup goes on if the command has ended."""
     with suppress(OSError):
         warn(text)
-
-
-@contextmanager
-def _reminders(text: str) -> Generator[None]:
-    """Print a text with the elapsed time, at intervals during a block."""
-    has_ended = threading.Event()
-
-    def remind() -> None:
-        elapsed_s = 0.0
-        while not has_ended.wait(_REMINDER_S):
-            elapsed_s += _REMINDER_S
-            _tell(f"{text} ({elapsed_s:g} s).")
-
-    threading.Thread(target=remind, daemon=True).start()
-    try:
-        yield
-    finally:
-        has_ended.set()
 
 
 def _is_calendar_event(schedule: str) -> bool:

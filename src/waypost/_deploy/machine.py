@@ -133,6 +133,9 @@ class Machine:
     def fault(self, name: str) -> str:
         return self._installation.fault(name)
 
+    def is_starting(self, name: str) -> bool:
+        return self._installation.is_starting(name)
+
     def crash(self, name: str) -> str:
         return self._installation.crash(name)
 
@@ -153,6 +156,12 @@ class Machine:
 
     def remove(self, name: str) -> None:
         self._installation.remove(name)
+
+    def end_trials(self) -> list[str]:
+        return self._installation.end_trials() if self._has_begun else []
+
+    def finish_stop(self, name: str) -> list[str]:
+        return self._installation.finish_stop(name)
 
     def store_copy(self, record: ApplicationRecord) -> None:
         self._installation.state.store_copy(record)
@@ -208,6 +217,9 @@ class Machine:
 
     def abort(self, name: str, version: str) -> None:
         asyncio.run(self._registry.abort(name, version))
+
+    def cancel(self, name: str, version: str) -> None:
+        asyncio.run(self._registry.cancel(name, version))
 
     def restore_registry(self, kept: list[str]) -> None:
         asyncio.run(self._registry.withdraw(kept))

@@ -10,6 +10,8 @@ from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX, Applicat
 
 STEADY_S: Final = 10.0
 """How long a worker must stay up. Most faults of a configuration show within seconds."""
+BOOT_S: Final = 30.0
+"""How long an accepted version may take to become healthy after its start, as after a boot."""
 TEXT_CHARS_MAX: Final = 256
 """The length of a machine's text in the record. Longer ones could push out earlier releases."""
 

@@ -91,7 +91,12 @@ class Plan(NamedTuple):
 
 
 def make_plan(
-    fleet: Fleet, record: ApplicationRecord, leaves_data: Collection[str], *, anyway: bool
+    fleet: Fleet,
+    record: ApplicationRecord,
+    leaves_data: Collection[str],
+    *,
+    anyway: bool,
+    skips_canaries: bool,
 ) -> Plan:
     """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
 
@@ -100,10 +105,12 @@ def make_plan(
         record: The application's record.
         leaves_data: The programs with data that may move, end or start without their data.
         anyway: Whether an accepted folder may have changed.
+        skips_canaries: Whether every new version only has to become healthy.
     """
     _check_placement(fleet)
     attempt = attempt_of(record, fleet.lead_survey.folder, fleet.surveys, anyway=anyway)
-    planner = _Planner(fleet, record, attempt)
+    has_canaries = not (skips_canaries or attempt.is_rollback)
+    planner = _Planner(fleet, record, attempt, has_canaries=has_canaries)
 
     names = list(fleet.lead_survey.specs)
     for survey in fleet.surveys.values():
@@ -148,9 +155,12 @@ def _check_placement(fleet: Fleet) -> None:
 class _Planner:
     """Makes the step of each program."""
 
-    def __init__(self, fleet: Fleet, record: ApplicationRecord, attempt: Attempt) -> None:
+    def __init__(
+        self, fleet: Fleet, record: ApplicationRecord, attempt: Attempt, *, has_canaries: bool
+    ) -> None:
         self._fleet = fleet
         self._attempt = attempt
+        self._has_canaries = has_canaries
         self.record = record
         self.warnings = list[str]()
 
@@ -264,7 +274,7 @@ class _Planner:
         wants_canary = any(local.is_canary for local in local_specs.values())
         return step._replace(
             batches=list(batches.values()),
-            is_canary=wants_canary and is_new and not self._attempt.is_rollback,
+            is_canary=wants_canary and is_new and self._has_canaries,
             stops_first=stops_first,
         )
 

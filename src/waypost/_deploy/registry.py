@@ -35,7 +35,7 @@ from waypost._protocol.native.declarations import NAMED_KINDS
 from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.readiness import ReadyRequest
-from waypost._protocol.routing.rollouts import RolloutStatus
+from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownRollout, UnknownService
 from waypost.model import Instance
 
@@ -120,18 +120,21 @@ class DeployRegistry:
         async with self._connect() as registry:
             rollout = await _rollout_of(registry, service, version)
             readiness = await core_of(registry).readiness(ReadyRequest(service, version))
-            if rollout is not None and rollout.is_active:
-                await registry.abort_rollout(service)
-            elif readiness.state != "rejected":
+            is_interrupted = rollout is not None and rollout.is_active
+            if not (is_interrupted or readiness.state == "rejected"):
                 return
 
+            if not is_canary:
+                if not is_interrupted:
+                    await _cancel_abandoned_rollout(registry, service)
+                await registry.promote_rollout(service, version)
+                return
+
+            if is_interrupted:
+                await registry.abort_rollout(service)
             await _await_departure(registry, service, version)
             await asyncio.sleep(REPORT_S + 1)  # The last reports must not count for the new start.
-
-            if is_canary:
-                await registry.start_rollout(service, version)
-            else:
-                await registry.promote_rollout(service, version)
+            await registry.start_rollout(service, version)
 
     async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
         """Judge the instances with the given ids, or else any instance of the version."""
@@ -149,6 +152,11 @@ class DeployRegistry:
             rollout = await _rollout_of(registry, self._declared_names[name], version)
             if rollout is not None and rollout.is_active:
                 await registry.abort_rollout(rollout.service)
+
+    async def cancel(self, name: str, version: str) -> None:
+        """Let a version that was removed be a canary at its next start, unless it is rejected."""
+        async with self._connect() as registry:
+            await _cancel(registry, self._declared_names[name], version)
 
     async def withdraw(self, kept: Collection[str]) -> None:
         """Undo ``prepare``, except for the programs that are already new."""
@@ -216,9 +224,9 @@ class DeployRegistry:
                     readiness = await core_of(registry).readiness(ReadyRequest(service, version))
                     if readiness.state == "rejected":
                         raise Rejected(
-                            f"{name} {version} was rejected before. Deploy a new release. For a "
-                            f"second attempt, first run 'waypost rollout {service} --to {version} "
-                            "--no-wait'."
+                            f"{name} {version} was rejected before. Deploy a new release, or add "
+                            "--now to skip all canaries. For a second canary, first run "
+                            f"'waypost rollout {service} --to {version} --no-wait'."
                         )
 
     async def _clear_abandoned_jobs(self, versions: Mapping[str, Sequence[str]]) -> None:
@@ -337,6 +345,20 @@ async def _rollout_of(
         if rollout.version == version:
             return rollout
     return None
+
+
+async def _cancel(registry: "waypost.Registry", service: str, version: str) -> None:
+    # If a killed replica is still registered, the registry cancels the rollout later by itself.
+    with suppress(Rejected, UnknownRollout, UnknownService):
+        await core_of(registry).rollout(RolloutRequest(service, "cancel", version))
+
+
+async def _cancel_abandoned_rollout(registry: "waypost.Registry", service: str) -> None:
+    """End the rollout that an interrupted deploy has left, which would block a promotion."""
+    with suppress(UnknownRollout):
+        rollout = await registry.rollout(service)
+        if rollout.is_active:
+            await _cancel(registry, service, rollout.version)
 
 
 async def _instances_of(registry: "waypost.Registry", service: str) -> Sequence[Instance]:

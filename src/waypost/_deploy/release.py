@@ -2,31 +2,33 @@
 
 Machine by machine, a new caller would meet another machine's old callee, and a good release would
 be rejected.
+
+Each procedure yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
 """
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from waypost._deploy.fleet import Fleet
-from waypost._deploy.messages import STEADY_S, Verdict
+from waypost._deploy.messages import BOOT_S, STEADY_S, Verdict
 from waypost._deploy.plan import Plan, Step, listed
 from waypost._deploy.record_writer import RecordWriter
 from waypost._deploy.reporting import (
+    ProgressLines,
     Reporter,
     describe_run,
     report_removal,
     report_step,
     report_unchanged,
 )
+from waypost._deploy.schedule import Waiting
 from waypost._protocol.native.applications import instance_id_of
+from waypost.errors import WaypostError
 
 _POLL_S: Final = 0.5
 """The pause between two looks at a new version, which adds little to a start of several seconds."""
-_PROGRESS_S: Final = 10.0
-"""The longest time without a line, after which a pipeline's log would look stuck."""
-_BOOT_S: Final = 30.0
-"""How long to wait for an accepted version, which may still be starting after a boot."""
 _WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
 
 
@@ -73,8 +75,7 @@ class Releaser:
         self._timeout_s = timeout_s
         self._clock = clock
 
-        self._shown_phase = ""
-        self._shown_s = 0.0
+        self._progress = ProgressLines(reporter, clock.now)
         self._doubtful = list[Step]()
         """The steps whose unchanged replicas were not healthy at their turn."""
 
@@ -83,31 +84,51 @@ class Releaser:
         self.removed = set[str]()
         self.restarts = dict[str, list[str]]()
 
-    def perform(self, step: Step) -> None:
+    def perform(self, step: Step) -> Waiting[None]:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
         if step.spec is None:
             self._remove_from_old_machines(step)
         elif step.kind == "service":
-            self._release_service(step)
+            yield from self._release_service(step)
         elif step.kind == "worker":
-            self._release_worker(step)
+            yield from self._release_worker(step)
         elif step.spec.is_scheduled:
-            self._release_scheduled_job(step)
+            yield from self._release_scheduled_job(step)
         else:
-            self._release_one_time_job(step)
+            yield from self._release_one_time_job(step)
+
+        # A caller must not meet the old version, which also needs its token until it has drained.
+        yield from self._await_stopped(step.name, [*step.changing, *step.leaving])
 
         self._writer.settle(step)
         report_removal(self._reporter, step)
         if step.kind == "job":
             self._report_ongoing_runs(step)
 
-    def check_doubtful(self) -> bool:
+    def pause(self) -> None:
+        """Sleep until the next look."""
+        self._writer.refresh()
+        self._clock.sleep(_POLL_S)
+
+    def end_trials(self) -> Waiting[None]:
+        """Let all versions that are not accepted drain together, on the machines that respond."""
+        stopping = dict[str, list[str]]()
+        for name, machine in self._fleet.machines.items():
+            with suppress(WaypostError):  # The withdrawal that follows reports a lost machine.
+                for program in machine.end_trials():
+                    stopping.setdefault(program, []).append(name)
+
+        for program, machines in stopping.items():
+            with suppress(WaypostError):
+                yield from self._await_stopped(program, machines)
+
+    def check_doubtful(self) -> Waiting[bool]:
         """Return True if the unchanged programs are healthy, now that the others are new."""
         began_s = self._clock.now()
 
         are_healthy = True
         for step in self._doubtful:
-            obstacle = self._await_unchanged(step, began_s)
+            obstacle = yield from self._await_unchanged(step, began_s)
             if obstacle:
                 are_healthy = False
                 self._report_unhealthy(step, obstacle)
@@ -135,14 +156,15 @@ class Releaser:
         log = f"journalctl -t {self._fleet.lead_survey.source}-{step.name}"
         report_step(self._reporter, step, "not healthy", f"{why} Log: {log}")
 
-    def await_stop(self, names: Collection[str]) -> list[str]:
+    def await_stop(self, names: Collection[str]) -> Waiting[list[str]]:
         """Let some programs drain on the machines that are left out, and return the late ones."""
         deadline_s = self._clock.now() + self._timeout_s
 
         while late := self._still_running(names):
             if self._clock.now() > deadline_s:
                 return late
-            self._pause(listed(late), "Its programs are stopping.")
+            self._progress.show(listed(late), "Its programs are stopping.")
+            yield
         return []
 
     def _still_running(self, names: Collection[str]) -> list[str]:
@@ -156,14 +178,14 @@ class Releaser:
 
     # The four kinds of program
 
-    def _release_service(self, step: Step) -> None:
+    def _release_service(self, step: Step) -> Waiting[None]:
         """Start the new version beside the old one, and let the registry judge it."""
         if step.has_data:
-            self._stop_on_old_machines(step)
+            yield from self._stop_on_old_machines(step)
 
         if step.is_canary and step.batches and step.old_versions:
             # Without a healthy old version, the registry would skip the canary.
-            self._await_healthy(step.name, min(step.old_versions))
+            yield from self._await_old_version(step)
 
         verdicts = list[Verdict]()
         begun_versions = set[str]()
@@ -174,9 +196,11 @@ class Releaser:
                 self._fleet.lead.forget_attempt(step.name, version, step.is_canary)
 
             instance_ids = self._start(step, batch)
-            verdicts.append(self._await_verdict(step, version, instance_ids))
+            verdict = yield from self._await_verdict(step, version, instance_ids)
+            verdicts.append(verdict)
         self._trial_states(step, step.changing)  # An earlier batch may have crashed meanwhile.
 
+        # Nothing yields until the report, so no other step's failure can split the acceptance.
         if step.has_data:  # Remove it first, so that an interruption cannot make it run twice.
             self._remove_from_old_machines(step)
             self._accept_everywhere(step)
@@ -188,15 +212,15 @@ class Releaser:
             report_step(self._reporter, step, "accepted", passed[0].why)
         elif verdicts:
             report_step(self._reporter, step, "running, not judged", verdicts[0].why)
-        self._check_unchanged(step)
+        yield from self._check_unchanged(step)
 
-    def _release_worker(self, step: Step) -> None:
+    def _release_worker(self, step: Step) -> Waiting[None]:
         """Start the new version beside the old one, and accept it if it stays up."""
-        self._stop_on_old_machines(step)
+        yield from self._stop_on_old_machines(step)
 
         for batch in step.batches:
             self._start(step, batch)
-            self._await_uptime(step, batch)
+            yield from self._await_uptime(step, batch)
         self._trial_states(step, step.changing)  # An earlier batch may have crashed meanwhile.
 
         self._remove_from_old_machines(step)
@@ -205,11 +229,11 @@ class Releaser:
         if step.batches:
             why = f"It has stayed up for {STEADY_S:g} s."
             report_step(self._reporter, step, "running, not judged", why)
-        self._check_unchanged(step)
+        yield from self._check_unchanged(step)
 
-    def _release_scheduled_job(self, step: Step) -> None:
+    def _release_scheduled_job(self, step: Step) -> Waiting[None]:
         """Replace the timers. No run takes place, so nothing can be judged."""
-        self._stop_on_old_machines(step)
+        yield from self._stop_on_old_machines(step)
 
         for batch in step.batches:
             self._start(step, batch)
@@ -219,16 +243,16 @@ class Releaser:
 
         if step.batches:
             report_step(self._reporter, step, "scheduled")
-        self._check_unchanged(step)
+        yield from self._check_unchanged(step)
 
-    def _release_one_time_job(self, step: Step) -> None:
+    def _release_one_time_job(self, step: Step) -> Waiting[None]:
         """Run the job to its end, on one machine after another."""
         if step.has_data:
-            self._stop_on_old_machines(step)
+            yield from self._stop_on_old_machines(step)
 
         for machine in step.changing:
             self._start(step, [machine])
-            self._await_success(step, machine)
+            yield from self._await_success(step, machine)
             self._accept(step, machine)  # A run cannot be undone, so it counts at once.
 
         self._remove_from_old_machines(step)
@@ -254,8 +278,7 @@ class Releaser:
             self._fleet.machines[machine].start(step.name, step.versions[machine], step.job_key)
             instance_ids[machine] = self._instance_ids(step, machine)
 
-        self._shown_phase = ""
-        self._shown_s = self._clock.now()
+        self._progress.reset(f"{step.name} {step.versions[batch[0]]}")
         return instance_ids
 
     def _instance_ids(self, step: Step, machine: str) -> list[str]:
@@ -286,11 +309,12 @@ class Releaser:
         accepted = self._fleet.machines[machine].accept(step.name)
         self._writer.accept(step, machine, accepted)
 
-    def _stop_on_old_machines(self, step: Step) -> None:
+    def _stop_on_old_machines(self, step: Step) -> Waiting[None]:
         """Stop a program that must not run beside its successor on another machine."""
         for machine in step.leaving:
             self.suspended.add(step.name)
             self._fleet.machines[machine].suspend(step.name)
+        yield from self._await_stopped(step.name, step.leaving)
 
         if not step.has_data:
             return
@@ -300,7 +324,7 @@ class Releaser:
         if not (is_starting and self._writer.stopping):
             return
 
-        late = self.await_stop([step.name])
+        late = yield from self.await_stop([step.name])
         self._writer.end_tokens([step.name])
         if late:
             why = (
@@ -314,15 +338,26 @@ class Releaser:
             self.removed.add(step.name)
             self._fleet.machines[machine].remove(step.name)
 
+    def _await_stopped(self, name: str, machines: Iterable[str]) -> Waiting[None]:
+        """Return once the replicas that some machines have begun to stop have ended."""
+        began_s = self._clock.now()
+
+        for machine in machines:
+            while versions := self._fleet.machines[machine].finish_stop(name):
+                elapsed_s = self._clock.now() - began_s
+                text = f"Waiting for it to stop on {machine} ({elapsed_s:.0f} s)."
+                self._progress.show(f"{name} {listed(versions)}", text)
+                yield
+
     # Checking an unchanged version
 
-    def _check_unchanged(self, step: Step) -> None:
+    def _check_unchanged(self, step: Step) -> Waiting[None]:
         """Report the replicas that stay, or put that off. A later step may repair their callee."""
         if not step.unchanged:
             return
 
         if step.kind == "service" and self._is_needed_later(step):
-            obstacle = self._await_unchanged(step, self._clock.now())
+            obstacle = yield from self._await_unchanged(step, self._clock.now())
         else:
             obstacle = self._obstacle_of(step)
 
@@ -331,12 +366,13 @@ class Releaser:
         else:
             self._report_kept(step)
 
-    def _await_unchanged(self, step: Step, since_s: float) -> str:
+    def _await_unchanged(self, step: Step, since_s: float) -> Waiting[str]:
         """Give the replicas that stay time to start. Return their last obstacle, or ""."""
-        patience_s = self._timeout_s if step.name in self.restarts else _BOOT_S
+        patience_s = self._timeout_s if step.name in self.restarts else BOOT_S
 
         while (obstacle := self._obstacle_of(step)) and self._clock.now() <= since_s + patience_s:
-            self._pause(f"{step.name} {listed(step.versions.values())}", obstacle)
+            self._progress.show(f"{step.name} {listed(step.versions.values())}", obstacle)
+            yield
         return obstacle
 
     def _obstacle_of(self, step: Step) -> str:
@@ -367,15 +403,16 @@ class Releaser:
 
     def _await_verdict(
         self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
-    ) -> Verdict:
+    ) -> Waiting[Verdict]:
         """Return the acceptance of a service's new instances, or raise ``Failed``."""
         subject = f"{step.name} {version}"
-        deadline_s = self._clock.now() + self._timeout_s
+        deadline_s: float | None = None
 
         while True:
             if "waiting" in self._trial_states(step, instance_ids):
-                deadline_s = self._clock.now() + self._timeout_s
-                self._pause(subject, _waiting_text(step, instance_ids))
+                deadline_s = None
+                self._progress.show(subject, _waiting_text(step, instance_ids))
+                yield
                 continue
 
             machine, verdict = self._worst_verdict(step, version, instance_ids)
@@ -383,13 +420,18 @@ class Releaser:
                 return verdict
 
             if verdict.state == "canary":
+                deadline_s = None
+            elif deadline_s is None:
+                # Another step's turn can be long, so the time counts from the first bad look.
                 deadline_s = self._clock.now() + self._timeout_s
             elif self._clock.now() > deadline_s:
                 why = f"It was not healthy on {machine} within {self._timeout_s:g} s (--timeout)."
                 raise Failed("failed", f"{why} {verdict.why}", version, machine)
-            self._pause(subject, verdict.why, verdict.phase)
 
-    def _await_uptime(self, step: Step, batch: Sequence[str]) -> None:
+            self._progress.show(subject, verdict.why, verdict.phase)
+            yield
+
+    def _await_uptime(self, step: Step, batch: Sequence[str]) -> Waiting[None]:
         """Return once a worker's new replicas have stayed up long enough, or raise ``Failed``."""
         subject = f"{step.name} {step.versions[batch[0]]}"
         up_since_s = self._clock.now()
@@ -397,21 +439,23 @@ class Releaser:
         while True:
             if "waiting" in self._trial_states(step, batch):
                 up_since_s = self._clock.now()
-                self._pause(subject, _waiting_text(step, batch))
+                self._progress.show(subject, _waiting_text(step, batch))
             elif self._clock.now() >= up_since_s + STEADY_S:
                 return
             else:
-                self._pause(subject, f"It is starting on {', '.join(batch)}.")
+                self._progress.show(subject, f"It is starting on {', '.join(batch)}.")
+            yield
 
-    def _await_success(self, step: Step, machine: str) -> None:
+    def _await_success(self, step: Step, machine: str) -> Waiting[None]:
         """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
         subject = f"{step.name} {step.versions[machine]}"
 
         while self._trial_states(step, [machine]) != {"done"}:
             text = f"It is running on {machine}."
-            if self._is_progress_due():
+            if self._progress.is_due(subject):
                 text = self._progress_of_job(step, machine)
-            self._pause(subject, text)
+            self._progress.show(subject, text)
+            yield
 
     def _progress_of_job(self, step: Step, machine: str) -> str:
         """Describe a one-time job's run, or the earlier run behind which it waits."""
@@ -422,19 +466,26 @@ class Releaser:
         last_line = self._fleet.machines[machine].last_output(step.name)[-1:]
         return " ".join((f"It is running on {machine}.", *last_line))
 
-    def _await_healthy(self, name: str, version: str) -> None:
-        """Give a running version time to start, but do not let its outage block a fix."""
-        deadline_s = self._clock.now() + _BOOT_S
+    def _await_old_version(self, step: Step) -> Waiting[None]:
+        """Give an old version time to start, but do not let its outage delay a fix."""
+        version = min(step.old_versions)
+        subject = f"{step.name} {version}"
+        deadline_s = self._clock.now() + BOOT_S
 
         while True:
-            verdict = self._fleet.lead.verdict(name, version, [])
+            verdict = self._fleet.lead.verdict(step.name, version, [])
             if verdict.state not in ("unknown", "unhealthy"):
                 return
 
-            if self._clock.now() > deadline_s:
-                self._reporter.warning(f"{name} {version} is not healthy. {verdict.why}")
+            if self._clock.now() > deadline_s or not self._is_old_version_starting(step):
+                self._reporter.warning(f"{subject} is not healthy. {verdict.why}")
                 return
-            self._pause(f"{name} {version}", verdict.why, verdict.phase)
+            self._progress.show(subject, verdict.why)
+            yield
+
+    def _is_old_version_starting(self, step: Step) -> bool:
+        machines = [name for name in step.old if name not in step.superseded]
+        return any(self._fleet.machines[name].is_starting(step.name) for name in machines)
 
     def _trial_states(self, step: Step, machines: Iterable[str]) -> set[str]:
         """Return the states of the new replicas, or raise ``Failed`` if one has ended."""
@@ -475,19 +526,6 @@ class Releaser:
         """Return True if a later step starts a program that depends on this one."""
         later_steps = self._plan.steps[self._plan.steps.index(step) + 1 :]
         return any(later.batches and step.name in later.prerequisites for later in later_steps)
-
-    def _is_progress_due(self) -> bool:
-        return self._clock.now() >= self._shown_s + _PROGRESS_S
-
-    def _pause(self, subject: str, text: str, phase: str = "") -> None:
-        """Sleep until the next look. First show a line if the phase is new, or if one is due."""
-        if phase != self._shown_phase or self._is_progress_due():
-            self._shown_phase = phase
-            self._shown_s = self._clock.now()
-            self._reporter.progress(f"{subject}: {text}")
-
-        self._writer.refresh()
-        self._clock.sleep(_POLL_S)
 
 
 def _waiting_text(step: Step, machines: Iterable[str]) -> str:

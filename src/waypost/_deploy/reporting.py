@@ -1,10 +1,13 @@
 """The lines in which a deploy describes its steps."""
 
-from collections.abc import Collection, Iterator, Sequence
-from typing import Protocol
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Final, Protocol
 
 from waypost._deploy.messages import OngoingRun
 from waypost._deploy.plan import Step, listed
+
+_PROGRESS_S: Final = 10.0
+"""The longest time without a line, after which a pipeline's log would look stuck."""
 
 
 class Reporter(Protocol):
@@ -17,6 +20,34 @@ class Reporter(Protocol):
     def note(self, text: str) -> None: ...
 
     def warning(self, text: str) -> None: ...
+
+
+class ProgressLines:
+    """Shows the progress of each subject when its phase changes, and otherwise at intervals."""
+
+    def __init__(self, reporter: Reporter, now: Callable[[], float]) -> None:
+        self._reporter = reporter
+        self._now = now
+
+        self._phases = dict[str, str]()
+        self._shown_s = dict[str, float]()
+
+    def reset(self, subject: str) -> None:
+        """Begin a new wait, which needs no line if it is short."""
+        self._phases[subject] = ""
+        self._shown_s[subject] = self._now()
+
+    def is_due(self, subject: str) -> bool:
+        return self._now() >= self._shown_s[subject] + _PROGRESS_S
+
+    def show(self, subject: str, text: str, phase: str = "") -> None:
+        if subject not in self._phases:
+            self.reset(subject)
+
+        if phase != self._phases[subject] or self.is_due(subject):
+            self._phases[subject] = phase
+            self._shown_s[subject] = self._now()
+            self._reporter.progress(f"{subject}: {text}")
 
 
 def report_step(reporter: Reporter, step: Step, result: str, why: str = "") -> None:

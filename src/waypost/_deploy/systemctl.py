@@ -40,6 +40,11 @@ class UnitState(NamedTuple):
         return self.is_activating or bool(self.properties.get("Job"))
 
     @property
+    def is_stopping(self) -> bool:
+        """Whether a unit that was told to stop still drains, or waits for its turn."""
+        return self.properties["ActiveState"] == "deactivating" or bool(self.properties.get("Job"))
+
+    @property
     def has_ended(self) -> bool:
         return self.properties["ActiveState"] in ("failed", "inactive") and not self.is_starting
 

@@ -43,7 +43,7 @@ split: --remove
 rollout start: --to --steps --hold --max-slowdown --deadline --no-wait
 rollout status: --wait
 ready: --version --instance --timeout
-deploy: --ssh --dry-run --leave-data --timeout --as-machine --without --anyway
+deploy: --ssh --dry-run --now --leave-data --timeout --as-machine --without --anyway
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 ui: --port

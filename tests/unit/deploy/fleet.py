@@ -119,6 +119,9 @@ class Registry:
     async def abort(self, name: str, version: str) -> None:
         self._receive("abort", (name, self._fleet.plain(version)))
 
+    async def cancel(self, name: str, version: str) -> None:
+        self._receive("cancel", (name, self._fleet.plain(version)))
+
     async def withdraw(self, kept: Collection[str]) -> None:
         self._receive("withdraw", list(kept))
 
@@ -280,6 +283,7 @@ class Fleet:
         leaves: str = "",
         without: str = "",
         anyway: bool = False,
+        now: bool = False,
         timeout_s: float = 3,
     ) -> bool:
         """Run the command. Afterward, each machine that has power sees the end of its input."""
@@ -297,6 +301,7 @@ class Fleet:
                     leaves_data=leaves.split(),
                     without=without.split(),
                     anyway=anyway,
+                    skips_canaries=now,
                 ),
                 clock=Clock(lambda: self.now_s, self.sleep),
             )

@@ -64,6 +64,8 @@ class History:
         homes = {"db": self._random.choice(MACHINES), "migrate": "m1", "api": "all"}
         extra = self._random.choice(["mail", "report", "seed"])
         homes[extra] = "all" if extra == "seed" else "m3"
+        if self._chance(0.5):  # Only web calls api, so ads is released together with both.
+            homes |= {"web": "all", "ads": self._random.choice(MACHINES)}
         self._releases = {"r1": _Release(homes, db_version=1)}
         self._folder = "r1"
         self._secret = 0
@@ -163,6 +165,10 @@ class History:
             if self._chance(0.3):
                 program = self._random.choice(["db", "migrate", "api"])
                 modes[program] = "faulty" if program == "api" else "crash"
+            elif "ads" in self._releases[self._folder].homes and self._chance(0.3):
+                modes[self._random.choice(["ads", "web"])] = self._random.choice(
+                    ["faulty", "crash"]
+                )
         elif self._chance(0.6):
             self._folder = self._random.choice(list(self._releases))
 
@@ -228,13 +234,19 @@ class History:
 
     def _deploy(self, command: Command, modes: dict[str, str], fault: str) -> None:
         fleet = self._fleet
-        fleet.release(command.folder, self._file_text(), f"SECRET={self._secret}\n", **modes)
+        is_urgent = self._chance(0.2)
+        slow_programs = [name for name in ("api", "ads", "web") if self._chance(0.3)]
+        slow_modes = ["slow stop"] if is_urgent else ["slow stop", "canary", "canary"]
+        all_modes = {name: self._random.choice(slow_modes) for name in slow_programs} | modes
+        fleet.release(command.folder, self._file_text(), f"SECRET={self._secret}\n", **all_modes)
+
         without = [host.name for host in fleet.connected if host.name not in command.machines]
         is_forgetful = bool(without) and self._chance(0.3)
         if is_forgetful:
             without.clear()
         self.log.append(
-            f"deploy {command} without {without}, secret {self._secret}, {modes} {fault}"
+            f"deploy {command} without {without}, secret {self._secret}, "
+            f"now {is_urgent}, {all_modes} {fault}"
         )
 
         has_succeeded = False
@@ -245,6 +257,7 @@ class History:
                 " ".join(command.machines),
                 leaves="db",
                 without=" ".join(without),
+                now=is_urgent,
                 timeout_s=_TIMEOUT_S,
             )
         except WaypostError as error:
@@ -277,6 +290,9 @@ class History:
         text = database(homes["db"], str(release.db_version))
         text += job("migrate", homes["migrate"], calls=["db"], **secret)
         text += service("api", "all", calls=["db"], after=["migrate"], **secret)
+        if "ads" in homes:
+            text += service("web", "all", calls=["api"])
+            text += service("ads", homes["ads"])
         if "mail" in homes:
             text += worker("mail", homes["mail"])
         if "report" in homes:

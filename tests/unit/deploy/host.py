@@ -10,7 +10,8 @@ if TYPE_CHECKING:
     from tests.unit.deploy.fleet import Fleet
 
 SLOW_S = 25.0
-"""How long a unit in the mode "slow" or "queued" takes to become active."""
+"""How long a unit in the mode "slow" or "queued" takes to become active, and one in the
+mode "slow stop" to stop."""
 LATE_S = 9.0
 """How long a unit in the mode "late crash" stays up."""
 _ENDINGS = {
@@ -74,7 +75,9 @@ class Host:
         self._changes = dict[str, tuple[float, str]]()
 
         self.has_node = has_node
-        self.grants = None if has_node else ("api", "db", "mail", "migrate", "report", "web")
+        self.grants: tuple[str, ...] | None = (
+            None if has_node else ("ads", "api", "db", "mail", "migrate", "report", "web")
+        )
         self.token_file: tuple[int, int] | None = (0o600, 0)
 
     @property
@@ -146,7 +149,12 @@ class Host:
     def advance(self) -> None:
         """Let the units change whose time has come."""
         for unit, (due_s, state) in list(self._changes.items()):
-            if self.fleet.now_s >= due_s:
+            if self.fleet.now_s < due_s:
+                continue
+
+            if state == "inactive":
+                self.stop(unit)
+            else:
                 self.states[unit] = state
                 del self._changes[unit]
 
@@ -170,7 +178,8 @@ class Host:
         if action == "reset-failed":
             return self._reset_failed(names), ""
 
-        actions = {"start": self.start, "stop": self.stop, "try-restart": self._try_restart}
+        stop = self._begin_stop if "--no-block" in words else self.stop
+        actions = {"start": self.start, "stop": stop, "try-restart": self._try_restart}
         for unit in names:
             actions[action](unit)
         return 0, ""
@@ -200,14 +209,25 @@ class Host:
         if unit.endswith(".target"):
             parts = [part for part in self.loaded if unit in self._setting(part, "PartOf")]
             for part in parts:
-                self.stop(part)
+                self._begin_stop(part)
         elif self.states.get(unit, "failed") != "failed":
             assert (self.units / unit).exists(), "Without its file, a unit cannot drain."
+            if self.states[unit] == "deactivating":  # The command blocks until the unit has ended.
+                self.fleet.now_s = max(self.fleet.now_s, self._changes[unit][0])
+
             del self.states[unit]
             if unit.endswith(".service") and self.mode(unit) == "stubborn":
                 self.states[unit] = "failed"
             self._changes.pop(unit, None)
             self.fleet.record(f"stop {title_of(unit)} {self.name}")
+
+    def _begin_stop(self, unit: str) -> None:
+        state = self.states.get(unit)
+        if state == "active" and unit.endswith(".service") and self.mode(unit) == "slow stop":
+            self.states[unit] = "deactivating"
+            self._changes[unit] = (self.fleet.now_s + SLOW_S, "inactive")
+        elif state != "deactivating":
+            self.stop(unit)
 
     def _execute(self, unit: str) -> None:
         files = [bind.partition(":")[0] for bind in self._setting(unit, "BindReadOnlyPaths")]

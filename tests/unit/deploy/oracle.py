@@ -5,6 +5,8 @@
 2. No program of the accepted release is stopped, unless a later deploy has replaced it, has moved
    it, or has succeeded without its machine.
 3. No one-time job runs again after a deploy has reported its success.
+4. Except in a rollback, api has been replaced before a new version of its caller web starts.
+5. A deploy that is not interrupted leaves only accepted versions running.
 
 The oracle never reads the record, a copy or a confirmation.
 """
@@ -12,6 +14,7 @@ The oracle never reads the record, a copy or a confirmation.
 import re
 from typing import NamedTuple
 
+from tests.unit.deploy.outcomes import is_rollback
 from tests.unit.deploy.supervised import MACHINES, NODES, Replica, SupervisedFleet
 
 _REGISTRY = "registry"
@@ -81,6 +84,9 @@ class Oracle:
             self._excused.clear()
 
         self._check_runs(command, is_interrupted=is_interrupted)
+        if not is_interrupted:
+            self._check_order()
+            self._check_leftovers(command)
 
         before = self._accepted
         if has_succeeded:
@@ -155,6 +161,26 @@ class Oracle:
                 units = re.findall(r"^Wants=(.*)", target.read_text(), re.MULTILINE)
                 replicas.update(Replica(machine, unit) for unit in units)
         return replicas
+
+    # Services that are released together keep their order, and leave nothing behind.
+
+    def _check_order(self) -> None:
+        # Only a trial is preceded by the request "forget".
+        tried = [name for name, _, _ in self._fleet.registry.requests.get("forget", ())]
+        if is_rollback(self._fleet) or "web" not in tried:
+            return
+
+        for event in reversed(self._fleet.events):
+            if event.startswith("start web "):
+                return
+            if event.startswith(("start api ", "stop api ")):
+                raise Violation(f"A new caller has met a callee that was changing: {event}.")
+
+    def _check_leftovers(self, command: Command) -> None:
+        for name in command.machines:
+            host = self._fleet.machines[name]
+            if leftovers := set(host.running) - set(host.booted):
+                raise Violation(f"{name} still runs {min(leftovers)}, which is not accepted.")
 
     # No job runs again after a known success.
 

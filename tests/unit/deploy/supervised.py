@@ -18,9 +18,10 @@ from waypost._protocol.native.applications import ApplicationRecord, Confirmatio
 
 NODES = ("m1", "m2")
 MACHINES = (*NODES, "m3")
+_PROGRAMS = "ads", "api", "db", "mail", "migrate", "report", "seed", "web"
 _QUORUM_OPERATIONS = (
     *("check", "read record", "write record", "prepare", "forget", "verdict", "abort"),
-    *("withdraw", "apply", "whoami", "obtain", "renew"),
+    *("cancel", "withdraw", "apply", "whoami", "obtain", "renew"),
 )
 
 
@@ -45,7 +46,7 @@ class SupervisedHost(Host):
     def __init__(self, fleet: "SupervisedFleet", name: str) -> None:
         super().__init__(fleet, name, has_node=name in NODES)
         self._fleet = fleet
-        self.grants = None if self.has_node else ("api", "db", "mail", "migrate", "report", "seed")
+        self.grants = None if self.has_node else _PROGRAMS
         self.node_record: ApplicationRecord | None = None
 
         self._confirmations = dict[str, Confirmation | None]()

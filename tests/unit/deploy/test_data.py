@@ -17,7 +17,7 @@ def test_program_with_data_stops_first_and_is_restored(fleet: Fleet, mode: str) 
 
     assert fleet.events[:2] == ["stop db 7 m1", "start db 8 m1"]
     assert fleet.running["m1"] == ["db 7"]
-    assert fleet.output[-1].startswith("db 7 runs again.")
+    assert any(line.startswith("db 7 runs again.") for line in fleet.output)
     assert fleet.registry.requests["prepare"] == [[]]
 
 

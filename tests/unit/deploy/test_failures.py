@@ -43,7 +43,11 @@ def test_rejected_release_gets_no_second_attempt_by_accident(fleet: Fleet) -> No
     fleet.release("r2", service("api"), api="faulty")
 
     assert not fleet.deploy("r2")
-    assert fleet.output == ["api r2: rejected. Its calls fail.", API_STAYS]
+    assert fleet.output == [
+        "api r2: rejected. Its calls fail.",
+        API_STAYS,
+        "To deploy this release anyway, without canaries, add --now.",
+    ]
     assert "abort" not in fleet.registry.requests
 
     with pytest.raises(Rejected, match="rejected before"):

@@ -10,6 +10,7 @@ from tests.unit.deploy.histories import History
 from tests.unit.deploy.oracle import Violation
 from waypost._deploy import plan, record_writer
 from waypost._deploy.release import Releaser
+from waypost._deploy.schedule import Schedule
 from waypost._deploy.state import MachineState
 from waypost._protocol.native import applications
 from waypost._protocol.native.applications import (
@@ -34,10 +35,14 @@ def run_history(seed: int, folder: Path) -> None:
 
 
 def assert_found(violation: str, folder: Path) -> None:
-    """Run the histories until the first one fails, which it must do with a certain message."""
-    with pytest.raises(Violation, match=f"^{violation}"):
-        for seed in SEEDS:
+    """Run the histories until one fails with a certain message. A fault can also cause others."""
+    for seed in SEEDS:
+        try:
             run_history(seed, folder)
+        except Violation as error:
+            if str(error).startswith(violation):
+                return
+    pytest.fail("No history has found the fault.")
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -50,7 +55,7 @@ def test_stale_data_is_found_if_nothing_stops(
 ) -> None:
     # The deploy must not wait for a stop either, or it would fail before any harm is done.
     monkeypatch.setattr(applications, "supersession_of", lambda *_: None)
-    monkeypatch.setattr(Releaser, "await_stop", lambda *_: [])
+    monkeypatch.setattr(Releaser, "await_stop", lambda *_: iter(()))
 
     assert_found("db takes calls", tmp_path)
 
@@ -82,3 +87,11 @@ def test_repeated_job_is_found_without_copies(
     monkeypatch.setattr(MachineState, "copy", lambda _: None)
 
     assert_found("A job has run again", tmp_path)
+
+
+def test_older_callee_is_found_if_services_ignore_their_prerequisites(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Schedule, "_must_follow", lambda _, step, earlier: earlier.name != "api")
+
+    assert_found("A new caller has met", tmp_path)

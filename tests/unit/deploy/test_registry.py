@@ -651,9 +651,69 @@ async def test_accepted_version_has_no_attempt_to_forget(
     assert (await client.rollout("eu/api")).state == "completed"
 
 
-@pytest.mark.parametrize(("is_canary", "state"), [(True, "running"), (False, "completed")])
+@pytest.mark.usefixtures("canary")
+async def test_canceled_version_is_a_canary_again(shop: _Shop, client: waypost.Registry) -> None:
+    registry = await shop.begin(FIRST)
+    await registry.cancel("eu.api", "2")
+    assert (await client.rollout("eu/api")).state == "running"  # It would get a full share.
+
+    await shop.server.registry.deregister("eu/api", "new")
+    await registry.cancel("eu.api", "2")
+    assert (await client.rollout("eu/api")).state == "canceled"
+
+    await shop.run("new", "2")
+    assert (await shop.judge("2", "new")).state == "canary"
+
+
+@pytest.mark.usefixtures("canary")
+async def test_version_that_failed_without_a_canary_gets_one_next_time(shop: _Shop) -> None:
+    await shop.registry().forget_attempt("eu.api", "2", is_canary=False)
+    assert (await shop.judge("2", "new")).state == "accepted"
+    await shop.server.registry.deregister("eu/api", "new")
+
+    await shop.registry().cancel("eu.api", "2")
+
+    await shop.begin(FIRST)
+    await shop.run("new", "2")
+    assert (await shop.judge("2", "new")).state == "canary"
+
+
+async def test_skipped_canary_leaves_the_next_one_intact(shop: _Shop) -> None:
+    text = 'services."eu/api" = { rollout.automatic = true, run.command = "a" }'
+    await shop.deploy(text)
+    await shop.run("old", "1")
+
+    registry = shop.registry(text)
+    await registry.check({}, [])
+    await registry.prepare([])
+    await shop.run("new", "2")
+    await registry.finish({})
+
+    await shop.run("restarted", "2")
+    assert (await shop.judge("2", "restarted")).state == "accepted"
+    await shop.run("later", "3")
+    assert (await shop.judge("3", "later")).state == "canary"
+
+
+async def test_abandoned_rollout_does_not_block_a_rejected_version(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    await shop.run("old", "1")
+    await client.start_rollout("eu/api", "2")
+    await client.abort_rollout("eu/api")
+    await client.start_rollout("eu/api", "3")
+
+    await shop.registry().forget_attempt("eu.api", "2", is_canary=False)
+
+    await shop.run("new", "2")
+    assert (await shop.judge("2", "new")).state == "accepted"
+
+
+@pytest.mark.parametrize(
+    ("is_canary", "state", "wait_s"), [(True, "running", 6), (False, "completed", 0)]
+)
 async def test_rejection_is_forgotten_after_the_last_reports(
-    shop: _Shop, client: waypost.Registry, is_canary: bool, state: str
+    shop: _Shop, client: waypost.Registry, is_canary: bool, state: str, wait_s: int
 ) -> None:
     await shop.run("old", "1")
     await client.start_rollout("eu/api", "2")
@@ -662,7 +722,7 @@ async def test_rejection_is_forgotten_after_the_last_reports(
 
     await shop.registry().forget_attempt("eu.api", "2", is_canary=is_canary)
 
-    assert time.monotonic() - began_s == pytest.approx(6, abs=0.5)
+    assert time.monotonic() - began_s == pytest.approx(wait_s, abs=0.5)
     rollout = await client.rollout("eu/api")
     assert (rollout.version, rollout.state) == ("2", state)
 

@@ -61,3 +61,30 @@ def test_record_allows_for_the_longest_stop(fleet: Fleet) -> None:
     fleet.install("r1", service("api") + worker("mail", "m2", drain="5m"))
 
     assert record_of(fleet).stop_ms == 301_000
+
+
+@pytest.mark.parametrize(
+    "text",
+    [worker("mail"), worker("mail", "m2"), service("api")],
+    ids=["replaced", "moved", "removed"],
+)
+def test_slow_stop_shows_its_progress(fleet: Fleet, text: str) -> None:
+    fleet.install("r1", worker("mail"))
+    fleet.m1.modes["mail r1"] = "slow stop"
+
+    fleet.install("r2", text)
+
+    assert [line.partition("] ")[2] for line in fleet.output if "to stop" in line] == [
+        "mail r1: Waiting for it to stop on m1 (10 s).",
+        "mail r1: Waiting for it to stop on m1 (20 s).",
+    ]
+
+
+def test_data_moves_only_after_its_slow_stop(fleet: Fleet) -> None:
+    fleet.install("r1", database())
+    fleet.m1.modes["db 7"] = "slow stop"
+    fleet.release("r2", database("m2"))
+
+    assert fleet.deploy("r2", leaves="db")
+
+    assert fleet.events[:2] == ["stop db 7 m1", "start db 7 m2"]

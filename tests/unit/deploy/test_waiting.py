@@ -94,7 +94,7 @@ def test_timeout_begins_again_during_a_canary(fleet: Fleet) -> None:
 
     assert not fleet.deploy("r1")
 
-    assert fleet.elapsed_s == 8
+    assert fleet.elapsed_s == 8.5
 
 
 @pytest.mark.parametrize(
@@ -120,13 +120,18 @@ def test_canary_waits_for_an_old_version_that_is_starting(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("mode", ["unhealthy", "silent"])
-def test_outage_of_the_old_version_does_not_block_a_fix(fleet: Fleet, mode: str) -> None:
+@pytest.mark.parametrize(("uptime_s", "restarts", "wait_s"), [(20, 0, 10), (60, 0, 0), (1, 3, 0)])
+def test_fix_waits_only_while_the_old_version_is_starting(
+    fleet: Fleet, mode: str, uptime_s: int, restarts: int, wait_s: int
+) -> None:
     fleet.install("r1", service("api"))
     fleet.m1.modes["api r1"] = mode
+    fleet.m1.restarts["api r1"] = restarts
+    fleet.now_s += uptime_s
 
     fleet.install("r2", service("api"))
 
-    assert fleet.times_s["start api r2 m1"] == 30.5
+    assert fleet.elapsed_s == wait_s
     assert fleet.output[-3].startswith("Warning: api r1 is not healthy. It")
 
 

@@ -13,7 +13,8 @@ from waypost._protocol.routing.rules import ACTIVE_STATES, RolloutLabel, Rollout
 from waypost.model import ServiceName
 from waypost.model._names import command_argument
 
-RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote"]
+RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote", "cancel"]
+"""Only a deploy uses "cancel", for a version that it has removed before accepting it."""
 HOW_TO_REPORT: Final = (
     "Callers report if they use 'waypost run' (with --upstream, except for Python), "
     "'waypost proxy' or 'waypost report'."

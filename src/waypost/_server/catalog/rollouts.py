@@ -129,6 +129,15 @@ def overtaken(rule: RoutingRule, version: str, running: Running, now_ms: int) ->
     return in_state(rule, "completed", why, now_ms, label="not measured")
 
 
+def canceled(rule: RoutingRule, version: str, now_ms: int) -> RoutingRule:
+    """Return the rule in which a version that has stopped is neither a canary nor accepted."""
+    rollout = rule.active_rollout
+    if rollout is not None and rollout.version == version:
+        why = f"Version {version} was stopped before its verdict."
+        return in_state(rule, "canceled", why, now_ms)
+    return _forgetting(rule, [version]) if version in rule.accepted else rule
+
+
 def in_state(
     rule: RoutingRule,
     state: RolloutState,

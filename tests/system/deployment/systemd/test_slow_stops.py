@@ -70,7 +70,9 @@ def test_kill_is_reported_and_a_raised_drain_saves_the_task(tmp_path: Path) -> N
         begin_task("second")
         with m1.start("waypost deploy /srv/r3 2>&1") as deploy:
             # Without a file, the children of a shell get only 35 s.
-            deploy.expect(lambda: "to stop (40 s)" in deploy.out, "progress", timeout_s=120)
+            deploy.expect(
+                lambda: deploy.out.count("Waiting for it to stop") >= 4, "progress", timeout_s=120
+            )
             m1.write("/srv/may-end", "")
             result = deploy.wait()
 

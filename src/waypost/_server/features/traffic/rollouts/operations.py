@@ -19,7 +19,7 @@ from waypost._protocol.routing.rollouts import (
     RolloutStatus,
 )
 from waypost._protocol.routing.rules import RoutingRule, validate_names, validate_rule
-from waypost._server.catalog.rollouts import Running, begun, in_state, overtaken, started
+from waypost._server.catalog.rollouts import Running, begun, canceled, in_state, overtaken, started
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
@@ -67,6 +67,8 @@ class RolloutOperations:
         await self._node.barrier()  # A stale "completed" could let a pipeline go on.
         if request.action == "start":
             await self._start(self._completed(request), client)
+        elif request.action == "cancel":
+            await self._cancel(service, request.version)
         elif request.action != "status":
             await self._update(service, lambda rule, _: self._act(request, rule))
         if self._routing.get(service) is None or (status := await self._status(service)) is None:
@@ -144,6 +146,14 @@ class RolloutOperations:
             )
         await self._update(service, end_other)
         await self._update(service, start)
+
+    async def _cancel(self, service: ServiceName, version: str) -> None:
+        def cancel(rule: RoutingRule, running: Running) -> RoutingRule:
+            if version in running:  # Without a rollout, nothing would limit its share.
+                raise Rejected(f"Version {version} still runs. Stop it, or abort its rollout.")
+            return canceled(rule, version, self._controller.now_ms)
+
+        await self._update(service, cancel)
 
     def _completed(self, request: RolloutRequest) -> RolloutRequest:
         """Return a start with the declared values for its omitted fields, or raise ``Invalid``."""
