@@ -310,7 +310,11 @@ async def _verdict_on(
         return Verdict("rejected", rollout.why if rollout else "")
     if "canary" in states:
         return _progress(rollout) if rollout else Verdict("canary")
-    return Verdict("accepted", rollout.why, rollout.label) if rollout else Verdict("accepted")
+
+    # A rollout that an earlier attempt has canceled does not explain the acceptance.
+    if rollout is None or rollout.state != "completed":
+        return Verdict("accepted")
+    return Verdict("accepted", rollout.why, rollout.label)
 
 
 async def _is_drained_but_working(

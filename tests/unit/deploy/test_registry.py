@@ -678,6 +678,16 @@ async def test_version_that_failed_without_a_canary_gets_one_next_time(shop: _Sh
     assert (await shop.judge("2", "new")).state == "canary"
 
 
+@pytest.mark.usefixtures("canary")
+async def test_cancellation_is_not_the_reason_for_a_later_acceptance(shop: _Shop) -> None:
+    await shop.server.registry.deregister("eu/api", "new")
+    await shop.registry().cancel("eu.api", "2")
+
+    await shop.run("new", "2")
+
+    assert await shop.judge("2", "new") == Verdict("accepted")
+
+
 async def test_skipped_canary_leaves_the_next_one_intact(shop: _Shop) -> None:
     text = 'services."eu/api" = { rollout.automatic = true, run.command = "a" }'
     await shop.deploy(text)
