@@ -76,7 +76,7 @@ class Host:
 
         self.has_node = has_node
         self.grants: tuple[str, ...] | None = (
-            None if has_node else ("ads", "api", "db", "mail", "migrate", "report", "web")
+            None if has_node else ("api", "db", "mail", "migrate", "report", "web")
         )
         self.token_file: tuple[int, int] | None = (0o600, 0)
 
