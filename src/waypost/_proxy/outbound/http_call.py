@@ -154,18 +154,29 @@ class HttpCall(ProxyCall[Attempt]):
                 self._enforce_limit(attempt)
 
     def _choose_host(self) -> None:
-        """Replace ``Host`` if this attempt's instance needs that, or else restore the caller's."""
-        request, pool = self.request, self.pool
-        is_needed = pool.needs_name or self.settings.server_name or not self._own_host
-        must_stay = not self._names_proxy or (self._own_host and has_signed_host(request))
-        self._has_new_host = bool(is_needed and not must_stay)
-        request.authority = host = pool.authority if self._has_new_host else self._own_host
-        # Servers compare Origin with Host, and WebSocket clients derive both from the URL.
-        if self._own_host and request.by_name.get(b"origin") == b"http://" + self._own_host:
+        """Send the ``Host`` that this attempt's instance needs, which is usually the caller's."""
+        self._has_new_host = self._needs_new_host() and self._may_replace_host()
+        host = self.pool.authority if self._has_new_host else self._own_host
+        self.request.authority = host
+
+        # Servers compare Origin with Host, and WebSocket clients derive both from the URL. An
+        # earlier attempt may have changed Origin, so the call remembers that the two have matched.
+        if self._own_host and self.request.by_name.get(b"origin") == b"http://" + self._own_host:
             self._has_own_origin = True
         if self._has_own_origin and host:
-            scheme = b"https://" if self._has_new_host and pool.to.has_own_tls else b"http://"
-            request.set(b"Origin", scheme + host)
+            uses_tls = self._has_new_host and self.pool.to.has_own_tls
+            scheme = b"https://" if uses_tls else b"http://"
+            self.request.set(b"Origin", scheme + host)
+
+    def _needs_new_host(self) -> bool:
+        """Return True if the instance expects a certain name, or the caller has sent none."""
+        expects_name = self.pool.needs_name or self.settings.server_name
+        return bool(expects_name) or not self._own_host
+
+    def _may_replace_host(self) -> bool:
+        """Return False if ``Host`` names a site instead of the proxy, or a signature covers it."""
+        is_signed = bool(self._own_host) and has_signed_host(self.request)
+        return self._names_proxy and not is_signed
 
     def _enforce_limit(self, attempt: Attempt) -> None:
         """End an attempt after its timeout, which an upload does not use up."""
