@@ -86,6 +86,7 @@ class ServicePool:
         endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
             while it is registered with the same incarnation.
         serving: The endpoints that a call can reach, including its retries.
+        shared_versions: The versions that get first attempts, or no version if only one does.
         emptied_ns: The time at which the pool last lost its only usable instance.
         on_ejected: A callback that receives each endpoint when it is ejected.
         pick_now: The function behind ``pick``, for hot paths. Do not store it, because it is
@@ -127,6 +128,7 @@ class ServicePool:
         self._known: dict[InstanceId, TrackedEndpoint] = {}
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         self.serving: tuple[TrackedEndpoint, ...] = ()
+        self.shared_versions = frozenset[str]()
         self.pick_now = self._refuse
         self.emptied_ns = -NEVER
         self._has_keys = False
@@ -260,6 +262,8 @@ class ServicePool:
         self._latency.replace(tuple(e for group in routing.groups_in_use for e in group.preferred))
         self.pick_now = routing.pick or self._refuse
         self.serving = routing.serving
+        versions = routing.called_versions()
+        self.shared_versions = versions if len(versions) > 1 else frozenset()
         self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
 
     def pick(self, key: AffinityKey | None = None) -> TrackedEndpoint:
@@ -288,6 +292,25 @@ class ServicePool:
         """The instance that a ``CallerKey`` has used, for as long as it may keep that instance."""
         own = self._callers_instance
         return own.endpoint if own and self._routing.accepts_keys(own.endpoint) else None
+
+    def pick_of(self, version: str, skipped: frozenset[InstanceId]) -> TrackedEndpoint | None:
+        """Pick an instance of one of ``shared_versions``, unless all of them are ``skipped``."""
+        if version not in self.shared_versions:
+            return None
+
+        routing = self._routing
+        group = routing.groups.get(version) if routing.versions else routing.first(None)
+        if group is None:
+            return None
+        if not routing.versions:  # The versions share one group.
+            skipped |= self.ids_except(version)
+        if not skipped:
+            return group.policy.pick()
+        return group.pick_except(skipped, None, self._clock())
+
+    def ids_except(self, version: str) -> frozenset[InstanceId]:
+        """Return the ids of the serving instances that have another version."""
+        return frozenset(other.id for other in self.serving if other.instance.version != version)
 
     def safer_than(self, picked: TrackedEndpoint) -> TrackedEndpoint:
         """Replace a pick that has ``skips``, for a call that could not be repeated.

@@ -212,6 +212,13 @@ class Routing:
         best = versions.for_retry(tried, digest, self._random) if versions else [self._whole]
         return [best, *self._lower_tiers]
 
+    def called_versions(self) -> frozenset[str]:
+        """Return the versions that get first attempts."""
+        if self.versions:
+            return frozenset(self.versions.split.shares)
+        # An accepted version has no split, but shares the calls until the old instances are gone.
+        return frozenset({endpoint.record.instance.version for endpoint in self._whole.endpoints})
+
     @property
     def groups_in_use(self) -> Iterable[Group]:
         return self.groups.values() if self.versions else (self._whole,)

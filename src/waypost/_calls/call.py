@@ -61,9 +61,10 @@ from waypost._protocol.reports.statuses import (
     TIMEOUT,
     status_of_http,
 )
+from waypost._protocol.reports.tally import PagePart
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
-from waypost.model import Instance
+from waypost.model import Instance, InstanceId
 
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
@@ -102,6 +103,8 @@ class BalancedCall(ABC, Generic[_R]):
     needs_finish = True
     """Whether ``finish`` has any work to do."""
     tried: tuple[str, ...] = ()
+    page_part: PagePart | None = None
+    """The next attempt's part in a web page, or None if a rollout counts it as a call."""
     _long_poll_until_s = 0.0
     _failover: Failover | None = None
     _report: CallReport | None = None
@@ -235,12 +238,27 @@ class BalancedCall(ABC, Generic[_R]):
             return self.next_step()
         return pool.safer_than(picked) if picked.skips and not self._has_retries else picked
 
+    def pick_of(self, version: str) -> TrackedEndpoint | None:
+        """Pick an instance of one version, or return None if it has none that gets calls."""
+        pool = self.route.service.pool
+        picked = pool.pick_of(version, self._without_tls())
+        if picked is None or not picked.skips or self._has_retries:
+            return picked
+        safer = pool.safer_than(picked)
+        return safer if safer.instance.version == version else picked
+
+    def _without_tls(self) -> frozenset[InstanceId]:
+        route = self.route
+        return frozenset(route.tls_picker.avoided(route.service.pool) if self.needs_tls else ())
+
+    def last_resorts(self) -> frozenset[InstanceId]:
+        """Return the instances that a retry uses only if no other is left."""
+        return self._without_tls()
+
     def next_step(self) -> Step:
         """Return the step after a failure or a wait."""
-        failover, route = self.failover, self.route
-        failover.state.ends_s = self.ends_s
-        avoided = route.tls_picker.avoided(route.service.pool) if self.needs_tls else ()
-        step = failover.next_step(frozenset(avoided))
+        self.failover.state.ends_s = self.ends_s
+        step = self.failover.next_step(self.last_resorts())
         self.limit_to_time_left()
         if isinstance(step, Return):
             self._explain(step)
@@ -343,7 +361,7 @@ class BalancedCall(ABC, Generic[_R]):
             self._report.attempts.append(AttemptReport(service.pool.explain(endpoint)))
         if self._entry is not None:
             self._entry.begin(endpoint.instance)
-        return service.begin(endpoint, self.is_timed, self._long_poll_until_s)
+        return service.begin(endpoint, self.is_timed, self._long_poll_until_s, self.page_part)
 
     def end(
         self,

@@ -55,8 +55,8 @@ class Failover:
         if self._sent is not None:
             self._route.budget.note_failure(started.endpoint, failure.kind, monotonic())
 
-    def next_step(self, without_tls: frozenset[InstanceId]) -> Step:
-        """Decide how the call continues. The instances in ``without_tls`` are a last resort."""
+    def next_step(self, last_resorts: frozenset[InstanceId]) -> Step:
+        """Decide how the call continues. It avoids the instances in ``last_resorts``."""
         route, now_s = self._route, monotonic()
         serving = route.service.pool.serving
         untried = [each for each in serving if self._tried_ports.get(each) != each.instance.port]
@@ -72,7 +72,7 @@ class Failover:
         decision = decide(self.state, service, now_s)
         if isinstance(decision, Retry):
             tried = {each.id for each in self._tried_ports} - {each.id for each in untried}
-            return self._retry(decision, tried, without_tls | (failing or _NONE), now_s)
+            return self._retry(decision, tried, last_resorts | (failing or _NONE), now_s)
         if isinstance(decision, Wait):
             self._note_wait(decision, now_s)
         return decision

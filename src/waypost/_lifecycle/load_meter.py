@@ -30,6 +30,7 @@ from waypost._protocol.reports.tally import (
     FAILED,
     LONG_POLL,
     OVERDUE,
+    PAGE_PART,
     AttemptKey,
     RouteKey,
     Tally,
@@ -150,6 +151,7 @@ class MeasuredRequest:
         "_meter",
         "_method",
         "_path",
+        "_prefix",
         "_status",
         "_stream_key",
         "_tally",
@@ -173,6 +175,7 @@ class MeasuredRequest:
         self.long_poll_until_ns = 0
         self.began_ns = now_ns = monotonic_ns()
         self._tally = None if kind == "probe" else meter.tally
+        self._prefix = PAGE_PART if kind == "page part" else ""
         meter.running.add(self)
         self.phase: _Phase = "open" if is_load else "unweighed"
         if is_load:
@@ -221,7 +224,7 @@ class MeasuredRequest:
             self._tally.open_stream(self, key, monotonic_ns())
 
     def _key(self, status: str) -> AttemptKey:
-        return _key(status, bucket_for(status, self._latency_ns))
+        return _key(self._prefix + status, bucket_for(status, self._latency_ns))
 
     def _stop_clock(self, status: str) -> None:
         meter, now_ns = self._meter, monotonic_ns()
@@ -264,7 +267,7 @@ class MeasuredRequest:
                 if (long_status := long_poll_status(status, bucket)) != status:
                     meter.count(long_status, bucket)
                     return
-            if not status and latency_ns is not None:
+            if not status and latency_ns is not None and not self._prefix:
                 meter.latencies_ns.append(latency_ns)
                 if len(meter.latencies_ns) >= BATCH_SIZE:
                     meter.count_successes()
@@ -272,7 +275,7 @@ class MeasuredRequest:
             if status in FAILURES:
                 self._tally.count_failure(self._key(status), route_of(self._method, self._path))
             else:
-                meter.count(status, bucket_for(status, latency_ns))
+                self._tally.count(self._key(status))
         except Exception:  # noqa: BLE001
             report_fault("the traffic counts")
 
@@ -281,4 +284,5 @@ class MeasuredRequest:
         is_late = not self.has_response and now_ns - self.began_ns > OVERDUE_S * 1e9
         if is_late and self._tally is not None and not self._is_overdue:
             self._is_overdue = True
-            self._meter.count(LONG_POLL if now_ns < self.long_poll_until_ns else "", OVERDUE)
+            prefix = LONG_POLL if now_ns < self.long_poll_until_ns else self._prefix
+            self._meter.count(prefix, OVERDUE)

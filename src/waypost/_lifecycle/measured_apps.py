@@ -25,7 +25,12 @@ from waypost._lifecycle.target_check import (
     rejected_target,
     rejection_response,
 )
-from waypost._protocol.calls.call_target import MISDIRECTED, PROBE_HEADER, TARGET_HEADER
+from waypost._protocol.calls.call_target import (
+    MISDIRECTED,
+    PAGE_HEADER,
+    PROBE_HEADER,
+    TARGET_HEADER,
+)
 from waypost._protocol.reports.statuses import (
     CANCELED,
     EXCEPTION,
@@ -35,7 +40,10 @@ from waypost._protocol.reports.statuses import (
 )
 
 _ASGI_TARGET_HEADER = TARGET_HEADER.encode()
-_ASGI_HEADERS = frozenset((_ASGI_TARGET_HEADER, b"user-agent", PROBE_HEADER.encode()))
+_ASGI_PAGE_HEADER = PAGE_HEADER.encode()
+_ASGI_HEADERS = frozenset(
+    (_ASGI_TARGET_HEADER, _ASGI_PAGE_HEADER, b"user-agent", PROBE_HEADER.encode())
+)
 _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
 _CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
@@ -250,6 +258,8 @@ class MeasuredAsgi(_MeasuredApp):
                     kind = "probe"
             elif name == _ASGI_TARGET_HEADER:
                 targets = value
+            elif name == _ASGI_PAGE_HEADER:
+                kind = "probe" if kind == "probe" else "page part"
             else:
                 kind = "probe"
         if targets and (target := _rejected_asgi_target(self._service, targets, scope)):

@@ -7,10 +7,10 @@ therefore make the new version look better than it is.
 from collections.abc import Callable
 from typing import Final, Literal
 
-from waypost._protocol.calls.call_target import PROBE_HEADER
+from waypost._protocol.calls.call_target import PAGE_HEADER, PROBE_HEADER
 
-RequestKind = Literal["call", "probe"]
-"""Traffic reports omit probes."""
+RequestKind = Literal["call", "page part", "probe"]
+"""Traffic reports omit probes, and list the parts of web pages separately. See ``PageRole``."""
 
 PROBE_PATHS: Final = frozenset((
     "/health", "/health/", "/healthz", "/healthcheck", "/health/live", "/health/ready",
@@ -31,4 +31,4 @@ def kind_of(path: str, header: Callable[[str], str | None]) -> RequestKind:
     agent = header("user-agent") or ""
     if path in PROBE_PATHS or header(PROBE_HEADER) or agent.startswith(PROBE_AGENTS):
         return "probe"
-    return "call"
+    return "page part" if header(PAGE_HEADER) else "call"

@@ -42,9 +42,13 @@ from waypost._protocol.reports.tally import (
     LONG_POLL,
     OVERDUE,
     OVERDUE_BUCKET,
+    PAGE_PART,
     UNTIMED,
     CallResult,
+    PagePart,
+    Tally,
     bucket_for,
+    is_early,
     long_poll_status,
 )
 from waypost._protocol.reports.traffic import PATIENCE_S, bucket_of
@@ -341,12 +345,16 @@ class LiveService:
             raise
 
     def begin(
-        self, endpoint: TrackedEndpoint, is_timed: bool = True, long_poll_until_s: float = 0.0
+        self,
+        endpoint: TrackedEndpoint,
+        is_timed: bool = True,
+        long_poll_until_s: float = 0.0,
+        page_part: PagePart | None = None,
     ) -> "StartedCall":
         """Start tracking a call to an endpoint.
 
         When the call finishes, pass the returned object to ``end`` or ``release``. Only a timed
-        call can become overdue. See ``LONG_POLL_SHARE`` for the last argument.
+        call can become overdue. See ``LONG_POLL_SHARE`` for ``long_poll_until_s``.
         """
         if self.live_view.is_choice_wanted:
             self._report_choice(endpoint)
@@ -354,7 +362,7 @@ class LiveService:
             endpoint.in_flight += 1
             self.in_flight += 1
         started = StartedCall(
-            self, endpoint, self._clock_ns(), endpoint.record.instance, long_poll_until_s
+            self, endpoint, self._clock_ns(), endpoint.record.instance, long_poll_until_s, page_part
         )
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
@@ -380,7 +388,8 @@ class LiveService:
         traffic, instance = self.traffic, started.instance
         if traffic is not None and SITE_KEY not in instance.meta:
             bucket = bucket_for("", latency_ns)
-            key = self.name, instance.id, instance.version, "", bucket
+            status = "" if started.page_part is None else PAGE_PART
+            key = self.name, instance.id, instance.version, status, bucket
             traffic.tally.open_stream(started, key, monotonic_ns())
             traffic.schedule()
 
@@ -414,6 +423,9 @@ class LiveService:
             if SITE_KEY not in instance.meta:
                 if (status or bucket >= OVERDUE_BUCKET) and started.is_long_poll:
                     status = long_poll_status(status, bucket)
+                if started.page_part is not None and not status.startswith(LONG_POLL):
+                    self._judge_page(tally, started, status)
+                    status = PAGE_PART + status
                 key = name, instance.id, instance.version, status, bucket
                 route = route_of(*request) if bucket == FAILED and request and request[1] else ""
                 if started in tally.streams:
@@ -428,6 +440,18 @@ class LiveService:
                 self._report_first_call(traffic, has_failed=bucket == FAILED)
         except Exception:  # noqa: BLE001
             report_fault("the traffic counts")
+
+    def _judge_page(self, tally: Tally, started: "StartedCall", status: str) -> None:
+        now_ns = monotonic_ns()
+        is_old_stream = not is_early(now_ns - tally.streams.get(started, now_ns))
+        if started.page_part is not None and not is_old_stream:
+            row = self.name, started.instance.id, started.instance.version
+            tally.judge_page(row, started.page_part, status)
+
+    def count_missing_file(self, started: "StartedCall") -> None:
+        """Record that no version has the file that an earlier attempt of a page has requested."""
+        if self.traffic is not None and SITE_KEY not in started.instance.meta:
+            self._judge_page(self.traffic.tally, started, "404")
 
     @never_raises
     def count_failed_call(self, result: CallResult = "failed") -> None:
@@ -666,6 +690,7 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     instance: Instance
     """The instance as it was registered when the call began."""
     long_poll_until_s: float = 0.0
+    page_part: PagePart | None = None
 
     @property
     def is_long_poll(self) -> bool:
@@ -682,7 +707,9 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
         service, instance = self.service, self.instance
         service.note_overdue(self)
         if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
-            status = LONG_POLL if self.is_long_poll else ""
+            status = "" if self.page_part is None else PAGE_PART
+            if self.is_long_poll:
+                status = LONG_POLL
             key = service.name, instance.id, instance.version, status, OVERDUE
             traffic.tally.count(key)
 

@@ -29,6 +29,11 @@ PROBE_HEADER: Final = "waypost-probe"
 A check can target the registry's own HTTP API. The registry uses this header to recognize such
 probes, so that it does not give them the permissions of a local client.
 """
+PAGE_HEADER: Final = "waypost-page"
+"""The header with which the proxy marks a request that it counts as a part of a web page.
+
+A hook reports such a request in the same way, so that a rollout does not count it as a call.
+"""
 MISDIRECTED: Final = 421
 
 

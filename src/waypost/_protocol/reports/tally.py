@@ -10,7 +10,7 @@ so the tally omits one of the instance's next successes instead.
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from waypost._os.counter_lock import counter_lock
 from waypost._protocol.reports.routes import RouteCounts
@@ -23,6 +23,7 @@ from waypost._protocol.reports.traffic import (
     CallCounts,
     Counts,
     InstanceCounts,
+    PageRole,
     TrafficReport,
     TrafficSource,
     bucket_of,
@@ -39,6 +40,12 @@ RETRACTED: Final = -4
 """The value that replaces the latency bucket of a success that has turned out to be an error."""
 LONG_POLL: Final = "long poll "
 """The prefix of the status of an attempt that belongs into a row with ``is_long_poll``."""
+PAGE_PART: Final = "page part "
+_PAGE_FAILURE: Final = "page failure "
+_PAGE_ROLES: Final[dict[str, PageRole]] = {PAGE_PART: "part", _PAGE_FAILURE: "failure"}
+"""The prefixes of the statuses that belong into a row with a ``page_role``."""
+_FAILED_PAGES_MAX: Final = 4_096
+"""The number of failed page loads that are remembered. Clients can invent any number of them."""
 _RETRACTED_REPORTS: Final = 12
 """The number of reports in which a retraction can find a success, which take about a minute."""
 OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
@@ -47,6 +54,21 @@ CallResult = Literal["answered", "failed", "no_instance"]
 _Row = tuple[ServiceName, InstanceId, str]
 AttemptKey = tuple[ServiceName, InstanceId, str, str, int]
 RouteKey = tuple[ServiceName, InstanceId, str, str, str]
+
+
+class PagePart(NamedTuple):
+    """An attempt that belongs to a web page. See ``PageRole``."""
+
+    load_id: bytes = b""
+    """The page load that the attempt can fail, or b"" if there is none."""
+    may_be_missing: bool = False
+    """Whether the page works without the file, as it does without an image."""
+
+
+def _split_status(text: str) -> tuple[str, str]:
+    """Return the prefix of a key's status, which may be "", and the status itself."""
+    status = text.rpartition(" ")[2]
+    return text.removesuffix(status), status
 
 
 def bucket_for(status: str, latency_ns: int | None) -> int:
@@ -70,7 +92,9 @@ def is_early(age_ns: float) -> bool:
 class Tally:
     """The attempts and calls since the last report."""
 
-    __slots__ = ("_retracted", "attempts", "calls", "routes", "streams", "uncounted")
+    __slots__ = (
+        "_failed_pages", "_retracted", "attempts", "calls", "routes", "streams", "uncounted",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.attempts = defaultdict[AttemptKey, int](int)
@@ -82,8 +106,10 @@ class Tally:
         """The time at which each open stream began, in nanoseconds."""
         self.uncounted: dict[Hashable, AttemptKey] = {}
         """The open streams that have not been counted, and the success that each would count as."""
-        self._retracted: dict[_Row, tuple[int, int]] = {}
+        self._retracted: dict[tuple[ServiceName, InstanceId, str, str], tuple[int, int]] = {}
         """The successes that are still to be omitted, and the number of reports left for that."""
+        self._failed_pages: dict[tuple[bytes, bool], None] = {}
+        """The latest page loads that have failed, and whether by an error. The oldest is first."""
 
     def count(self, key: AttemptKey, count: int = 1) -> None:
         """Count attempts under a key."""
@@ -95,8 +121,28 @@ class Tally:
         with counter_lock:
             self.attempts[key] += 1
             # A failed connection, or the end of a long poll, says nothing about a route.
-            if route and key[3] not in (CONNECT, LONG_POLL + CANCELED):
+            if route and key[3] not in (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED):
                 self.routes.add((*key[:4], route), 1)
+
+    def judge_page(self, row: _Row, part: PagePart, status: str) -> None:
+        """Count a page load as failed if the status of one of its parts shows that it is broken.
+
+        A load fails at most once by a missing file, and once by an error. A file that is missing in
+        every version therefore cannot hide an error.
+        """
+        # A browser cancels a page's requests whenever its user leaves the page.
+        is_error = status in FAILURES and status != CANCELED
+        is_missing = status == "404" and not part.may_be_missing
+        if not (part.load_id and (is_error or is_missing)):
+            return
+
+        with counter_lock:
+            if (part.load_id, is_error) in self._failed_pages:
+                return
+            self._failed_pages[part.load_id, is_error] = None
+            if len(self._failed_pages) > _FAILED_PAGES_MAX:
+                del self._failed_pages[next(iter(self._failed_pages))]
+            self.attempts[*row, _PAGE_FAILURE + status, FAILED if is_error else UNTIMED] += 1
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
@@ -125,7 +171,8 @@ class Tally:
             with counter_lock:
                 self.count_failure(key, route)
                 if success is None:
-                    self.count((*key[:3], "", RETRACTED))
+                    prefix = PAGE_PART if key[3].startswith(PAGE_PART) else ""
+                    self.count((*key[:3], prefix, RETRACTED))
         elif success is not None:
             self.count(key if is_young else success)
 
@@ -154,17 +201,19 @@ class Tally:
         """Return the counts as reports of an allowed size, and reset them."""
         attempts, routes = self.take_attempts()
         rows, calls = list(self._rows_of(attempts).items()), list(self._take_calls().items())
-        by_row = defaultdict[_Row, list[tuple[str, str, int]]](list)
-        for each, count in routes.items():
-            by_row[each[:3]].append((each[4], each[3], count))
+        by_row = defaultdict[tuple[_Row, str], list[tuple[str, str, int]]](list)
+        for route_key, count in routes.items():
+            prefix, status = _split_status(route_key[3])
+            by_row[route_key[:3], prefix].append((route_key[4], status, count))
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
             part = slice(start, start + ROWS_PER_REPORT_MAX)
             report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
-            for (key, is_long_poll), counts in rows[part]:
+            for (key, prefix), counts in rows[part]:
                 service, instance_id, version = key
-                failed = [] if is_long_poll else by_row.get(key, [])
-                row = InstanceCounts(instance_id, version, counts, failed, is_long_poll)
+                row = InstanceCounts(instance_id, version, counts, by_row.get((key, prefix), []))
+                row.is_long_poll = prefix == LONG_POLL
+                row.page_role = _PAGE_ROLES.get(prefix, "")
                 report.services.setdefault(service, []).append(row)
             reports.append(report)
         return reports
@@ -189,11 +238,12 @@ class Tally:
             for route, count in routes:
                 self.routes.add((*row, *route[3:]), count)
 
-    def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[tuple[_Row, bool], Counts]:
-        rows = defaultdict[tuple[_Row, bool], Counts](Counts)
+    def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[tuple[_Row, str], Counts]:
+        rows = defaultdict[tuple[_Row, str], Counts](Counts)
         for key, count in self._without_retracted(attempts).items():
-            status, bucket = key[3].removeprefix(LONG_POLL), key[4]
-            counts = rows[key[:3], status != key[3]]
+            prefix, status = _split_status(key[3])
+            bucket = key[4]
+            counts = rows[key[:3], prefix]
             if bucket == OVERDUE:
                 counts.overdue += count
                 continue
@@ -211,12 +261,12 @@ class Tally:
     def _without_retracted(self, attempts: dict[AttemptKey, int]) -> dict[AttemptKey, int]:
         owed = self._retracted
         for key in [key for key in attempts if key[-1] == RETRACTED]:
-            owed[key[:3]] = owed.get(key[:3], (0, 0))[0] + attempts.pop(key), _RETRACTED_REPORTS
+            owed[key[:4]] = owed.get(key[:4], (0, 0))[0] + attempts.pop(key), _RETRACTED_REPORTS
         for key in list(attempts) if owed else ():
-            if key[:3] in owed and not key[3] and key[4] not in (FAILED, OVERDUE):
-                count, reports = owed[key[:3]]
+            if key[:4] in owed and key[4] not in (FAILED, OVERDUE):
+                count, reports = owed[key[:4]]
                 left = attempts.pop(key) - count
-                owed[key[:3]] = max(0, -left), reports
+                owed[key[:4]] = max(0, -left), reports
                 if left > 0:
                     attempts[key] = left
         self._retracted = {row: (n, left - 1) for row, (n, left) in owed.items() if n and left}

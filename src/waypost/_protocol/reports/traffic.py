@@ -69,6 +69,16 @@ TrafficSource = Literal["python", "proxy", "tcp", "envoy", "grpc", "log", "provi
 - ``provider``: the instance itself. All other sources are on the consumers' side.
 """
 
+PageRole = Literal["", "part", "failure"]
+"""The meaning of a row for web pages, whose requests all go to the version that served the page.
+
+Those requests are not independent, so a rollout counts each page load as one call.
+
+- ``""``: ordinary attempts, which include the page loads.
+- ``part``: the pages' other requests. They count everywhere except in a rollout.
+- ``failure``: the page loads that one of those requests has failed. Only a rollout counts them.
+"""
+
 _BOUNDS_NS: Final = [
     ceil(_FIRST_BOUND_NS * 2 ** (bucket / BUCKETS_PER_DOUBLING)) for bucket in range(BUCKETS - 1)
 ]
@@ -142,6 +152,7 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     """The route, status and number of some of the errors. See ``routes``."""
     is_long_poll: bool = False
     """Whether the attempts are overdue or canceled long polls. See ``LONG_POLL_SHARE``."""
+    page_role: PageRole = ""
 
 
 class CallCounts(msgspec.Struct, array_like=True, gc=False):

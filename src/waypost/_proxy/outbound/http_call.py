@@ -9,6 +9,8 @@ from functools import partial
 from math import inf
 from time import monotonic
 
+from msgspec.structs import replace
+
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import UNSENT_KINDS, Return, Wait
 from waypost._calls.failover import Step
@@ -20,13 +22,16 @@ from waypost._client.consumer.service import StartedCall
 from waypost._net.host_port import join_host_port
 from waypost._net.http.stream import REFUSED, ClientStream
 from waypost._protocol.calls.destinations import WantedPort
-from waypost._protocol.reports.statuses import CONNECT
+from waypost._protocol.reports.statuses import CONNECT, status_of_http
+from waypost._protocol.reports.tally import PagePart
 from waypost._proxy.blame import cause_of
 from waypost._proxy.errors import ProxyError, bad_request, stream_error, timeout_error
 from waypost._proxy.forward import TARGET, Attempt, Forwarder
 from waypost._proxy.outbound.hosts import has_signed_host, through_proxy
+from waypost._proxy.outbound.pages import COOKIE_PREFIX, PageRequest, purpose_of, take_cookies
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort, ProxyCall
+from waypost.model import InstanceId
 
 
 class HttpCall(ProxyCall[Attempt]):
@@ -56,6 +61,10 @@ class HttpCall(ProxyCall[Attempt]):
     _is_unseen = False
     """Whether a request that is too large to keep was refused, and no instance has acted on it."""
     _connection: ClientConnection
+    _page: PageRequest | None = None
+    """The request's place in a web page, if several versions get calls."""
+    _lacking: StartedCall | None = None
+    """The attempt whose version lacks the requested file."""
 
     def __init__(
         self,
@@ -94,7 +103,38 @@ class HttpCall(ProxyCall[Attempt]):
 
     def start(self) -> None:
         self.forwarder.call = self
-        self._take(self.first())
+        fields = self.request.by_name
+        has_cookie = b"cookie" in fields and COOKIE_PREFIX in fields[b"cookie"]
+        if has_cookie or self.route.service.pool.shared_versions:
+            self._take(self._first_for_page())
+        elif isinstance(step := self.first(), TrackedEndpoint):  # The usual case skips ``_take``.
+            self._begin_attempt(step)
+        else:
+            self._take(step)
+
+    def _first_for_page(self) -> Step:
+        """Return the first step of a request that may belong to a web page."""
+        request = self.request
+        service = self.route.service
+        cookies = take_cookies(request, service.name)
+        if not (versions := service.pool.shared_versions):
+            return self.first()
+
+        purpose = purpose_of(request)
+        if cookies or purpose != "other":
+            has_key = self.key is not None
+            page = PageRequest(request, purpose, service.name, cookies, versions, has_key=has_key)
+            self._page = page
+            if page.version is not None:
+                return self.pick_of(page.version) or self.first()
+        return self.first()
+
+    def last_resorts(self) -> frozenset[InstanceId]:
+        """Keep the first retry on the page's version. A later one can escape a broken version."""
+        avoided = super().last_resorts()
+        if self._page is None or self._page.version is None or len(self.tried) > 1:
+            return avoided
+        return avoided | self.route.service.pool.ids_except(self._page.version)
 
     def _take(self, step: Step) -> None:
         if isinstance(step, TrackedEndpoint):
@@ -109,6 +149,8 @@ class HttpCall(ProxyCall[Attempt]):
         self._take(self.next_step())
 
     def _begin_attempt(self, endpoint: TrackedEndpoint) -> None:
+        if self._page is not None:
+            self.page_part = self._page.part_for(endpoint.instance.version)
         self.started = self.begin(endpoint)
         self.pool = self._pools.of(
             self.route.service,
@@ -201,18 +243,57 @@ class HttpCall(ProxyCall[Attempt]):
     def on_result(self, attempt: Attempt) -> None:
         self.attempt = attempt
         started = self._end_attempt()
+        step: Step | None
         if attempt.response is None:
             step = self._after_no_response(started, attempt)
-        elif (following := self.after_response(started, attempt)) is None:
-            self._respond(attempt)
-            return
         else:
-            step = following
+            if self._page is None:
+                step = self.after_response(started, attempt)
+            else:
+                step = self._after_page_response(self._page, started, attempt)
+            if step is None:
+                self._respond(attempt)
+                return
             attempt.abort()
+
         if isinstance(step, TrackedEndpoint):
             self.forwarder.run_task(self._retry(step))
         else:
             self._take(step)
+
+    def _after_page_response(
+        self, page: PageRequest, started: StartedCall, attempt: Attempt
+    ) -> Step | None:
+        """Like ``after_response``, but ask another version for a file that this one lacks."""
+        response = attempt.response
+        assert response is not None
+        page.mark(response, started.instance.version)
+
+        if page.is_lacking(response) and self.can_resend:
+            if self._lacking is None and (other := self._pick_other_version(started)):
+                self._end_lacking(started, response.status)
+                page.has_asked_other = True
+                return other
+            if self._lacking and self._lacking.instance.version != started.instance.version:
+                started.service.count_missing_file(self._lacking)
+        return self.after_response(started, attempt)
+
+    def _pick_other_version(self, started: StartedCall) -> TrackedEndpoint | None:
+        for version in started.service.pool.shared_versions - {started.instance.version}:
+            if (endpoint := self.pick_of(version)) is not None:
+                return endpoint
+        return None
+
+    def _end_lacking(self, started: StartedCall, code: int) -> None:
+        """End an attempt so that a rollout ignores it, because versions differ in their files."""
+        self._lacking = started
+        started.service.note_response(started)
+        ignored = replace(started, page_part=PagePart())
+        status = status_of_http(code)
+        self.end(
+            ignored, "client_error" if status else "success", status, status, has_response=True
+        )
+        self.limit_to_time_left()
 
     def _after_no_response(self, started: StartedCall, attempt: Attempt) -> Step:
         error = self.error_of(attempt)

@@ -269,10 +269,12 @@ class Traffic:
         for name, rows in report.services.items():
             if not rows:
                 continue
-            shown = _without_long_polls(rows)
+            attempts = [row for row in rows if row.page_role != "failure"]
+            shown = _without_long_polls(attempts)
             by_version = _by_version(shown)
             for row in rows:
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
+            for row in attempts:
                 if row.counts.errors and not row.is_long_poll:
                     size += _ROWS_PER_ROUTE * len(row.routes)
                     self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)

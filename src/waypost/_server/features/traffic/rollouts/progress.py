@@ -20,6 +20,7 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.features.traffic.rollouts import verdicts
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler
+from waypost._server.features.traffic.rollouts.page_loads import PageLoads
 from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Witnesses
 from waypost._server.features.traffic.sums import Sums, merge
 from waypost._server.tenants import tenant_of
@@ -69,6 +70,7 @@ class Progress:
         self._fleet, self._sampler = Fleet(), Sampler(rule)
         self._witnesses = Witnesses(rollout.plan)
         self._has_ignored_reports = False
+        self._page_loads = PageLoads()
         self._restarts = Restarts(lambda each: each == rollout.version), Restarts(rule.accepts)
         self._new, self._old = _Calls(), _Calls()
         self._healthy_ms = rollout.plan.end_of(rollout.step - 1) if rollout.step else 0
@@ -106,6 +108,7 @@ class Progress:
             self._has_ignored_reports = True
             return
         rows = [row for row in rows if row.version not in rejected]
+        rows = self._page_loads.as_calls(identity, rows)
         samples = self._sampler.take(rows, self._fleet, self._decided_ms, is_provider=is_provider)
         for each in samples:
             (self._new if each.is_new else self._old).add(each.counts, source)

@@ -1,0 +1,246 @@
+"""Keeps a web page on one version, while several versions of its service get calls.
+
+1. Each page load draws a version. Its response sets a cookie, which the page's requests follow.
+2. If a version lacks a script, a style, a font or an image, the proxy asks another version.
+3. A rollout counts a page load as one call, which the page's other requests can only fail.
+
+The cookie holds all of the state, so the requests of a page may pass through different proxies. It
+names its service, because several services can share a host. It can select only a version that gets
+calls anyway, and its service never receives it.
+
+Sources: W3C Fetch Metadata Request Headers, RFC 6265 (cookies) and RFC 9111 (caching).
+"""
+
+from secrets import token_hex
+from typing import Final, Literal, NamedTuple
+from zlib import crc32
+
+from waypost._net.http.stream import Request, Response
+from waypost._protocol.calls.call_target import PAGE_HEADER
+from waypost._protocol.reports.tally import PagePart
+
+COOKIE_PREFIX: Final = b"waypost-"
+_PAGE_COOKIE_S: Final = 3_600
+"""How long a page follows its version. That covers a release, and the cookie then disappears."""
+_REDIRECT_COOKIE_S: Final = 10
+"""How long a navigation follows the version that has redirected it.
+
+A browser follows a redirect at once. If the redirects form a loop, a later reload draws again.
+"""
+_LOAD_ID_BYTES: Final = 8
+"""The random bytes that identify a page load, which are enough to prevent collisions."""
+
+Purpose = Literal["page", "dependent page", "code", "image", "other"]
+"""The use that a browser makes of a response.
+
+A dependent page, such as a frame or the result of a form, belongs to the page that has requested
+it. Code is a script, a style or a font.
+"""
+_PURPOSES: Final[dict[bytes, Purpose]] = {
+    b"document": "page",
+    b"frame": "dependent page",
+    b"iframe": "dependent page",
+    b"script": "code",
+    b"worker": "code",
+    b"sharedworker": "code",
+    b"style": "code",
+    b"font": "code",
+    b"image": "image",
+}
+"""The purposes by the value of ``Sec-Fetch-Dest``."""
+_CODE_SUFFIXES: Final = b".js", b".mjs", b".css", b".woff2", b".woff", b".ttf", b".otf"
+_REDIRECTS: Final = 301, 302, 303, 307, 308
+_SHARED_CACHE_HEADERS: Final = frozenset((
+    b"cdn-cache-control", b"cloudflare-cdn-cache-control", b"surrogate-control", b"x-accel-expires",
+))  # fmt: skip
+"""The headers that override ``Cache-Control`` in a CDN or in nginx."""
+_PAGE_HEADER: Final = PAGE_HEADER.encode()
+
+
+class _Load(NamedTuple):
+    """A page load, as a cookie describes it."""
+
+    version: str
+    id: bytes
+    """A random value, or b"" if the load has already failed."""
+
+
+def take_cookies(request: Request, service: str) -> dict[bytes, bytes]:
+    """Remove the proxy's cookies for a service from a request, and return them by name."""
+    names = _cookie_names(service)
+    taken: dict[bytes, bytes] = {}
+    others: list[bytes] = []
+    # HTTP/2 may have a field for each cookie, and ``by_name`` would join them with commas.
+    fields = [value for name, value in request.headers if name.lower() == b"cookie"]
+    for cookie in map(bytes.strip, b";".join(fields).split(b";")):
+        name, _, value = cookie.partition(b"=")
+        if name in names:
+            taken[name] = value
+        elif cookie:
+            others.append(cookie)
+
+    if taken:
+        request.remove((b"cookie",))
+        if others:
+            request.set(b"Cookie", b"; ".join(others))
+    return taken
+
+
+def purpose_of(request: Request) -> Purpose:
+    """Return the purpose of a browser's request, or "other" for any other client's."""
+    destination = request.by_name.get(b"sec-fetch-dest")
+    purpose = (
+        _guess_purpose(request) if destination is None else _PURPOSES.get(destination, "other")
+    )
+    is_get = request.method == b"GET"
+    if purpose == "page":
+        # A prefetch must not move the page that is still open to another version.
+        is_prefetch = b"sec-purpose" in request.by_name
+        return "page" if is_get and not is_prefetch else "dependent page"
+    return purpose if is_get or purpose == "dependent page" else "other"
+
+
+def _guess_purpose(request: Request) -> Purpose:
+    """Use older headers, because ``Sec-Fetch-Dest`` is sent only over HTTPS and to localhost."""
+    fields = request.by_name
+    if not fields.get(b"user-agent", b"").startswith(b"Mozilla/"):
+        return "other"
+
+    accepted = fields.get(b"accept", b"")
+    # A script that fetches HTML accepts it too, but only a navigation offers an upgrade to HTTPS.
+    if accepted.startswith(b"text/html") and b"upgrade-insecure-requests" in fields:
+        return "page"
+    if accepted.startswith(b"image/"):
+        return "image"
+    path = request.target.partition(b"?")[0]
+    is_code = accepted.startswith(b"text/css") or path.endswith(_CODE_SUFFIXES)
+    return "code" if is_code else "other"
+
+
+class PageRequest:
+    """The place of one request in a browser's page.
+
+    Attributes:
+        version: The version that the request follows, or None if the balancer draws one.
+        has_asked_other: Whether a version lacks the file, and the request has gone to another.
+    """
+
+    def __init__(
+        self,
+        request: Request,
+        purpose: Purpose,
+        service: str,
+        cookies: dict[bytes, bytes],
+        versions: frozenset[str],
+        *,
+        has_key: bool,
+    ) -> None:
+        """Find the page load that a request follows, and prepare the request for its instance.
+
+        ``versions`` are those that get calls. An affinity key replaces the cookies, because it
+        selects the instance that has the visitor's state.
+        """
+        self._purpose = purpose
+        self._uses_cookies = not has_key
+        self._page_cookie, self._redirect_cookie = _cookie_names(service)
+        self._is_navigation = purpose in ("page", "dependent page")
+        self._is_file = purpose in ("code", "image")
+        self._was_redirected = self._is_navigation and self._redirect_cookie in cookies
+        self.has_asked_other = False
+
+        self._load: _Load | None = None
+        if self._uses_cookies and self._was_redirected:
+            self._load = _load_in(cookies[self._redirect_cookie], versions)
+        elif self._uses_cookies and purpose != "page":
+            self._load = _load_in(cookies.get(self._page_cookie, b""), versions)
+        self.version = None if self._load is None else self._load.version
+
+        # The browser's copy may be from another version, which a status of 304 would confirm. Two
+        # builds of a page often have the same size and time, from which servers derive the ETag.
+        if self._is_navigation and request.method == b"GET":
+            request.remove((b"if-modified-since", b"if-none-match"))
+        elif purpose == "code":
+            request.remove((b"if-modified-since",))
+        if self._load is not None or self._is_file:
+            request.set(_PAGE_HEADER, b"1")
+
+    def part_for(self, version: str) -> PagePart | None:
+        """Return how an attempt on a version counts, or None if it is a call of its own."""
+        if self._load is not None and self._load.version == version and not self.has_asked_other:
+            return PagePart(self._load.id, may_be_missing=self._purpose == "image")
+        if self._load is not None or self.has_asked_other:
+            return PagePart()
+        return None
+
+    def is_lacking(self, response: Response) -> bool:
+        """Return True if a response shows that its version lacks the requested file."""
+        # The server of a single-page application responds to any unknown path with the page.
+        is_substitute = response.status == 200 and _is_html(response)
+        return self._is_file and (response.status == 404 or is_substitute)
+
+    def mark(self, response: Response, version: str) -> None:
+        """Prepare a version's response for the browser."""
+        if self.is_lacking(response):  # The file may exist once the release has advanced.
+            _forbid_caching(response)
+        elif self._is_navigation and response.status in _REDIRECTS:
+            self._mark_redirect(response, version)
+        elif self._is_navigation and _is_html(response):
+            self._mark_page(response, version)
+
+    def _mark_redirect(self, response: Response, version: str) -> None:
+        """Keep the next navigation on this version, because no other may have its target."""
+        _forbid_caching(response)
+        if self._uses_cookies and not self._was_redirected:
+            value = self._cookie_value(response, version)
+            _set_cookie(response, self._redirect_cookie, value, _REDIRECT_COOKIE_S)
+
+    def _mark_page(self, response: Response, version: str) -> None:
+        """Set the cookie. A cached page would be shown again without it."""
+        _forbid_caching(response)
+        if self._uses_cookies:
+            value = self._cookie_value(response, version)
+            _set_cookie(response, self._page_cookie, value, _PAGE_COOKIE_S)
+        if self._was_redirected:
+            _set_cookie(response, self._redirect_cookie, b"", 0)
+
+    def _cookie_value(self, response: Response, version: str) -> bytes:
+        if self._load is not None and self._load.version == version:
+            load_id = self._load.id
+        elif response.status >= 400:
+            load_id = b""
+        else:
+            load_id = token_hex(_LOAD_ID_BYTES).encode()
+        return _tag(version) + b"." + load_id
+
+
+def _tag(name: str) -> bytes:
+    """Return a short form of any name, which is valid in a cookie."""
+    return b"%08x" % crc32(name.encode())
+
+
+def _cookie_names(service: str) -> tuple[bytes, bytes]:
+    """Return the names of the cookies that a page and a redirect set."""
+    name = COOKIE_PREFIX + _tag(service)
+    return name, name + b"-next"
+
+
+def _load_in(cookie: bytes, versions: frozenset[str]) -> _Load | None:
+    tag, _, load_id = cookie.partition(b".")
+    for version in versions:
+        if _tag(version) == tag:
+            return _Load(version, load_id[: 2 * _LOAD_ID_BYTES])
+    return None
+
+
+def _is_html(response: Response) -> bool:
+    return response.content_type.lower().startswith(("text/html", "application/xhtml+xml"))
+
+
+def _forbid_caching(response: Response) -> None:
+    response.remove(_SHARED_CACHE_HEADERS)
+    response.set(b"Cache-Control", b"no-store")
+
+
+def _set_cookie(response: Response, name: bytes, value: bytes, seconds: int) -> None:
+    cookie = b"%s=%s; Path=/; Max-Age=%d; HttpOnly; SameSite=Lax" % (name, value, seconds)
+    response.headers.append((b"Set-Cookie", cookie))  # ``set`` would remove the program's cookies.
