@@ -201,6 +201,16 @@ async def test_probes_are_omitted(
     assert [row.counts.requests for row in provider.rows()] == requests
 
 
+async def test_parts_of_pages_are_reported_separately(provider: Provider) -> None:
+    for steps in [START, BODY], [START, CHUNK, BODY], [FAILED_START, BODY]:
+        await provider.run_asgi(steps, headers=[(b"waypost-page", b"1")])
+    provider.run_wsgi([b"a"], HTTP_WAYPOST_PAGE="1")
+
+    (row,) = provider.rows()
+    assert (row.page_role, row.counts.requests, row.counts.errors) == ("part", 4, 1)
+    assert [status for _, status, _ in row.routes] == ["503"]
+
+
 async def test_latencies_do_not_pile_up_between_reports(provider: Provider) -> None:
     for _ in range(BATCH_SIZE + 1):
         await provider.run_asgi([START, BODY])

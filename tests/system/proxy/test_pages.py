@@ -1,0 +1,252 @@
+"""A web page stays on one version, over HTTP/1.1 and HTTP/2, with a real registry and hypercorn."""
+
+import asyncio
+import socket
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any
+
+import httpx2
+import pytest
+from hypercorn.asyncio import serve
+from hypercorn.config import Config
+
+import waypost
+from tests.support.local_proxy import proxy_url
+from tests.support.nodes import LocalServer
+from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._calls.balancer import router_of
+from waypost._protocol.reports.traffic import InstanceCounts
+
+HTML = b"content-type", b"text/html; charset=utf-8"
+BROWSER = {"user-agent": "Mozilla/5.0"}
+NAVIGATION = BROWSER | {"accept": "text/html,*/*", "upgrade-insecure-requests": "1"}
+
+
+class Site:
+    """Two replicas of each of two versions behind a proxy, and a browser with one cookie jar."""
+
+    browser: httpx2.AsyncClient
+
+    def __init__(self, server: LocalServer) -> None:
+        self.server = server
+        self.balancer = waypost.Balancer(str(server.native_address))
+        self.received: list[tuple[str, dict[bytes, bytes]]] = []
+        """The version and the headers of each request that has reached a replica."""
+        self.busy_responses = 0
+        self.rows: list[InstanceCounts] = []
+        server.features.traffic.shortest_s = 0.05
+        server.features.traffic.on_counts.append(lambda _, __, rows, ___: self.rows.extend(rows))
+
+    async def app(self, version: str, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] == "http":
+            while (await receive()).get("more_body"):
+                pass
+            self.received.append((version, dict(scope["headers"])))
+            status, headers = self._response(version, scope["path"])
+            await send({"type": "http.response.start", "status": status, "headers": headers})
+            await send({"type": "http.response.body", "body": version.encode()})
+
+    def _response(self, version: str, path: str) -> tuple[int, list[tuple[bytes, bytes]]]:
+        cached = [(b"cache-control", b"max-age=600"), (b"cdn-cache-control", b"max-age=600")]
+        if self.busy_responses:
+            self.busy_responses -= 1
+            return 503, []
+        if path in ("/api", f"/{version}.js", f"/spa/{version}.js"):
+            return 200, cached
+        if path in ("/", f"/{version}/") or path.startswith("/spa/"):
+            return 200, [HTML, (b"set-cookie", b"session=1"), *cached]
+        if path == "/moved":
+            return 302, [(b"location", f"/{version}/".encode())]
+        return 500 if path == "/broken" else 404, cached
+
+    async def get(self, path: str, destination: str = "empty", **headers: str) -> httpx2.Response:
+        return await self.browser.get(path, headers={"sec-fetch-dest": destination, **headers})
+
+    async def load(self, version: str) -> None:
+        """Load the page until a version serves it."""
+        for _ in range(200):
+            if (await self.get("/", "document")).text == version:
+                return
+        pytest.fail(f"No page was from {version}.")
+
+    async def split(self, **shares: float) -> None:
+        async with waypost.connect(str(self.server.native_address)) as registry:
+            await registry.split("orders", shares)
+        await self.get("/api")
+        pool = router_of(self.balancer).routes["orders.waypost"].service.pool
+        await wait_until(lambda: pool.explain(pool.pick()).version_share, "the proxy has the split")
+
+    async def reported(self) -> Counter[tuple[str, str]]:
+        """Return the attempts by their role in a page and their status, once all are reported."""
+
+        def is_complete() -> bool:
+            attempts = [row for row in self.rows if row.page_role != "failure"]
+            return sum(row.counts.requests for row in attempts) == len(self.received)
+
+        await wait_until(is_complete, "every attempt is reported")
+        totals = Counter[tuple[str, str]]()
+        for row in self.rows:
+            totals[row.page_role, ""] += row.counts.requests - sum(row.counts.statuses.values())
+            for status, count in row.counts.statuses.items():
+                totals[row.page_role, status] += count
+        return +totals
+
+
+@pytest.fixture(params=["http1", "http2"])
+async def site(server: LocalServer, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+    site = Site(server)
+    stop = asyncio.Event()
+    async with asyncio.TaskGroup() as replicas, AsyncExitStack() as stack:
+        stack.callback(stop.set)
+        for version in "v1", "v2":
+            listener = socket.create_server(("127.0.0.1", 0))
+            port = listener.getsockname()[1]
+            config = Config.from_mapping(bind=[f"fd://{listener.detach()}"], errorlog=None)
+            app = partial(site.app, version)
+            replicas.create_task(serve(app, config, shutdown_trigger=stop.wait, mode="asgi"))
+            for name in f"{version}-a", f"{version}-b":
+                await server.register("orders", name, host="127.0.0.1", port=port, version=version)
+
+        url = await stack.enter_async_context(proxy_url(site.balancer))
+        is_http2 = request.param == "http2"
+        browser = httpx2.AsyncClient(
+            base_url=url, http1=not is_http2, http2=is_http2, trust_env=False, timeout=TIMEOUT_S
+        )
+        site.browser = await stack.enter_async_context(browser)
+        yield site
+
+
+@pytest.mark.parametrize("has_split", [True, False])
+async def test_requests_follow_their_page(site: Site, has_split: bool) -> None:
+    if has_split:
+        await site.split(v1=75, v2=25)
+
+    for version in "v2", "v1", "v2":
+        await site.load(version)
+        responses = [await site.get("/api") for _ in range(10)]
+        assert {response.text for response in responses} == {version}
+
+
+async def test_page_is_never_cached_or_revalidated(site: Site) -> None:
+    page = await site.get("/", "document", **{"if-none-match": '"1"'})
+
+    assert b"if-none-match" not in site.received[-1][1]
+    assert page.headers["cache-control"] == "no-store"
+    assert "cdn-cache-control" not in page.headers
+    assert site.browser.cookies["session"] == "1"
+    assert (await site.get("/v1.js", "script")).headers["cache-control"] == "max-age=600"
+    assert (await site.get("/v3.js", "script")).headers["cache-control"] == "no-store"
+
+
+async def test_other_clients_are_split_and_get_no_cookie(site: Site) -> None:
+    await site.split(v1=50, v2=50)
+    pages = [await site.browser.get("/", headers={"accept": "text/html"}) for _ in range(10)]
+
+    assert {page.text for page in pages} == {"v1", "v2"}
+    assert list(site.browser.cookies) == ["session"]
+    assert pages[-1].headers["cache-control"] == "max-age=600"
+
+
+async def test_cookie_neither_selects_a_version_without_a_share_nor_arrives(site: Site) -> None:
+    await site.load("v2")
+    name = next(name for name in site.browser.cookies if name != "session")
+    own = f"{name}={site.browser.cookies[name]}"
+    site.browser.cookies.clear()
+    fields = [("cookie", "a=1,2"), ("cookie", f"{own}; waypost-other=3"), ("cookie", "b=4")]
+
+    assert (await site.browser.get("/api", headers=fields)).text == "v2"
+    assert site.received[-1][1][b"cookie"] == b"a=1,2; waypost-other=3; b=4"
+
+    await site.split(v1=100, v2=0)
+    assert (await site.browser.get("/api", headers={"cookie": own})).text == "v1"
+    assert b"cookie" not in site.received[-1][1]
+    assert (await site.get("/v2.js", "script")).status_code == 404
+    assert (await site.get("/", "document")).headers["cache-control"] == "max-age=600"
+
+
+@pytest.mark.parametrize("folder", ["", "/spa"])
+async def test_other_version_supplies_a_file(site: Site, folder: str) -> None:
+    for _ in range(5):  # This tab was opened before the release, and has no cookie.
+        assert (await site.get(f"{folder}/v1.js", "script")).text == "v1"
+    await site.load("v2")
+    script = await site.get(f"{folder}/v1.js", "script")
+
+    assert (script.status_code, script.text) == (200, "v1")
+    assert (await site.reported()).keys() <= {("", ""), ("part", ""), ("part", "404")}
+
+
+async def test_plain_http_is_recognized_without_fetch_metadata(site: Site) -> None:
+    await site.split(v1=50, v2=50)
+    version = (await site.browser.get("/", headers=NAVIGATION)).text
+
+    for _ in range(5):
+        fetched = await site.browser.get("/", headers=BROWSER | {"accept": "text/html"})
+        assert fetched.text == version
+    for other in "v1", "v2":
+        assert (await site.browser.get(f"/{other}.js?a", headers=BROWSER)).text == other
+
+
+async def test_frames_forms_and_prefetches_stay_with_their_page(site: Site) -> None:
+    await site.split(v1=75, v2=25)
+    await site.load("v2")
+
+    for _ in range(5):
+        assert (await site.get("/", "iframe")).text == "v2"
+        assert (await site.get("/", "document", **{"sec-purpose": "prefetch"})).text == "v2"
+        assert (await site.browser.post("/", headers={"sec-fetch-dest": "document"})).text == "v2"
+
+
+async def test_redirect_leads_to_its_own_version(site: Site) -> None:
+    await site.split(v1=50, v2=50)
+    site.browser.follow_redirects = True
+    versions = set()
+
+    for _ in range(10):
+        page = await site.get("/moved", "document")
+        assert page.status_code == 200
+        assert (await site.get("/api")).text == page.text
+        versions.add(page.text)
+    assert versions == {"v1", "v2"}
+
+
+async def test_only_the_first_retry_stays_on_the_version(site: Site) -> None:
+    await site.split(v1=75, v2=25)
+    await site.load("v2")
+
+    site.busy_responses = 2
+    await site.get("/api")
+    assert [version for version, _ in site.received[-3:]] == ["v2", "v2", "v1"]
+
+
+async def test_affinity_key_outranks_the_cookie(site: Site) -> None:
+    balancer = waypost.Balancer(str(site.server.native_address), key="x-user")
+    async with proxy_url(balancer) as url, httpx2.AsyncClient(trust_env=False) as browser:
+        version = (await browser.get(f"{url}/api", headers={"x-user": "ann"})).text
+        await site.load("v1" if version == "v2" else "v2")
+        browser.cookies = site.browser.cookies
+
+        assert (await browser.get(f"{url}/api", headers={"x-user": "ann"})).text == version
+        assert site.received[-1][1][b"cookie"] == b"session=1"
+
+
+async def test_page_fails_once_and_all_of_its_requests_are_reported(site: Site) -> None:
+    await site.get("/", "document")
+    await site.get("/missing.png", "image")
+    assert await site.reported() == {("", ""): 1, ("part", "404"): 2}
+
+    for _ in range(3):
+        await site.get("/missing.js", "script")
+        await site.browser.post("/broken")
+    assert await site.reported() == {
+        ("", ""): 1,
+        ("part", "404"): 8,
+        ("part", "500"): 3,
+        ("failure", "404"): 1,
+        ("failure", "500"): 1,
+    }
+    routes = site.server.features.traffic.routes_of("orders")
+    assert [(route.route, route.failures) for route in routes] == [("POST /broken", 3)]
+    assert [b"waypost-page" in headers for _, headers in site.received] == [False] + [True] * 11

@@ -1,0 +1,84 @@
+"""A rollout counts each load of a web page as one call."""
+
+import pytest
+
+from tests.unit.server.features.traffic.visitors import Browsing, Fault
+from waypost._protocol.reports.tally import FAILED, PAGE_PART, UNTIMED, PagePart, Tally
+from waypost._protocol.reports.traffic import Counts, InstanceCounts
+from waypost._server.features.traffic.rollouts.page_loads import PageLoads
+
+ROW = "orders", "a", "2"
+
+
+def rows_of(tally: Tally) -> list[InstanceCounts]:
+    return [
+        row for report in tally.take_reports("proxy", "", 1) for row in report.services["orders"]
+    ]
+
+
+def calls_in(tally: Tally, loads: PageLoads, identity: str = "gateway") -> tuple[int, int]:
+    """Return the calls and the errors that a rollout sees in the next report."""
+    total = Counts()
+    for row in loads.as_calls(identity, rows_of(tally)):
+        total.add(row.counts)
+    return total.requests, total.errors
+
+
+def test_failure_replaces_the_success_of_its_load() -> None:
+    tally = Tally()
+    tally.add(*ROW, "", None, count=3)
+    for _ in range(5):
+        tally.count((*ROW, PAGE_PART + "500", FAILED))
+        tally.judge_page(ROW, PagePart(b"load"), "500")
+
+    assert calls_in(tally, PageLoads()) == (3, 1)
+
+
+def test_late_failure_replaces_a_later_success_of_the_same_witness() -> None:
+    tally = Tally()
+    loads = PageLoads()
+    tally.judge_page(ROW, PagePart(b"load"), "500")
+    assert calls_in(tally, loads) == (1, 1)
+
+    for identity, calls in ("other", 2), ("gateway", 1), ("gateway", 2):
+        tally.add(*ROW, "", None, count=2)
+        assert calls_in(tally, loads, identity) == (calls, 0)
+
+
+@pytest.mark.parametrize("status", ["", "401", "canceled"])
+def test_other_statuses_fail_no_page(status: str) -> None:
+    tally = Tally()
+    tally.judge_page(ROW, PagePart(b"load"), status)
+
+    assert not rows_of(tally)
+
+
+def test_broken_websocket_of_a_page_retracts_no_page_load() -> None:
+    tally = Tally()
+    tally.open_stream("socket", (*ROW, PAGE_PART, UNTIMED), 0)
+    tally.count_open_streams(20 * 10**9)
+    tally.add(*ROW, "", None)
+    tally.end_stream("socket", (*ROW, PAGE_PART + "reset", FAILED), 30 * 10**9)
+
+    assert {row.page_role: row.counts for row in rows_of(tally)} == {
+        "": Counts(1),
+        "part": Counts(1, 1, statuses={"reset": 1}),
+    }
+
+
+def rejections(visitors: int, fault: Fault) -> int:
+    """Return how many of 100 releases are rejected."""
+    return sum(Browsing(visitors, fault, seed).outcome() != "completed" for seed in range(100))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("visitors", [3, 10])
+@pytest.mark.parametrize("fault", ["none", "one visitor fails"])
+def test_identical_code_is_accepted(visitors: int, fault: Fault) -> None:
+    assert rejections(visitors, fault) <= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("visitors", [3, 10])
+def test_release_whose_api_fails_is_rejected(visitors: int) -> None:
+    assert rejections(visitors, "api fails") >= 99

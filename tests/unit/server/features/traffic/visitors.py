@@ -1,0 +1,105 @@
+"""Simulates a rollout whose calls come from a few browsers, with the real tally and verdict.
+
+A site has eight pages of 10 to 30 requests: the page, 2 to 6 API calls, and files. The pages differ
+in speed, and a quarter of them lack some images. A visitor uses three pages, has a speed of its
+own, and loads a page about every 15 s.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Replica, Run, Version
+from waypost._balance.split import Split, golden_sequence
+from waypost._protocol.reports.tally import PAGE_PART, PagePart, Tally, bucket_for
+from waypost._protocol.reports.traffic import REPORT_S, InstanceCounts
+
+Fault = Literal["none", "one visitor fails", "api fails"]
+"""One visitor's API calls fail on both versions, or everybody's fail on the new one."""
+_Kind = Literal["page", "api", "missing image", "file"]
+_MEDIANS_S: dict[_Kind, float] = {"page": 0.04, "api": 0.03, "missing image": 0.002, "file": 0.002}
+
+
+@dataclass
+class _Page:
+    requests: list[_Kind]
+    slowness: float
+
+
+@dataclass
+class _Visitor:
+    pages: list[_Page]
+    slowness: float
+    pause_s: float
+    always_fails: bool = False
+
+
+class Browsing(Run):
+    """Two replicas of each version, which report their requests too, behind one proxy."""
+
+    def __init__(self, visitors: int, fault: Fault, seed: int) -> None:
+        version = Version(replicas=2)
+        super().__init__(version, version, [Consumer("gateway", 0, source="proxy")], seed=seed)
+        self._fault = fault
+        self._points = golden_sequence(self.rng.random)
+        self._proxy = Tally()
+        self._hooks = {replica: Tally() for replica in self.replicas}
+
+        pages = [self._new_page() for _ in range(8)]
+        self._visitors = [self._new_visitor(pages) for _ in range(visitors)]
+        self._visitors[0].always_fails = fault == "one visitor fails"
+
+    def _new_page(self) -> _Page:
+        rng = self.rng
+        requests: list[_Kind] = ["page"]
+        requests += ["api"] * rng.randint(2, 6)
+        if rng.random() < 0.25:
+            requests += ["missing image"] * rng.randint(1, 4)
+        requests += ["file"] * (rng.randint(10, 30) - len(requests))
+        return _Page(requests, rng.lognormvariate(0, 0.8))
+
+    def _new_visitor(self, pages: list[_Page]) -> _Visitor:
+        rng = self.rng
+        pause_s = 15 * rng.lognormvariate(0, 0.4)
+        return _Visitor(rng.sample(pages, 3), rng.lognormvariate(0, 0.7), pause_s)
+
+    def _call(self) -> None:
+        for visitor in self._visitors:
+            if self.rng.random() < 1 / visitor.pause_s:
+                self._load_page(visitor)
+
+    def _load_page(self, visitor: _Visitor) -> None:
+        shares = {version: self.shares.get(version, 0) / 100 for version in (OLD, NEW)}
+        version = Split(shares, self._points).next_version()
+        replicas = self.of(version)
+        page = self.rng.choice(visitor.pages)
+        load_id = self.rng.randbytes(8)
+        api_fails = visitor.always_fails or (self._fault == "api fails" and version == NEW)
+        statuses = {"api": "500" if api_fails else "", "missing image": "404"}
+
+        for kind in page.requests:
+            replica = self.rng.choice(replicas)
+            median_s = _MEDIANS_S[kind] * replica.speed * page.slowness * visitor.slowness
+            latency_ns = int(1e9 * median_s * math.exp(self.rng.gauss(0, 0.5)))
+            part = None if kind == "page" else PagePart(load_id, kind == "missing image")
+            self._count(replica, statuses.get(kind, ""), latency_ns, part)
+
+    def _count(self, replica: Replica, status: str, latency_ns: int, part: PagePart | None) -> None:
+        row = "orders", replica.id, replica.version
+        prefix = "" if part is None else PAGE_PART
+        for tally in self._proxy, self._hooks[replica]:
+            tally.count((*row, prefix + status, bucket_for(status, latency_ns)))
+        if part is not None:
+            self._proxy.judge_page(row, part, status)
+
+    def _rows(self, _consumer: Consumer, _pending: Mapping) -> Iterator[InstanceCounts]:
+        for report in self._proxy.take_reports("proxy", "", 1):
+            yield from report.services["orders"]
+
+    def _report(self) -> None:
+        super()._report()
+        for replica, tally in self._hooks.items():
+            if self.second % REPORT_S == replica.phase:
+                for report in tally.take_reports("provider", "", 1):
+                    self.progress.add("orders", report.services["orders"], "provider")
