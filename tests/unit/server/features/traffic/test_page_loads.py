@@ -73,7 +73,7 @@ def rejections(visitors: int, fault: Fault) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("visitors", [3, 10])
-@pytest.mark.parametrize("fault", ["none", "one visitor fails"])
+@pytest.mark.parametrize("fault", ["none", "one page fails"])
 def test_identical_code_is_accepted(visitors: int, fault: Fault) -> None:
     assert rejections(visitors, fault) <= 2
 

@@ -15,8 +15,8 @@ from waypost._balance.split import Split, golden_sequence
 from waypost._protocol.reports.tally import PAGE_PART, PagePart, Tally, bucket_for
 from waypost._protocol.reports.traffic import REPORT_S, InstanceCounts
 
-Fault = Literal["none", "one visitor fails", "api fails"]
-"""One visitor's API calls fail on both versions, or everybody's fail on the new one."""
+Fault = Literal["none", "one page fails", "api fails"]
+"""API calls fail on one page of one visitor in both versions, or on all pages of the new one."""
 _Kind = Literal["page", "api", "missing image", "file"]
 _MEDIANS_S: dict[_Kind, float] = {"page": 0.04, "api": 0.03, "missing image": 0.002, "file": 0.002}
 
@@ -32,7 +32,7 @@ class _Visitor:
     pages: list[_Page]
     slowness: float
     pause_s: float
-    always_fails: bool = False
+    failing_page: _Page | None = None
 
 
 class Browsing(Run):
@@ -48,7 +48,8 @@ class Browsing(Run):
 
         pages = [self._new_page() for _ in range(8)]
         self._visitors = [self._new_visitor(pages) for _ in range(visitors)]
-        self._visitors[0].always_fails = fault == "one visitor fails"
+        if fault == "one page fails":
+            self._visitors[0].failing_page = self._visitors[0].pages[0]
 
     def _new_page(self) -> _Page:
         rng = self.rng
@@ -75,7 +76,7 @@ class Browsing(Run):
         replicas = self.of(version)
         page = self.rng.choice(visitor.pages)
         load_id = self.rng.randbytes(8)
-        api_fails = visitor.always_fails or (self._fault == "api fails" and version == NEW)
+        api_fails = page is visitor.failing_page or (self._fault == "api fails" and version == NEW)
         statuses = {"api": "500" if api_fails else "", "missing image": "404"}
 
         for kind in page.requests:
