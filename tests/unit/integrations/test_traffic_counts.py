@@ -28,6 +28,7 @@ class AttemptCounter:
     def __init__(self, service: Any) -> None:
         self.tally = Tally()
         self.unanswered: set[Any] = set()
+        self.is_scheduled = False
         service.traffic = self
 
     @classmethod

@@ -366,7 +366,8 @@ class LiveService:
         )
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
-            traffic.schedule()
+            if not traffic.is_scheduled:  # The check is cheaper than the call.
+                traffic.schedule()
         return started
 
     @never_raises
@@ -435,7 +436,8 @@ class LiveService:
                 else:
                     with counter_lock:
                         tally.attempts[key] += 1
-            traffic.schedule()
+            if not traffic.is_scheduled:
+                traffic.schedule()
             if self._reported_run != traffic.run:
                 self._report_first_call(traffic, has_failed=bucket == FAILED)
         except Exception:  # noqa: BLE001

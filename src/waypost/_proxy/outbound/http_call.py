@@ -235,7 +235,7 @@ class HttpCall(ProxyCall[Attempt]):
         assert started is not None
         while self.timers:
             self.timers.popitem()[1].cancel()
-        if self.attempt is not None and not self.forwarder.has_whole_request:
+        if self.forwarder.size and self.attempt and not self.forwarder.has_whole_request:
             self.forbid_resend()
         self.attempt = None
         return started
