@@ -1,6 +1,6 @@
 """Chromium loads a Vite build through the guide's Caddy, while two versions share the calls.
 
-Every file of ``vite_app`` contains its version, so each build has other file names. A page is
+The files of ``vite_app`` contain their version, so each build has other file names. A page is
 *whole* if its script, style, image, lazily imported chunk and API response have the version of
 its HTML.
 """
@@ -37,7 +37,7 @@ SECOND = "2"
 FAULTY = "3"
 """This version serves its files, but one of its page's API calls fails."""
 PAGES_MIN = 4
-"""The pages that each version must serve. Without a common version, 1 in 16 would be whole."""
+"""The pages that each version must serve. So many are unlikely to be whole by chance."""
 
 PLAN = """
 [services.orders.rollout]
@@ -227,7 +227,11 @@ class Visitors:
 
     def use_tabs(self, new_version: str) -> None:
         """Let the open tabs import a chunk, after the returning visitor got the new version."""
-        poll_until(lambda: self._load("returning", self._returning).version == new_version)
+        poll_until(
+            lambda: self._load("returning", self._returning).version == new_version,
+            f"the returning visitor gets version {new_version}",
+        )
+
         for name, tab in self._tabs.items():
             self._call(name, tab, "checkOut")
             tab.close()
@@ -286,7 +290,7 @@ def rejection(site: Site, visitors: Visitors) -> None:
     visitors.browse_versions(SECOND)
     site.stop(FAULTY)
 
-    # A rejection takes effect at once, so it can interrupt the last page of the faulty version.
+    # A cookie cannot select a rejected version, so the verdict can interrupt its last page.
     last_page = [view for view in visitors.views if view.version == FAULTY][-1]
     if not last_page.is_whole:
         print(f"The rejection interrupted {last_page}.")
@@ -320,8 +324,8 @@ def test_pages_stay_whole(
     broken = []
     with launched(*site.browser_options()) as browser:
         visitors = Visitors(browser, scheme)
+        views = visitors.views
         for phase in (release, rejection, rollback):
-            views = visitors.views
             views.clear()
             visitors.open_tabs()
             try:
