@@ -82,6 +82,10 @@ CALL = """async (name) => {
         return [html, { error: String(error) }];
     }
 }"""
+INSTALL_WORKER = """async () => {
+    await navigator.serviceWorker.register("/worker.js");
+    await navigator.serviceWorker.ready;
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +98,7 @@ def builds(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     for version in (FIRST, SECOND, FAULTY):
         source = tmp_path_factory.mktemp("vite")
         shutil.copytree(Path(__file__).with_name("vite_app"), source, dirs_exist_ok=True)
-        for file in source.iterdir():
+        for file in source.glob("*.*"):
             file.write_text(file.read_text().replace("%VERSION%", version))
 
         result = run_process(command, cwd=source)
@@ -214,6 +218,13 @@ class Visitors:
         self._url = f"{scheme}://{NAME}/"
         self._returning = browser.new_context().new_page()
         self._tabs: dict[str, Page] = {}
+        self._with_worker: Page | None = None
+
+    def add_service_worker(self) -> None:
+        """Add a visitor with a service worker, whose requests have ``Sec-Fetch-Dest: empty``."""
+        self._with_worker = self._browser.new_page()
+        self._load("service worker", self._with_worker)
+        self._with_worker.evaluate(INSTALL_WORKER)
 
     def open_tabs(self) -> None:
         """Open a tab that shares the returning visitor's cookies, and one that has none."""
@@ -243,6 +254,8 @@ class Visitors:
             self._load("returning", self._returning)
             self._returning.reload(timeout=TIMEOUT_S * 1000)
             self._call("reloading", self._returning, "start")
+            if self._with_worker is not None:
+                self._load("service worker", self._with_worker)
             return condition()
 
         poll_until(browse, lambda: self.views[-10:], timeout_s=3 * TIMEOUT_S)
@@ -324,6 +337,9 @@ def test_pages_stay_whole(
     broken = []
     with launched(*site.browser_options()) as browser:
         visitors = Visitors(browser, scheme)
+        if scheme == "https":  # Browsers allow no service worker over plain HTTP.
+            visitors.add_service_worker()
+
         views = visitors.views
         for phase in (release, rejection, rollback):
             views.clear()
