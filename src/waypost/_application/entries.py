@@ -84,7 +84,8 @@ def _service_of(table: ServiceTable, environment: Environment) -> DeclaredServic
 def _plan_of(table: RolloutTable, environment: Environment) -> RolloutPlan:
     values = {key: value for key, value in asdict(table).items() if hasattr(RolloutPlan, key)}
     for key in PLAN_DURATIONS:
-        values[f"{key}_ms"] = _duration_ms(table, key)
+        if getattr(table, key) is not UNSET:
+            values[f"{key}_ms"] = _duration_ms(table, key)
 
     for field, variable in _webhook_variables(table).items():
         if values[field]:
@@ -171,7 +172,8 @@ def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:
     values = asdict(service.rollout)
     for key in PLAN_DURATIONS:
         duration_ms = values.pop(f"{key}_ms")
-        values[key] = duration_text(duration_ms)
+        if duration_ms is not None:
+            values[key] = duration_text(duration_ms)
 
     for field, variable in service.variables.items():
         values[f"{field}_env"] = variable

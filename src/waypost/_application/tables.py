@@ -109,8 +109,12 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
         _about("The increasing limits for the canary's share of the calls, in percent."),
     ] = _PLAN.steps
     hold: Annotated[
-        str, _duration("How long the canary must have a healthy instance in each step.")
-    ] = duration_text(_PLAN.hold_ms)
+        str | UnsetType,
+        _duration(
+            "The shortest time of each step. By default, the last step lasts 80 s and the others "
+            "10 s, or 30 s in all if nobody calls the service."
+        ),
+    ] = UNSET
     max_error_increase: Annotated[
         float,
         _about(

@@ -95,10 +95,9 @@ _plan_options: Final = with_options(
     click.option(
         "--hold",
         type=duration,
-        default=f"{_PLAN.hold_ms // 1000}s",
-        show_default=True,
         metavar="DURATION",
-        help="How long the canary must have a healthy instance in each step.",
+        help="The shortest time of each step. By default, the last step lasts 80 s and the others "
+        "10 s, or 30 s in all if nobody calls the service.",
     ),
     click.option(
         "--max-slowdown",
@@ -344,8 +343,8 @@ def _render(current: RolloutStatus) -> "RenderableType":
     facts.add_row("Steps", _steps_text(current, color))
     shares = ", ".join(f"{name or '(none)'} {share:g}%" for name, share in current.shares.items())
     facts.add_row("Shares", styled(shares, ""))
-    if current.state == "running" and current.hold_left_ms and current.has_begun:
-        left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.end_of(0)))
+    if current.state == "running" and current.hold_left_ms and current.step_hold_ms:
+        left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.step_hold_ms))
         bar = Text().append("━" * (_BAR_CELLS - left), color).append("─" * left, "dim")
         facts.add_row("Hold", bar.append(f" {_time_text(current.hold_left_ms)} left"))
     if current.witnesses:

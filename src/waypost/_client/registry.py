@@ -487,7 +487,7 @@ class Registry:
             service: The service name.
             version: The new version.
             steps: The increasing limits for the canary's share of the calls, in percent.
-            hold: How long the canary must have a healthy instance in each step.
+            hold: The shortest time of each step.
             max_error_increase: The percentage points by which the error rate may exceed 1.25 times
                 the old version's.
             max_slowdown: The factor by which the latency may exceed the old version's.

@@ -32,9 +32,12 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
     # A small first step limits the harm, and a large last step tests even a quiet service.
     steps: _Steps = (5.0, 25.0, 50.0)
     """The increasing limits for the canary's share of the calls, in percent."""
-    # Three steps then end within three minutes. Nomad waits five by default, and Kubernetes ten.
-    hold_ms: _Duration = 55_000
-    """How long the canary must have a healthy instance in each step, in milliseconds."""
+    hold_ms: _Duration | None = None
+    """The shortest time of each step, in milliseconds.
+
+    Without a hold, the last step lasts 80 s and the others 10 s. A canary then ends after 30 s if
+    nobody has called the service for a minute. With an external check, each step lasts 55 s.
+    """
     # A few rare errors should never matter.
     max_error_increase: Annotated[float, Meta(gt=0, le=100)] = 0.1
     """The percentage points by which the error rate may exceed 1.25 times the old version's."""
@@ -61,17 +64,6 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
     """A webhook that must respond with a 2xx status before each further step, or ""."""
     notify_url: _Url = ""
     """A webhook that receives each change of the step or the state, or ""."""
-
-    def end_of(self, step: int) -> int:
-        """Return the time for which a canary must have been healthy at the end of a step.
-
-        Args:
-            step: The index of the step.
-
-        Returns:
-            The time in milliseconds, which includes the warm-up and the earlier steps.
-        """
-        return self.warm_up_ms + (step + 1) * self.hold_ms
 
     def anonymous(self) -> Self:
         """Return the plan without the names and URLs that only operators may see."""

@@ -93,7 +93,9 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
         has_begun: False if step 0 has not begun, because the version has not registered.
         shares: The current percentage of the calls for this version and each running one.
         started_ms: The cluster time at which the rollout started, in milliseconds.
-        hold_left_ms: The rest of the hold time in the current step.
+        step_hold_ms: The shortest time of the current step, or 0 unless the canary is running.
+            Without a hold in the plan, it changes when calls begin or cease.
+        hold_left_ms: The rest of that time. If the step lasts longer, ``waiting`` says why.
         decided_by: The witnesses whose reports have led to the verdict.
         new: The calls to the new version, or None after the rollout has ended.
         old: The calls to the old versions, or None after the rollout has ended.
@@ -110,6 +112,7 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
     has_begun: bool = True
     shares: dict[str, float]
     started_ms: int
+    step_hold_ms: int = 0
     hold_left_ms: int
     decided_by: tuple[str, ...] = ()
     new: VersionFigures | None = None

@@ -114,8 +114,10 @@ function protectionLine({ service, setting, is_enforced: isEnforced, unprotected
 function declarationLine({ min_instances, source, automatic, rollout, calls }) {
   const fact = (name, value) => h("span", h("span.soft", `${name} `), value);
   const plan = ({ steps, hold_ms }) => {
-    const [shares, hold] = [steps.map((each) => `${each}%`).join(" → "), durationText(hold_ms / 1000)];
-    return t(`${shares}, ${hold} each`, `${shares}，每步 ${hold}`);
+    const shares = steps.map((share) => `${share}%`).join(" → ");
+    if (hold_ms == null) return shares;
+    const hold = durationText(hold_ms / 1000);
+    return t(`${shares}, at least ${hold} each`, `${shares}，每步至少 ${hold}`);
   };
   return h(
     "div.heading.declaration",

@@ -130,7 +130,7 @@ function start({ service }, versions) {
     h(
       "div.fields",
       field(t("Steps (%)", "各步份额（%）"), "steps", { placeholder: "5, 25, 50", pattern: "[0-9., ]+" }),
-      number(t("Hold each step (seconds)", "每步保持（秒）"), "hold_ms", 55),
+      number(t("Hold each step (seconds)", "每步保持（秒）"), "hold_ms", "10, 10, 80"),
     ),
     h(
       "details",
@@ -200,10 +200,12 @@ export async function rolloutCard({ service, rollout }, routes) {
 }
 
 function step(status, share, at) {
-  const { state, step: current, has_begun, hold_ms, hold_left_ms = hold_ms } = status;
+  const { state, step: current, has_begun, step_hold_ms, hold_left_ms } = status;
   const isCurrent = at === current && has_begun && state !== "completed";
   const isRunning = isCurrent && state === "running";
-  const done = at > current || !has_begun ? 0 : isRunning && hold_ms ? 1 - hold_left_ms / hold_ms : 1;
+  // Only the live status has the times, so the bar of a running step stays empty without it.
+  const held = step_hold_ms ? 1 - hold_left_ms / step_hold_ms : Number(step_hold_ms === 0);
+  const done = at > current || !has_begun ? 0 : isRunning ? held : 1;
   // A step ends with its hold, so only the verdict can make it green.
   const tone = isCurrent || state === "completed" ? phaseOf(status) : "soft";
   return h(

@@ -104,6 +104,8 @@ class Comparison:
         self.evidence: dict[Signal, Evidence] = {
             each: Evidence(intervals_min) for each in SIGNALS if each != "cold"
         }
+        self.repair = Evidence(intervals_min)
+        """The evidence that the old version fails more often than the new one."""
         self.slowdown = Slowdown()
         """The latency of the calls to cold instances, since there were last none."""
         self._new, self._old, self._usual = Counts(), Counts(), Counts()
@@ -151,7 +153,7 @@ class Comparison:
         if not ((new.requests or new.overdue) and old.requests):
             return False
         if interval != self.compared_in:
-            for evidence in self.evidence.values():
+            for evidence in (*self.evidence.values(), self.repair):
                 evidence.begin_interval(interval)
         self.compared_in = interval
         self._new, self._old = Counts(), Counts()
@@ -160,6 +162,7 @@ class Comparison:
         self.good += new.requests - new.errors
         self.failures.compare(new, old)
         self._compare_errors(new, old)
+        self._look_for_repair(new, old)
         repaired = _repaired(_refused(new), new.requests, _refused(old), old.requests)
         self._compare_hangs(new, old, repaired)
         if not any(each.cold.requests for each in self._paths.values()):
@@ -177,6 +180,12 @@ class Comparison:
         self.evidence["no_route"].add(_no_route(new), _no_route(old) + allowed, odds)
         allowed = (max(margin, CLIENT_ERROR_RATE_MIN) + repaired) * old.requests
         self.evidence["client_errors"].add(new.client_errors, old.client_errors + allowed, odds)
+
+    def _look_for_repair(self, new: Counts, old: Counts) -> None:
+        """Apply the test for errors with the roles of the versions reversed."""
+        if new.requests:
+            odds = ERROR_FACTOR * old.requests / new.requests
+            self.repair.add(old.errors, new.errors + self._error_margin * new.requests, odds)
 
     @property
     def _error_margin(self) -> float:

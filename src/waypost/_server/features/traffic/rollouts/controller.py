@@ -26,7 +26,7 @@ from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.external_checks import ExternalChecks
 from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.traffic.rollouts.progress import Progress, has_calls
 from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.node import Node
@@ -59,6 +59,10 @@ class RolloutController:
         self._callers: dict[ServiceName, list[str]] = {}
         """The tenants that last called each service, however long ago, oldest first."""
         self._informed_ns = node.clock() + LISTEN_NS
+        self._called_ns: dict[ServiceName, int] = {}
+        """The time of each service's latest report of a call."""
+        self._hearing_since_ns = self._informed_ns
+        """The time since which this node would have heard of any call."""
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
         self._due_ns: int | None = 0
         """The time of the next decisions, or None while they are being queued."""
@@ -111,9 +115,15 @@ class RolloutController:
         if progress is None or _attempt_of(progress.rollout) != _attempt_of(rule.rollout):
             may_operate = partial(self._may_operate, service)
             progress = self._active[service] = Progress(rule, self.now_ms, may_operate)
+            progress.called_ms -= self._silence_ms(service)
         else:
             progress.follow(rule)
         return progress
+
+    def _silence_ms(self, service: ServiceName) -> int:
+        """Return the time for which a service is known to have had no calls."""
+        since_ns = max(self._called_ns.get(service, 0), self._hearing_since_ns)
+        return max(0, self._node.clock() - since_ns) // 10**6
 
     def _may_operate(self, service: ServiceName, name: str) -> bool:
         identities = self._node.catalog.identities
@@ -130,6 +140,8 @@ class RolloutController:
         source: TrafficSource,
     ) -> None:
         identity = identity or ANYONE
+        if has_calls(rows) and self._exists(service):
+            self._called_ns[service] = self._node.clock()
         if source != "provider" and self._exists(service):
             tenant = tenant_of(identity)
             others = (each for each in self._callers.get(service, ()) if each != tenant)
@@ -143,8 +155,9 @@ class RolloutController:
 
     def _forget_callers(self, changed: Collection[ServiceName]) -> None:
         for service in changed:
-            if service in self._callers and not self._exists(service):
-                del self._callers[service]
+            if not self._exists(service):
+                self._callers.pop(service, None)
+                self._called_ns.pop(service, None)
 
     def _note_crashes(self, _: Revision, applied: Applied) -> None:
         # An expired instance may only have lost the registry, so it counts once it is replaced.
@@ -158,6 +171,9 @@ class RolloutController:
         # A node without a quorum misses reports and instances, which must not count as a stall.
         # A restored node first has to pause the rollouts in the backup.
         can_decide = not (node.is_cut_off or node.restore.is_pending)
+        if not can_decide:
+            self._hearing_since_ns = max(self._hearing_since_ns, node.clock())
+
         if self._due_ns is not None and node.clock() >= self._due_ns and can_decide:
             self._due_ns = None
             scheduler().run(self._decide_all())

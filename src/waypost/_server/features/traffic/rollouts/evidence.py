@@ -25,6 +25,8 @@ well inside that limit, and reaches it far less often.
 """
 DOUBT: Final = log(5)
 """The strength that keeps a canary from being labeled "passed", although it proves nothing."""
+SUSPICION: Final = log(1.5)
+"""The strength that keeps a canary running. One unexplained error can reach it."""
 _TIMES_WORSE: Final = (2, 8, 32)
 """The alternatives that are tested. Small ones find mild faults, and large ones react quickly."""
 _FLOOR: Final = -5.0

@@ -47,11 +47,24 @@ class Failures:
     @property
     def shared(self) -> int:
         """The canary's errors that the old version's errors explain."""
-        if self.old_calls >= _CALLS_MIN and self.old_errors > self.old_calls / 2:
+        if self.old_calls >= _CALLS_MIN and self.has_old_mostly_failed:
             return self.errors
         return self.concurrent if self.old_errors >= _CALLS_MIN else 0
 
     @property
+    def has_old_mostly_failed(self) -> bool:
+        return self.old_errors > self.old_calls / 2
+
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether the canary has failed most of its calls, however few, and the old version not."""
+        return self._has_mostly_failed and not self.has_old_mostly_failed
+
+    @property
     def is_fault(self) -> bool:
-        """Whether the canary has failed most of its calls, and the old version has not."""
-        return self.calls >= _CALLS_MIN and self.errors - self.shared > self.calls / 2
+        """Whether the canary has failed most of enough calls, and the old version has not."""
+        return self.calls >= _CALLS_MIN and self._has_mostly_failed
+
+    @property
+    def _has_mostly_failed(self) -> bool:
+        return self.errors - self.shared > self.calls / 2

@@ -1,7 +1,8 @@
 """Decide when a canary takes its next step, is accepted or is rejected.
 
-Time moves a rollout forward, and only a fault stops it. The amount of evidence decides only whether
-an accepted version is labeled "passed" or "not measured".
+Time moves a rollout forward, and only a fault stops it. Evidence that leans against the canary
+delays it, and the proof that it repairs a failing version ends it early. The amount of evidence
+decides whether an accepted version is labeled "passed" or "not measured".
 
 A decision is a new routing rule, which the caller writes. The rule holds everything that must
 survive a restart. A node that starts during a rollout collects new evidence, and holds the step
@@ -16,9 +17,9 @@ from msgspec.structs import replace
 from waypost._protocol.durations import format_duration
 from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
 from waypost._protocol.routing.rollouts import HOW_TO_REPORT, RolloutStatus
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.rules import RolloutLabel, RoutingRule
 from waypost._server.catalog.rollouts import in_state
-from waypost._server.features.traffic.rollouts import verdicts
+from waypost._server.features.traffic.rollouts import holds, verdicts
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler
 from waypost._server.features.traffic.rollouts.page_loads import PageLoads
 from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Witnesses
@@ -43,6 +44,11 @@ _TICK_MS_MAX: Final = 3_000
 """The most time that one decision accounts for. In a longer gap, the node has observed nothing."""
 _HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000) + _TICK_MS_MAX
 """The time after which every active consumer has reported, even if a report was delayed."""
+
+
+def has_calls(rows: Sequence[InstanceCounts]) -> bool:
+    """Return True if a report shows that a service is in use."""
+    return any(row.counts.requests or row.counts.overdue for row in rows)
 
 
 class _Calls:
@@ -73,8 +79,12 @@ class Progress:
         self._page_loads = PageLoads()
         self._restarts = Restarts(lambda each: each == rollout.version), Restarts(rule.accepts)
         self._new, self._old = _Calls(), _Calls()
-        self._healthy_ms = rollout.plan.end_of(rollout.step - 1) if rollout.step else 0
+        self._healthy_ms = holds.holds_before(rollout.plan, rollout.step)
         """The time for which the canary has had a healthy instance."""
+        self._step_ms = 0
+        """The part of that time that belongs to the current step."""
+        self.called_ms = now_ms
+        """The latest time at which the service may have had a call."""
         self._unhealthy_ms = 0
         """The time since the canary last had a healthy instance."""
         self._earlier_restarts = 0
@@ -97,13 +107,17 @@ class Progress:
         assert rule.rollout is not None
         if rule.rollout.step != self.rollout.step:
             self._witnesses.begin_step()
-            self._healthy_ms = rule.rollout.plan.end_of(rule.rollout.step - 1)
+            self._step_ms = 0
             self._is_checked = False
         self._rule, self.rollout = rule, rule.rollout
 
     def add(self, identity: str, rows: Sequence[InstanceCounts], source: TrafficSource) -> None:
         """Add a report."""
-        is_provider, rejected = source == "provider", self._rule.rejected
+        if has_calls(rows):
+            self.called_ms = self._decided_ms
+
+        is_provider = source == "provider"
+        rejected = self._rule.rejected
         if not (is_provider or self._is_witness(identity)):
             self._has_ignored_reports = True
             return
@@ -154,7 +168,12 @@ class Progress:
             return rule.with_rollout(limit=limit)
         if (is_failing := self._witnesses.failing() is not None) != rollout.is_failing:
             return rule.with_rollout(is_failing=is_failing)
-        if rollout.state == "paused" or self._hold_left_ms() or self._obstacle():
+
+        if rollout.state == "paused":
+            return None
+        if accepted := self._after_repair():
+            return accepted
+        if self._hold_left_ms() or self._obstacle():
             return None
         if (step := rollout.step + 1) < len(plan.steps):
             limit = max(rollout.limit, plan.steps[step])
@@ -167,6 +186,7 @@ class Progress:
         return replace(
             verdicts.status_of(service, self._rule, self._fleet),
             waiting=self._obstacle() if is_running else "",
+            step_hold_ms=self._hold_ms() if is_running else 0,
             hold_left_ms=self._hold_left_ms() if is_running else 0,
             new=verdicts.figures_of(self._new.merged()),
             old=verdicts.figures_of(self._old.merged()),
@@ -175,12 +195,16 @@ class Progress:
     # Observations
 
     def _observe(self, now_ms: int, fleet: Fleet) -> None:
-        elapsed_ms = min(max(now_ms - self._decided_ms, 0), _TICK_MS_MAX)
+        gap_ms = max(now_ms - self._decided_ms, 0)
+        elapsed_ms = min(gap_ms, _TICK_MS_MAX)
+        self.called_ms += gap_ms - elapsed_ms  # The time that the node has missed is no silence.
         self._decided_ms = now_ms
+
         self.see(fleet)
         self._old_instances_max = max(self._old_instances_max, self._count_old(fleet.healthy))
         if self.is_healthy:
             self._healthy_ms += elapsed_ms
+            self._step_ms += elapsed_ms
             self._unhealthy_ms, self._earlier_restarts = 0, self._restarts[0].count
         elif not fleet.running[self.rollout.version]:  # A suspect may only have lost the registry.
             self._unhealthy_ms += elapsed_ms
@@ -230,33 +254,73 @@ class Progress:
                 f"{calls.requests:,.0f}, of which {calls.errors:,.0f} failed. {good} successful "
                 f"calls of reporting callers could be compared, but {CALLS_MIN} are needed."
             )
+        if suspicion := self._suspicion():
+            return f"{suspicion}, but that was not proved."
         if self._witnesses.has_doubt:
             return f"Version {version} may be worse, but it has had too few calls to tell."
         return ""
 
     # Waiting
 
+    def _hold_ms(self) -> int:
+        is_silent = self._decided_ms - self.called_ms >= holds.SILENCE_MS
+        return holds.hold_of(self.rollout.plan, self.rollout.step, is_silent=is_silent)
+
     def _hold_left_ms(self) -> int:
-        return max(0, self.rollout.plan.end_of(self.rollout.step) - self._healthy_ms)
+        return max(0, self._hold_ms() - self._step_ms)
+
+    @property
+    def _awaits_check(self) -> bool:
+        return bool(self.rollout.plan.check_url) and not self._is_checked
+
+    @property
+    def _has_restarted(self) -> bool:
+        return self._excess_restarts() >= 1 / RESTARTS_MAX
 
     def _obstacle(self) -> str:
         """Return the reason why the step cannot end, apart from its hold, or ""."""
-        version, plan, step = self.rollout.version, self.rollout.plan, self.rollout.step
         if not self.is_healthy:
-            return f"Version {version} has no healthy instance."
+            return f"Version {self.rollout.version} has no healthy instance."
         if self._hold_left_ms():
             return ""
-        if plan.check_url and not self._is_checked:
+        if self._awaits_check:
             return f"Waiting for the external check to pass. {self._check_failure}".strip()
-        if step + 1 < len(plan.steps) or self.rollout.is_failing:
+
+        is_last_step = self.rollout.step + 1 == len(self.rollout.plan.steps)
+        return self._obstacle_to_verdict() if is_last_step else self._obstacle_to_next_step()
+
+    def _obstacle_to_next_step(self) -> str:
+        limit_ms = holds.SUSPECTED_STEP_MS
+        if self._step_ms < limit_ms and (suspicion := self._suspicion()):
+            return f"{suspicion}, so this step lasts up to {_duration_text(limit_ms)}."
+        return ""
+
+    def _obstacle_to_verdict(self) -> str:
+        version = self.rollout.version
+        plan = self.rollout.plan
+        if self.rollout.is_failing:
             return ""
-        # The holds are too short for three crashes of a version that crashes once a minute.
-        if self._excess_restarts() >= 1 / RESTARTS_MAX and self._healthy_ms < 2 * plan.end_of(step):
-            return f"An instance of version {version} has restarted, which doubles the holds."
-        is_suspected = self._new.merged().errors or self._witnesses.has_doubt
-        if is_suspected and self._healthy_ms < _PROOF_MS:
+
+        limit_ms = holds.SUSPECTED_CANARY_MS
+        if self._healthy_ms < limit_ms and (suspicion := self._suspicion()):
+            return f"{suspicion}, so its canary lasts up to {_duration_text(limit_ms)}."
+
+        limit_ms = holds.length_after_restart(plan)
+        if self._healthy_ms < limit_ms and self._has_restarted:
+            return (
+                f"An instance of version {version} has restarted, so its canary lasts "
+                f"{_duration_text(limit_ms)}."
+            )
+
+        may_be_worse = self._new.merged().errors or self._witnesses.has_doubt
+        if may_be_worse and self._healthy_ms < _PROOF_MS:
             return f"Version {version} may be worse, and the holds were too short to tell."
         return self._missing_evidence() if self._healthy_ms < plan.deadline_ms else ""
+
+    def _suspicion(self) -> str:
+        """Describe the fault toward which the evidence leans, or return ""."""
+        signal = self._witnesses.suspicion()
+        return verdicts.describe_suspicion(signal, self.rollout.version) if signal else ""
 
     # Verdicts
 
@@ -288,13 +352,32 @@ class Progress:
             why = f"Version {version} was stopped before its verdict."
             return in_state(self._rule, "canceled", why, self._decided_ms)
         return self._failed(
-            f"Version {version} had no healthy instance for {format_duration(timeout_ms * 10**6)}. "
+            f"Version {version} had no healthy instance for {_duration_text(timeout_ms)}. "
             "Check its log. If it starts slowly, raise the stall timeout."
+        )
+
+    def _after_repair(self) -> RoutingRule | None:
+        """Accept a canary at once if its holds would only keep calls on a failing version."""
+        repaired = self._witnesses.repaired()
+        if repaired is None or not self.is_healthy or self._awaits_check:
+            return None
+        if self.rollout.is_failing or self._has_restarted or self._suspicion():
+            return None
+
+        lacks_evidence = bool(self._missing_evidence())
+        if lacks_evidence and self.rollout.plan.require_evidence:
+            return None
+
+        failures, names = repaired
+        why = verdicts.describe_repair(self.rollout.version, failures)
+        label: RolloutLabel = "not measured" if lacks_evidence else "passed"
+        return in_state(
+            self._rule, "completed", why, self._decided_ms, label=label, decided_by=names
         )
 
     def _after_holds(self) -> RoutingRule:
         rule, now_ms = self._rule, self._decided_ms
-        if failing := self._witnesses.failing():
+        if failing := self._witnesses.failing() or self._witnesses.failing_overall():
             failures, names = failing
             return self._failed(verdicts.describe_failures(self.rollout.version, failures), names)
         if not (missing := self._missing_evidence()):
@@ -317,3 +400,7 @@ class Progress:
 
     def _coverage(self) -> str:
         return verdicts.coverage(self.rollout.plan, self._witnesses, self._new.merged())
+
+
+def _duration_text(duration_ms: int) -> str:
+    return format_duration(duration_ms * 10**6)

@@ -2,6 +2,7 @@
 
 from math import ceil
 from shlex import quote
+from typing import Final
 
 from msgspec.structs import asdict
 
@@ -17,6 +18,13 @@ from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
 from waypost.model._limits import RULE_ITEMS_MAX
 from waypost.model._names import command_argument
+
+_SUSPICIONS: Final[dict[Signal, str]] = {
+    "errors": "may fail more often than the old version",
+    "overdue": "may hang more often than the old version",
+    "no_route": "may have lost a route",
+    "client_errors": "may return more client errors than the old version",
+}
 
 
 def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
@@ -65,6 +73,20 @@ def describe_failures(version: str, failures: Failures) -> str:
     if not failures.old_calls:
         return f"{why}, and the old version had no calls to compare with."
     return f"{why}, against {failures.old_errors:,} of {failures.old_calls:,} for the old version."
+
+
+def describe_repair(version: str, failures: Failures) -> str:
+    """Return the reason for accepting a version before its holds have ended."""
+    return (
+        f"Version {version} was accepted at once, because the old version failed "
+        f"{failures.old_errors:,} of {failures.old_calls:,} calls, against {failures.errors:,} of "
+        f"{failures.calls:,}."
+    )
+
+
+def describe_suspicion(signal: Signal, version: str) -> str:
+    """Return the fault that the evidence suggests, as a sentence without its period."""
+    return f"Version {version} {_SUSPICIONS.get(signal, 'may be slower than the old version')}"
 
 
 def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:

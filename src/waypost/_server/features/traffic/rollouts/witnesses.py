@@ -10,7 +10,7 @@ reports do, the providers prove only server errors.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from math import log
 from typing import Final, NamedTuple
@@ -25,7 +25,7 @@ from waypost._server.features.traffic.rollouts.comparison import (
     strength,
     suspected_signals,
 )
-from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF
+from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF, SUSPICION, strength_of
 from waypost._server.features.traffic.rollouts.failures import Failures
 from waypost._server.features.traffic.rollouts.fleet import COLD_CALLS
 from waypost._server.tenants import tenant_of
@@ -130,6 +130,15 @@ class Witnesses:
         is_slow = any(each.slowdown.factor > ERROR_FACTOR for each in every)
         return (is_cold and is_slow) or self._find(DOUBT) is not None
 
+    def suspicion(self) -> Signal | None:
+        """Return a signal in which the evidence leans against the canary, however weakly."""
+        callers = [comparison.failures for comparison in self._callers.values()]
+        if any(failures.is_suspicious for failures in [*callers, self._served_failures()]):
+            return "errors"
+
+        finding = self._find(SUSPICION)
+        return finding.signal if finding else None
+
     def _find(self, threshold: float) -> Finding | None:
         tenants = list(self._tenants.values())
         for signal in suspected_signals(self.comparisons):
@@ -152,11 +161,49 @@ class Witnesses:
         for names in [*([name] for name in by_name), *by_tenant.values(), list(by_name)]:
             if (total := sum((by_name[name] for name in names), Failures())).is_fault:
                 return total, _ranked({name: by_name[name].errors for name in names})
+        served = self._served_failures()
+        return (served, (PROVIDERS,)) if served.is_fault else None
+
+    def failing_overall(self) -> tuple[Failures, tuple[str, ...]] | None:
+        """Return the figures and their witnesses if most calls to the canary fail, however few.
+
+        Only the total counts, because one of many callers can fail its only call by chance.
+        """
+        called = _total_failures(self._callers.values())
+        if called.is_suspicious:
+            errors = {name: caller.failures.errors for name, caller in self._callers.items()}
+            return called, _ranked(errors)
+
+        served = self._served_failures()
+        return (served, (PROVIDERS,)) if served.is_suspicious else None
+
+    def _served_failures(self) -> Failures:
         # A caller's route may fail on both versions. The providers cannot see that if most of the
         # old version's requests are for other routes.
-        served, shared = self._providers.failures, sum(each.shared for each in by_name.values())
-        served = replace(served, concurrent=max(served.concurrent, shared))
-        return (served, (PROVIDERS,)) if served.is_fault else None
+        served = self._providers.failures
+        shared = sum(caller.failures.shared for caller in self._callers.values())
+        return replace(served, concurrent=max(served.concurrent, shared))
+
+    def repaired(self) -> tuple[Failures, tuple[str, ...]] | None:
+        """Return the figures and their witnesses if the canary repairs a mostly failing version."""
+        tenants = [
+            subjects for subjects in self._tenants.values() if _total_failures(subjects).old_calls
+        ]
+        if tenants:
+            names = self.in_favor()
+        else:
+            tenants = [[self._providers]]
+            names = (PROVIDERS,)
+
+        by_tenant = [_total_failures(subjects) for subjects in tenants]
+        total = sum(by_tenant, Failures())
+        # One tenant could otherwise invent enough errors to end a canary that protects the others.
+        agreeing = sum(failures.has_old_mostly_failed for failures in by_tenant)
+        if not total.has_old_mostly_failed or agreeing <= len(tenants) / 2:
+            return None
+
+        evidence = [[subject.repair for subject in subjects] for subjects in tenants]
+        return (total, names) if strength_of(evidence) >= PROOF else None
 
     @property
     def good_calls(self) -> int:
@@ -171,6 +218,10 @@ class Witnesses:
     def in_favor(self) -> tuple[str, ...]:
         """Return the callers that have compared successful calls, the busiest first."""
         return _ranked({name: each.good for name, each in self._callers.items()})
+
+
+def _total_failures(comparisons: Iterable[Comparison]) -> Failures:
+    return sum((comparison.failures for comparison in comparisons), Failures())
 
 
 def _own_strength(signal: Signal, subjects: Sequence[Comparison]) -> float:
