@@ -25,7 +25,7 @@ from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import SafeLogger, never_raises
 from waypost._os.threads import Flag, start_thread
 from waypost._protocol.reports.routes import path_of
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, NO_INSTANCE
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, NO_INSTANCE, REDIRECT
 from waypost.model import Instance
 
 log = SafeLogger("waypost.access")
@@ -122,7 +122,8 @@ class AccessEntry:
 
     def end(self, status: str) -> None:
         """End the current attempt with one of ``STATUSES``, or with "" for a success."""
-        self._attempts[-1].outcome = status or self.success
+        is_success = status in ("", REDIRECT)
+        self._attempts[-1].outcome = self.success if is_success else status
 
     def forget(self) -> None:
         self._attempts.pop()

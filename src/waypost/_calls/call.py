@@ -434,6 +434,8 @@ class BalancedCall(ABC, Generic[_R]):
                 failure = Failure("status", endpoint.id, is_rate_limit=label in RATE_LIMITS)
                 self.failover.add(started, failure)
                 return self._after_status(started, response)
+        elif status >= 300:
+            label = status_of_http(status)
         self.is_unharmed = True
         self.needs_finish = self._report is not None or self._failover is not None
         if self._entry is not None:

@@ -409,5 +409,5 @@ def _progress(rollout: RolloutStatus) -> Verdict:
             f"{rollout.old.errors} of {rollout.old.requests}."
         )
 
-    why = " ".join((*sentences, rollout.why, rollout.warning)).strip()
+    why = " ".join(filter(None, (*sentences, rollout.waiting, rollout.why, rollout.warning)))
     return Verdict("canary", why, f"{rollout.state} {step}")

@@ -25,7 +25,7 @@ from waypost._lifecycle.request_kinds import RequestKind
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
 from waypost._protocol.reports.routes import route_of
-from waypost._protocol.reports.statuses import CANCELED, FAILURES
+from waypost._protocol.reports.statuses import CANCELED, FAILURES, REDIRECT
 from waypost._protocol.reports.tally import (
     FAILED,
     LONG_POLL,
@@ -231,7 +231,7 @@ class MeasuredRequest:
         with counter_lock:
             meter.open -= 1
             meter.open_ns += now_ns
-            if not status:
+            if not status or status == REDIRECT:
                 meter.completed += 1
             elif status in _FAULTS:
                 meter.failed += 1

@@ -22,6 +22,10 @@ UNKNOWN: Final = "unknown"
 """The source does not say why the attempt failed."""
 NO_INSTANCE: Final = "no_instance"
 """The call found no instance. Only figures use this label, because the call had no attempt."""
+REDIRECT: Final = "redirect"
+"""The response was a redirect. That is a success, which reports count but do not list by status."""
+_NOT_MODIFIED: Final = 304
+"""The only 3xx status that does not send the client elsewhere."""
 
 FAILURES: Final = frozenset((
     CONNECT, RESET, TIMEOUT, CANCELED, EXCEPTION, UNKNOWN,
@@ -53,5 +57,9 @@ def status_of_close(code: int) -> str:
 
 
 def status_of_http(code: int) -> str:
-    """Return the status for an HTTP response, or "" if the response is a success."""
-    return "" if code < 400 else str(code) if code < 600 else UNKNOWN
+    """Return the status for an HTTP response: "" or ``REDIRECT``, or else one of ``STATUSES``."""
+    if code < 300 or code == _NOT_MODIFIED:
+        return ""
+    if code < 400:
+        return REDIRECT
+    return str(code) if code < 600 else UNKNOWN

@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 from waypost._os.counter_lock import counter_lock
 from waypost._protocol.reports.routes import RouteCounts
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, REDIRECT
 from waypost._protocol.reports.traffic import (
     OVERDUE_S,
     ROWS_PER_REPORT_MAX,
@@ -191,7 +191,7 @@ class Tally:
         latency_ns: int | None,
         count: int = 1,
     ) -> None:
-        """Count attempts. ``status`` is one of ``STATUSES``, or "" for a success."""
+        """Count attempts. ``status`` is one of ``STATUSES``, ``REDIRECT``, or "" for a success."""
         bucket = bucket_for(status, latency_ns)
         self.count((service, instance_id, version, status, bucket), count)
 
@@ -248,6 +248,9 @@ class Tally:
                 counts.overdue += count
                 continue
             counts.requests += count
+            if status == REDIRECT:
+                counts.redirects += count
+                status = ""
             if status:
                 counts.statuses[status] = counts.statuses.get(status, 0) + count
             if bucket == FAILED:

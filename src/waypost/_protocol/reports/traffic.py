@@ -119,6 +119,8 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     """The attempts that were first found to be overdue. They count as requests when they end."""
     statuses: dict[str, int] = {}
     """The errors and client errors by their label in ``STATUSES``, as far as it is known."""
+    redirects: int = 0
+    """The attempts that were answered with a 3xx status other than 304."""
 
     def add(self, other: "Counts") -> None:
         """Add the attempts of another period or consumer."""
@@ -126,6 +128,7 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
         self.errors += other.errors
         self.client_errors += other.client_errors
         self.overdue += other.overdue
+        self.redirects += other.redirects
         latency = self.latency
         for bucket, count in other.latency.items():
             latency[bucket] = latency.get(bucket, 0) + count

@@ -88,7 +88,7 @@ def _count(
 
 
 def _status_of(attempt: Attempt) -> str:
-    """Return an attempt's label in ``STATUSES``, or "" for a success."""
+    """Return an attempt's label in ``STATUSES``, ``REDIRECT``, or "" for a success."""
     status = attempt.status
     if isinstance(status, str) and len(status) == 3 and status.isdecimal() and status[0] != "0":
         status = int(status)

@@ -408,8 +408,8 @@ def validate_report(report: TrafficReport) -> None:
             for bucket, attempts in counts.latency.items():
                 left -= attempts if 0 <= bucket < BUCKETS and attempts > 0 else _REQUESTS_MAX + 1
             if (
-                min(left, counts.errors, counts.client_errors, counts.overdue) < 0
-                or counts.errors + counts.client_errors > counts.requests
+                min(left, counts.errors, counts.client_errors, counts.overdue, counts.redirects) < 0
+                or counts.errors + counts.client_errors + counts.redirects > counts.requests
                 or not 0 < counts.requests + counts.overdue <= _REQUESTS_MAX
             ):
                 raise Invalid(

@@ -40,12 +40,12 @@ _EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
 class Sums:
     """The equivalent of ``Counts`` with fractional numbers. It takes 0.6 to 1.3 KB."""
 
-    __slots__ = ("client_errors", "errors", "latency", "overdue", "requests", "served",
-                 "source_bits", "statuses", "unaccounted")  # fmt: skip
+    __slots__ = ("client_errors", "errors", "latency", "overdue", "redirects", "requests",
+                 "served", "source_bits", "statuses", "unaccounted")  # fmt: skip
 
     def __init__(self, *, is_counter: bool = False) -> None:
         """A counter grows forever, so its histogram needs double precision."""
-        self.requests = self.errors = self.client_errors = self.overdue = 0.0
+        self.requests = self.errors = self.client_errors = self.overdue = self.redirects = 0.0
         self.served = self.unaccounted = 0.0
         """The providers' requests, and those among them that no consumer accounts for."""
         self.latency = _EMPTY["d" if is_counter else "f"][:]
@@ -60,6 +60,8 @@ class Sums:
         latency = self.latency
         for bucket, count in counts.latency.items():
             latency[bucket] += count * share
+        if counts.redirects:
+            self.redirects += counts.redirects * share
         if counts.errors or counts.client_errors:
             self.errors += counts.errors * share
             self.client_errors += counts.client_errors * share
@@ -78,6 +80,7 @@ class Sums:
         self.errors += other.errors * factor
         self.client_errors += other.client_errors * factor
         self.overdue += other.overdue * factor
+        self.redirects += other.redirects * factor
         self.served += other.served * factor
         self.unaccounted += other.unaccounted * factor
         self.source_bits |= other.source_bits
@@ -209,6 +212,7 @@ def excess(called: Sums, served: Sums) -> Sums:
     explained = served.statuses.get(CANCELED, 0) * (1 - share)
     part.errors = max(0, served.errors - explained - (called.errors - unreached))
     part.client_errors = max(0, served.client_errors - called.client_errors)
+    part.redirects = max(0, served.redirects - called.redirects)
     surplus = {
         status: count * (share if status == CANCELED else 1) - called.statuses.get(status, 0)
         for status, count in served.statuses.items()

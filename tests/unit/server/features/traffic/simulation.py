@@ -55,6 +55,7 @@ class Version:
     tail: float = 0.0
     tail_slower: float = 30.0
     not_found: float = 0.0
+    redirects: float = 0.0
     fails_for: str = ""
     """A consumer whose calls all fail."""
     crashes_every_s: int = 0
@@ -263,6 +264,7 @@ class Run:
                 calls - errors, behavior.not_found + consumer.route_not_found
             ):
                 counts.client_errors, counts.statuses = missing, {"404": missing}
+            counts.redirects = self._binomial(calls - errors - missing, behavior.redirects)
             replica.calls += calls
             if behavior.has_hook:
                 replica.served.add(counts)

@@ -5,7 +5,7 @@ version look slow, and the comparison allows for each of them:
 
 - Latency depends on the zones at both ends of a call, so it is compared for each *path*.
 - A *cold* instance, which has served few calls, has a wider limit.
-- A call that fails quickly on the old version may be slow on a version that repairs it.
+- A call that the old version quickly fails or redirects may be slow on a version that repairs it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -49,7 +49,15 @@ _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
 
 Signal = Literal[
-    "errors", "overdue", "no_route", "client_errors", "latency", "tail", "wide_tail", "cold"
+    "errors",
+    "overdue",
+    "no_route",
+    "client_errors",
+    "redirects",
+    "latency",
+    "tail",
+    "wide_tail",
+    "cold",
 ]
 SIGNALS: Final[tuple[Signal, ...]] = get_args(Signal)
 Path = tuple[str, str]
@@ -109,6 +117,8 @@ class Comparison:
         self.slowdown = Slowdown()
         """The latency of the calls to cold instances, since there were last none."""
         self._new, self._old, self._usual = Counts(), Counts(), Counts()
+        self._compared_new = Counts()
+        """All earlier calls to the new version, as ``_usual`` has those to the old one."""
         self._paths: dict[Path, _Timings] = {}
         self._skew = 1.0
         """The factor by which the pending calls may understate the new version's current share."""
@@ -158,12 +168,14 @@ class Comparison:
         self.compared_in = interval
         self._new, self._old = Counts(), Counts()
         self._usual.add(old)
+        self._compared_new.add(new)
         self._skew = max(1, odds_min * old.requests / max(new.requests, 1))
         self.good += new.requests - new.errors
         self.failures.compare(new, old)
         self._compare_errors(new, old)
         self._look_for_repair(new, old)
         repaired = _repaired(_refused(new), new.requests, _refused(old), old.requests)
+        repaired += self._repaired_redirects(new, old)
         self._compare_hangs(new, old, repaired)
         if not any(each.cold.requests for each in self._paths.values()):
             self.slowdown = Slowdown()
@@ -176,10 +188,21 @@ class Comparison:
         self.evidence["errors"].add(new.errors, old.errors + margin * old.requests, odds)
         # A repair can turn an error into the client error that was always due.
         repaired = _repaired(new.errors, new.requests, old.errors, old.requests)
+        repaired += self._repaired_redirects(new, old)
         allowed = (max(margin, NO_ROUTE_RATE_MIN) + repaired) * old.requests
         self.evidence["no_route"].add(_no_route(new), _no_route(old) + allowed, odds)
         allowed = (max(margin, CLIENT_ERROR_RATE_MIN) + repaired) * old.requests
         self.evidence["client_errors"].add(new.client_errors, old.client_errors + allowed, odds)
+
+        # A good release may move a page, or redirect after a form. A broken one does little else.
+        redirects = new.redirects if _mostly_redirects(self._compared_new) else 0
+        self.evidence["redirects"].add(redirects, old.redirects + allowed, odds)
+
+    def _repaired_redirects(self, new: Counts, old: Counts) -> float:
+        """Return the share of the calls that only a broken old version redirects."""
+        if not _mostly_redirects(self._usual):
+            return 0.0
+        return _repaired(new.redirects, new.requests, old.redirects, old.requests)
 
     def _look_for_repair(self, new: Counts, old: Counts) -> None:
         """Apply the test for errors with the roles of the versions reversed."""
@@ -263,6 +286,10 @@ def _repaired(new_bad: int, new_calls: int, old_bad: int, old_calls: int) -> flo
 
 def _refused(counts: Counts) -> int:
     return counts.errors + counts.client_errors
+
+
+def _mostly_redirects(counts: Counts) -> bool:
+    return counts.redirects > counts.requests / 2
 
 
 def _no_route(counts: Counts) -> int:

@@ -24,6 +24,7 @@ _SUSPICIONS: Final[dict[Signal, str]] = {
     "overdue": "may hang more often than the old version",
     "no_route": "may have lost a route",
     "client_errors": "may return more client errors than the old version",
+    "redirects": "may redirect more calls than the old version",
 }
 
 
@@ -50,6 +51,8 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
     elif signal == "client_errors":
         why = "returns many more client errors than the old version. "
         why += against(new.client_errors, old.client_errors)
+    elif signal == "redirects":
+        why = f"responds to most calls with a redirect. {against(new.redirects, old.redirects)}"
     elif signal == "overdue":
         why = (
             f"hangs more often than the old version. {new.overdue:,.0f} of its calls "
