@@ -18,7 +18,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
 
 TIMEOUT_S = 600
-"""A Deployment's own deadline. A canary or a rolling restart of the nodes takes three minutes."""
+"""A Deployment's own deadline. A rolling restart of the nodes takes three minutes."""
 POLL_S = 3
 """Each poll starts kubectl, which competes with the cluster for the CPU."""
 SECRET = "--secret-file /etc/waypost/secret"

@@ -52,7 +52,9 @@ def _plans(**fixed: Any) -> Any:
         RolloutPlan,
         fixed,
         steps=steps.map(lambda each: (*sorted(each), 100.0)),
-        hold_ms=st.integers(0, 10**7) | st.sampled_from([600_000, 3_600_000, 4_200_000]),
+        hold_ms=st.none()
+        | st.integers(0, 10**7)
+        | st.sampled_from([600_000, 3_600_000, 4_200_000]),
         require_evidence=st.booleans(),
         max_error_increase=st.floats(0, 100, exclude_min=True),
         max_slowdown=st.floats(1, 1_000, exclude_min=True),

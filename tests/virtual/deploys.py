@@ -17,6 +17,7 @@ from tests.virtual.verdict import Finding, judge, was_disturbed
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import RoutingRule, rollout_text
+from waypost._server.features.traffic.rollouts.holds import SHORT_STEP_MS
 
 SERVICE: Final = "orders"
 FIRST_VERSION: Final = "good-0"
@@ -161,7 +162,7 @@ class Platform:
 
     async def _start(self, version: str) -> None:
         if self.old and all(each.version != version for each in self.deployment.all_providers):
-            self._small_until_s = self._world.elapsed_s + _PLAN.hold_ms / 1000 - _PACE_S
+            self._small_until_s = self._world.elapsed_s + SHORT_STEP_MS / 1000 - _PACE_S
             is_comparable = not any(is_faulty(each.version) for each in self._serving())
             self._must_stop = is_faulty(version) and is_comparable and not self.consumer.is_idle
         await self.deployment.add_provider(SERVICE, version, error_rate=is_faulty(version))

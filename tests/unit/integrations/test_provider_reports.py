@@ -94,6 +94,8 @@ def provider(monkeypatch: pytest.MonkeyPatch) -> Provider:
 def one_request(status: str) -> Counts:
     """Return the counts of a request whose headers took a second, unless it has failed."""
     latency = {bucket_of(SECOND_NS): 1}
+    if status == "redirect":
+        return Counts(1, 0, latency, redirects=1)
     if status.startswith("4"):
         return Counts(1, 0, latency, 1, 0, {status: 1})
     return Counts(1, 1, statuses={status: 1}) if status else Counts(1, 0, latency)
@@ -103,6 +105,8 @@ def one_request(status: str) -> Counts:
     ("kind", "steps", "status"),
     [
         ("http", [START, BODY], ""),
+        ("http", [START | {"status": 302}, BODY], "redirect"),
+        ("http", [START | {"status": 304}, BODY], ""),
         ("http", [START | {"status": 404}, BODY], "404"),
         ("http", [FAILED_START, BODY], "503"),
         ("http", [ValueError], "exception"),

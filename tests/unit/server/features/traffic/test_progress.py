@@ -24,15 +24,15 @@ def two_steps(hold_s: int) -> RolloutPlan:
 SHORT = two_steps(20)
 
 
-def test_default_plan_ends_within_three_minutes_and_leaves_no_split() -> None:
+def test_default_plan_takes_100_seconds_and_leaves_no_split() -> None:
     run = Run(Version(replicas=12))
 
-    assert [run.until(second).shares[NEW] for second in (54, 56, 111, 180)] == [5, 25, 50, 75]
+    assert [run.until(second).shares[NEW] for second in (9, 11, 21, 99, 101)] == [5, 25, 50, 50, 75]
     assert (run.rollout.label, run.rollout.decided_by, run.rule.shares) == ("passed", ("shop",), {})
 
 
 def test_canary_gets_at_most_its_share_by_instances() -> None:
-    assert Run(Version(replicas=1)).until(120).shares == {OLD: 80, NEW: 20}
+    assert Run(Version(replicas=1)).until(60).shares == {OLD: 80, NEW: 20}
 
 
 def test_canary_takes_over_the_calls_of_old_instances_that_have_gone() -> None:
@@ -48,7 +48,7 @@ def test_suspect_old_instances_have_not_gone() -> None:
     for each in run.of(OLD):
         each.is_suspect = True
 
-    assert run.until(30).shares == {OLD: 95, NEW: 5}
+    assert run.until(9).shares == {OLD: 95, NEW: 5}
 
 
 @pytest.mark.parametrize(("new", "words"), [(FAILING, "calls failed"), (SLOW, "Its p90 was")])
@@ -193,12 +193,12 @@ def test_fault_during_a_pause_is_announced_once_if_the_plan_does_not_roll_back()
 
 
 def test_restarted_node_holds_the_step_again() -> None:
-    run = Run().until(100)
+    run = Run().until(60)
 
     run.restart_node()
 
-    assert run.until(154).rollout.step == 1
-    assert run.until(156).rollout.step == 2
+    assert run.until(139).rollout.state == "running"
+    assert run.until(141).rollout.state == "completed"
 
 
 def test_each_step_needs_its_own_pass_of_the_external_check() -> None:

@@ -125,6 +125,29 @@ async def called_service(old: int = 1, new: int = 1) -> AsyncIterator[Harness]:
         yield web
 
 
+# Holds
+
+
+@pytest.mark.parametrize(
+    ("uptime_s", "is_called", "hold_s"),
+    [(0, False, 80), (100, True, 80), (100, False, 30)],
+    ids=["new node", "called", "silent"],
+)
+async def test_silence_counts_only_while_the_node_has_listened(
+    uptime_s: int, is_called: bool, hold_s: int
+) -> None:
+    async with running() as web:
+        await web.add("1", 1)
+        await web.add("2", 1)
+        await web.run(uptime_s)
+        if is_called:
+            await web.run(1, shop=GOOD)
+
+        status = await web.start(steps=[50], hold_ms=None)
+
+    assert (status.hold_ms, status.step_hold_ms) == (None, hold_s * 1000)
+
+
 # Starting
 
 

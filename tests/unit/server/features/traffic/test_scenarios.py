@@ -52,7 +52,7 @@ def distant(seed: int) -> Run:
 
 def shared_outage(seed: int) -> Run:
     rng, run = random.Random(seed), mixed(seed, CANARY)
-    begins_s, effect = rng.randrange(150), rng.choice([(0.3, 1.0), (1.0, 1.0), (0.1, 5.0)])
+    begins_s, effect = rng.randrange(90), rng.choice([(0.3, 1.0), (1.0, 1.0), (0.1, 5.0)])
     run.outage = lambda second: effect if begins_s <= second < begins_s + 60 else (0.0, 1.0)
     return run
 
@@ -128,7 +128,7 @@ UNEVEN: dict[str, Callable[[random.Random], list[Consumer]]] = {
     "6 calls a minute": lambda _: [Consumer(calls_per_s=6 / 60)],
     "12 calls a minute": lambda _: [Consumer(calls_per_s=12 / 60)],
     "one burst": lambda rng: [
-        Consumer(calls_per_s=rng.choice([12, 100, 1_000]), only_at_s=rng.randint(1, 155))
+        Consumer(calls_per_s=rng.choice([12, 100, 1_000]), only_at_s=rng.randint(1, 90))
     ],
     "probes": lambda rng: [Consumer(calls_per_s=rng.choice([0.1, 1, 20])), PROBE],
     "outside traffic": lambda rng: [

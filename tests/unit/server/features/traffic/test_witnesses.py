@@ -44,7 +44,7 @@ def test_doubt_neither_rejects_nor_passes_a_version() -> None:
     run.consumers = [SHOP]
 
     assert (run.outcome(), run.rollout.label) == ("completed", "not measured")
-    assert "may be worse" in run.rollout.why
+    assert "may fail more often" in run.rollout.why
 
 
 def test_failing_caller_without_old_calls_rejects_the_version() -> None:
@@ -55,7 +55,7 @@ def test_failing_caller_without_old_calls_rejects_the_version() -> None:
 
 @pytest.mark.slow
 def test_short_outage_of_a_caller_without_old_calls_rejects_nothing() -> None:
-    run = Run(Version(), consumers=[SHOP, ONLY_NEW]).until(60)
+    run = Run(Version(), consumers=[SHOP, ONLY_NEW]).until(30)
 
     run.consumers = [SHOP, replace(ONLY_NEW, invents={NEW: quick(50)})]
 
@@ -160,12 +160,14 @@ def after_reports(*reports: tuple[str, Counts, Counts]) -> Run:
         (Counts(3, 3), Counts(), "rolled_back"),
         (Counts(21, 21), Counts(20, 9), "rolled_back"),
         (Counts(21, 21), Counts(1, 1), "rolled_back"),
-        (Counts(2, 2), quick(9), "completed"),
+        (Counts(2, 2), quick(9), "rolled_back"),
+        (Counts(1, 1), Counts(), "rolled_back"),
+        (Counts(1, 1), Counts(2, 2), "completed"),
         (Counts(4, 2), quick(9), "completed"),
         (Counts(3, 3), Counts(3, 2), "completed"),
     ],
 )
-def test_most_of_three_calls_reject_a_version_unless_the_old_one_fails_too(
+def test_mostly_failed_calls_reject_a_version_unless_the_old_one_fails_too(
     witness: str, new: Counts, old: Counts, state: str
 ) -> None:
     assert after_reports((witness, new, old)).outcome() == state
@@ -179,6 +181,18 @@ def test_failures_of_short_jobs_add_up_beside_a_busy_caller() -> None:
     assert "failed 3 of 3 calls, against 0 of 3" in run.rollout.why
 
 
+def test_one_failed_call_of_one_caller_rejects_no_version_that_serves_the_others() -> None:
+    run = after_reports(("job", Counts(1, 1), quick(1)), ("shop", quick(100), quick(100)))
+
+    assert (run.outcome(), run.rollout.label) == ("completed", "not measured")
+
+
+def test_one_of_two_callers_cannot_end_a_canary_with_invented_errors() -> None:
+    liar = fixed(quick(10**6), Counts(10**6, 10**6), "liar")
+
+    assert Run(consumers=[SHOP, liar]).until(90).rollout.state == "running"
+
+
 def test_route_that_fails_on_both_versions_is_no_fault_beside_outside_traffic() -> None:
     broken = Counts(5, 5)
     run = after_reports(("shop", broken, broken), (PROVIDERS, broken, Counts(500, 5)))
@@ -188,7 +202,7 @@ def test_route_that_fails_on_both_versions_is_no_fault_beside_outside_traffic() 
 
 @pytest.mark.slow
 def test_outage_of_both_versions_in_the_last_step_is_no_fault() -> None:
-    run = Run(Version(), outage=lambda second: (float(second > 110), 1.0))
+    run = Run(Version(), outage=lambda second: (float(second > 30), 1.0))
 
     assert run.outcome() == "completed"
 

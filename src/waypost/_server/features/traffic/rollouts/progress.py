@@ -292,7 +292,7 @@ class Progress:
     def _obstacle_to_next_step(self) -> str:
         limit_ms = holds.SUSPECTED_STEP_MS
         if self._step_ms < limit_ms and (suspicion := self._suspicion()):
-            return f"{suspicion}, so this step lasts up to {_duration_text(limit_ms)}."
+            return f"{suspicion}, so this step lasts up to {limit_ms // 1000} s."
         return ""
 
     def _obstacle_to_verdict(self) -> str:
@@ -303,7 +303,7 @@ class Progress:
 
         limit_ms = holds.SUSPECTED_CANARY_MS
         if self._healthy_ms < limit_ms and (suspicion := self._suspicion()):
-            return f"{suspicion}, so its canary lasts up to {_duration_text(limit_ms)}."
+            return f"{suspicion}, so its canary lasts up to {limit_ms // 60_000} minutes."
 
         limit_ms = holds.length_after_restart(plan)
         if self._healthy_ms < limit_ms and self._has_restarted:
