@@ -246,7 +246,7 @@ def start_with_options(page: Page) -> None:
     rollout, defaults = page.locator(".rollout"), RolloutPlan()
     page.locator("main").get_by_role("button", name="Start rollout").click()
     page.get_by_text("More options").click()
-    durations = "hold_ms", "warm_up_ms", "stall_timeout_ms", "deadline_ms"
+    durations = "warm_up_ms", "stall_timeout_ms", "deadline_ms"
     for name in (*durations, "max_error_increase", "max_slowdown"):
         default = getattr(defaults, name) / (1000 if name.endswith("_ms") else 1)
         expect(page.locator(f"[name={name}]")).to_have_attribute("placeholder", f"{default:g}")

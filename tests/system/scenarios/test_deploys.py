@@ -10,11 +10,12 @@ from tests.virtual.deploys import FIRST_VERSION, SERVICE, Platform
 pytestmark = [pytest.mark.virtual_time, pytest.mark.needs("agent")]
 
 
-async def test_deploy_without_traffic_ends_within_three_minutes(deployment: Deployment) -> None:
+async def test_deploy_without_traffic_ends_early(deployment: Deployment) -> None:
     platform = await Platform.start(deployment, replicas=1)
     platform.consumer.is_idle = True
+    await advance(90)
 
-    assert await platform.deploy("good", timeout_s=180)
+    assert await platform.deploy("good", timeout_s=45)
 
     rule = deployment.leader.server.node.catalog.routing_rules[SERVICE]
     assert rule.rollout.label == "not measured"
@@ -80,14 +81,16 @@ async def test_scaling_up_beside_a_canary_overloads_no_pod(deployment: Deploymen
     assert not await platform.findings()
 
 
-async def test_undone_canary_starts_small_again(deployment: Deployment) -> None:
+async def test_undone_canary_returns_to_the_share_of_its_step(deployment: Deployment) -> None:
     platform = await Platform.start(deployment, replicas=1)
     await platform.deploy("good", waits=False)
     await platform.deploy(FIRST_VERSION)
 
     await platform.deploy("good", timeout_s=5)
 
-    assert platform.share_of("good") == pytest.approx(0.05, abs=0.01)
+    assert platform.rule.rollout is not None
+    assert platform.rule.rollout.step == 1
+    assert platform.share_of("good") == pytest.approx(0.25, abs=0.01)
 
 
 async def test_undone_canary_is_not_rejected_for_an_eviction(deployment: Deployment) -> None:

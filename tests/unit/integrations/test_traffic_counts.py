@@ -99,6 +99,19 @@ async def test_call_without_an_instance_has_failed(name: str) -> None:
         assert counter.tally.calls == {("orders", "answered"): 1, ("orders", "no_instance"): 1}
 
 
+@pytest.mark.parametrize("name", CALLERS)
+async def test_redirect_is_a_success_with_its_own_count(name: str) -> None:
+    async with replicas("300") as servers:
+        counter = AttemptCounter.of(balancer := servers.balancer())
+        async with caller(name, balancer) as call:
+            await call("GET", "http://orders/")
+        await counter.expect(timed=1)
+
+    (report,) = counter.tally.take_reports("python", "", 1)
+    (row,) = report.services["orders"]
+    assert (row.counts.redirects, row.counts.client_errors, row.counts.statuses) == (1, 0, {})
+
+
 @pytest.mark.parametrize("status", ["501", "507", "599"])
 async def test_every_5xx_status_is_a_failure(status: str) -> None:
     async with replicas(status) as servers:

@@ -107,6 +107,7 @@ async def test_attempts_are_classified_like_those_of_the_python_client(node: Nod
         (entry(ATTEMPT), Counts(1, latency=TEN_MS)),
         (entry(ATTEMPT, is_complete=False), Counts(1, latency=TEN_MS)),
         (entry(ATTEMPT, 404), Counts(1, 0, TEN_MS, 1, statuses={"404": 1})),
+        (entry(ATTEMPT, 302), Counts(1, latency=TEN_MS, redirects=1)),
         (entry(ATTEMPT, 429), failure("429")),
         (entry(ATTEMPT, 503, is_complete=False), failure("503")),
         (entry(ATTEMPT, 0, "upstream_connection_failure"), failure("connect")),

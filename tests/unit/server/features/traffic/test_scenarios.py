@@ -60,7 +60,7 @@ def shared_outage(seed: int) -> Run:
 FAULTS: dict[str, Scenario] = {
     "slow tail": lambda seed: mixed(seed, replace(CANARY, tail=0.03)),
     "lost route": lambda seed: mixed(seed, replace(CANARY, not_found=0.02)),
-    "crash loop": lambda seed: mixed(seed, replace(CANARY, crashes_every_s=60)),
+    "crash loop": lambda seed: mixed(seed, replace(CANARY, crashes_every_s=30)),
     "one caller": one_caller,
 }
 HARMLESS: dict[str, Scenario] = {

@@ -309,7 +309,7 @@ class Progress:
         if self._healthy_ms < limit_ms and self._has_restarted:
             return (
                 f"An instance of version {version} has restarted, so its canary lasts "
-                f"{_duration_text(limit_ms)}."
+                f"{format_duration(limit_ms * 10**6)}."
             )
 
         may_be_worse = self._new.merged().errors or self._witnesses.has_doubt
@@ -352,7 +352,7 @@ class Progress:
             why = f"Version {version} was stopped before its verdict."
             return in_state(self._rule, "canceled", why, self._decided_ms)
         return self._failed(
-            f"Version {version} had no healthy instance for {_duration_text(timeout_ms)}. "
+            f"Version {version} had no healthy instance for {format_duration(timeout_ms * 10**6)}. "
             "Check its log. If it starts slowly, raise the stall timeout."
         )
 
@@ -400,7 +400,3 @@ class Progress:
 
     def _coverage(self) -> str:
         return verdicts.coverage(self.rollout.plan, self._witnesses, self._new.merged())
-
-
-def _duration_text(duration_ms: int) -> str:
-    return format_duration(duration_ms * 10**6)
