@@ -10,7 +10,7 @@ reports do, the providers prove only server errors.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import log
 from typing import Final, NamedTuple
@@ -232,7 +232,7 @@ def _own_strength(signal: Signal, subjects: Sequence[Comparison]) -> float:
     return max(joint, max(strength(signal, [[each]]) for each in subjects) - log(len(subjects)))
 
 
-def _ranked(scores: dict[str, float]) -> tuple[str, ...]:
+def _ranked(scores: Mapping[str, float]) -> tuple[str, ...]:
     """Return the names with a positive score, beginning with the highest."""
     names = sorted((name for name in scores if scores[name] > 0), key=lambda name: -scores[name])
     return tuple(names[:RULE_ITEMS_MAX])
