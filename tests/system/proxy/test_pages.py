@@ -54,7 +54,7 @@ class Site:
         if self.busy_responses:
             self.busy_responses -= 1
             return 503, []
-        if path in ("/api", f"/{version}.js", f"/spa/{version}.js"):
+        if path in ("/api", f"/{version}.js", f"/spa/{version}.js", f"/spa/{version}.png"):
             return 200, cached
         if path in ("/", f"/{version}/") or path.startswith("/spa/"):
             return 200, [HTML, (b"set-cookie", b"session=1"), *cached]
@@ -187,6 +187,59 @@ async def test_plain_http_is_recognized_without_fetch_metadata(site: Site) -> No
         assert fetched.text == version
     for other in "v1", "v2":
         assert (await site.browser.get(f"/{other}.js?a", headers=BROWSER)).text == other
+
+
+async def test_navigation_through_a_service_worker_is_a_page(site: Site) -> None:
+    await site.split(v1=50, v2=50)
+    versions = set()
+
+    for _ in range(10):
+        version = (await site.get("/", **NAVIGATION)).text
+        fetched = await site.get("/", **BROWSER, accept="text/html")
+        assert "waypost-" not in fetched.headers["set-cookie"]
+        assert fetched.text == version
+        assert (await site.get("/api", **BROWSER)).text == version
+        versions.add(version)
+    assert versions == {"v1", "v2"}
+
+
+@pytest.mark.parametrize("suffix", ["js", "png"])
+@pytest.mark.parametrize(
+    "headers", [BROWSER, NAVIGATION | {"sec-purpose": "prefetch"}], ids=["worker", "prefetch"]
+)
+async def test_file_without_a_destination_comes_from_the_other_version(
+    site: Site, headers: dict[str, str], suffix: str
+) -> None:
+    await site.load("v2")
+
+    assert (await site.get(f"/spa/v1.{suffix}", **headers)).text == "v1"
+
+
+async def test_page_of_the_only_version_expires_the_cookie(site: Site) -> None:
+    await site.load("v1")
+    await site.split(v1=0, v2=100)
+
+    await site.get("/", "iframe")
+    assert len(site.browser.cookies) == 2
+
+    page = await site.get("/", "document", **{"if-none-match": '"1"'})
+    assert list(site.browser.cookies) == ["session"]
+    assert page.headers["cache-control"] == "max-age=600"
+    assert b"if-none-match" in site.received[-1][1]
+
+
+async def test_substitute_for_a_file_of_a_former_version_is_not_cached(site: Site) -> None:
+    await site.load("v2")
+    await site.split(v1=100, v2=0)
+
+    assert (await site.get("/spa/v2.js", "script")).headers["cache-control"] == "no-store"
+    assert (await site.get("/spa/v1.js", "script")).headers["cache-control"] == "max-age=600"
+
+
+async def test_caller_cannot_mark_its_request_as_part_of_a_page(site: Site) -> None:
+    await site.browser.get("/api", headers={"waypost-page": "1"})
+
+    assert b"waypost-page" not in site.received[-1][1]
 
 
 async def test_frames_forms_and_prefetches_stay_with_their_page(site: Site) -> None:

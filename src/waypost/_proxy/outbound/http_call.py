@@ -28,7 +28,13 @@ from waypost._proxy.blame import cause_of
 from waypost._proxy.errors import ProxyError, bad_request, stream_error, timeout_error
 from waypost._proxy.forward import TARGET, Attempt, Forwarder
 from waypost._proxy.outbound.hosts import has_signed_host, through_proxy
-from waypost._proxy.outbound.pages import COOKIE_PREFIX, PageRequest, purpose_of, take_cookies
+from waypost._proxy.outbound.pages import (
+    COOKIE_PREFIX,
+    PageRequest,
+    purpose_of,
+    remove_page_header,
+    take_cookies,
+)
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort, ProxyCall
 from waypost.model import InstanceId
@@ -62,7 +68,7 @@ class HttpCall(ProxyCall[Attempt]):
     """Whether a request that is too large to keep was refused, and no instance has acted on it."""
     _connection: ClientConnection
     _page: PageRequest | None = None
-    """The request's place in a web page, if several versions get calls."""
+    """The request's place in a web page, if several versions get calls or it has a cookie."""
     _lacking: StartedCall | None = None
     """The attempt whose version lacks the requested file."""
 
@@ -116,8 +122,10 @@ class HttpCall(ProxyCall[Attempt]):
         """Return the first step of a request that may belong to a web page."""
         request = self.request
         service = self.route.service
+        versions = service.pool.shared_versions
+        remove_page_header(request)
         cookies = take_cookies(request, service.name)
-        if not (versions := service.pool.shared_versions):
+        if not versions and not cookies:  # The cookie belongs to another service.
             return self.first()
 
         purpose = purpose_of(request)

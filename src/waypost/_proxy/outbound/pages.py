@@ -49,6 +49,7 @@ _PURPOSES: Final[dict[bytes, Purpose]] = {
 }
 """The purposes by the value of ``Sec-Fetch-Dest``."""
 _CODE_SUFFIXES: Final = b".js", b".mjs", b".css", b".woff2", b".woff", b".ttf", b".otf"
+_IMAGE_SUFFIXES: Final = b".avif", b".gif", b".ico", b".jpeg", b".jpg", b".png", b".svg", b".webp"
 _REDIRECTS: Final = 301, 302, 303, 307, 308
 _SHARED_CACHE_HEADERS: Final = frozenset((
     b"cdn-cache-control", b"cloudflare-cdn-cache-control", b"surrogate-control", b"x-accel-expires",
@@ -63,6 +64,12 @@ class _Load(NamedTuple):
     version: str
     id: bytes
     """A random value, or b"" if the load has already failed."""
+
+
+def remove_page_header(request: Request) -> None:
+    """Remove a caller's own mark, which would hide its request from the providers' comparison."""
+    if _PAGE_HEADER in request.by_name:
+        request.remove((_PAGE_HEADER,))
 
 
 def take_cookies(request: Request, service: str) -> dict[bytes, bytes]:
@@ -88,33 +95,45 @@ def take_cookies(request: Request, service: str) -> dict[bytes, bytes]:
 
 def purpose_of(request: Request) -> Purpose:
     """Return the purpose of a browser's request, or "other" for any other client's."""
-    destination = request.by_name.get(b"sec-fetch-dest")
-    purpose = (
-        _guess_purpose(request) if destination is None else _PURPOSES.get(destination, "other")
-    )
+    destination = request.by_name.get(b"sec-fetch-dest", b"empty")
+    if destination == b"empty":
+        purpose = _guess_purpose(request)
+    else:
+        purpose = _PURPOSES.get(destination, "other")
+
     is_get = request.method == b"GET"
     if purpose == "page":
         # A prefetch must not move the page that is still open to another version.
-        is_prefetch = b"sec-purpose" in request.by_name
-        return "page" if is_get and not is_prefetch else "dependent page"
+        return "page" if is_get and not _is_prefetch(request) else "dependent page"
     return purpose if is_get or purpose == "dependent page" else "other"
 
 
 def _guess_purpose(request: Request) -> Purpose:
-    """Use older headers, because ``Sec-Fetch-Dest`` is sent only over HTTPS and to localhost."""
+    """Derive the purpose from older headers and the path.
+
+    Browsers send ``Sec-Fetch-Dest`` only over HTTPS and to localhost. In Chromium, it is ``empty``
+    for a prefetch, and for every request that a service worker passes on.
+    """
     fields = request.by_name
     if not fields.get(b"user-agent", b"").startswith(b"Mozilla/"):
         return "other"
 
     accepted = fields.get(b"accept", b"")
     # A script that fetches HTML accepts it too, but only a navigation offers an upgrade to HTTPS.
-    if accepted.startswith(b"text/html") and b"upgrade-insecure-requests" in fields:
+    is_like_page = accepted.startswith(b"text/html") and b"upgrade-insecure-requests" in fields
+    if is_like_page and not _is_prefetch(request):  # A prefetch of any file has these headers.
         return "page"
-    if accepted.startswith(b"image/"):
+
+    path = request.target.partition(b"?")[0].lower()
+    if accepted.startswith(b"image/") or path.endswith(_IMAGE_SUFFIXES):
         return "image"
-    path = request.target.partition(b"?")[0]
-    is_code = accepted.startswith(b"text/css") or path.endswith(_CODE_SUFFIXES)
-    return "code" if is_code else "other"
+    if accepted.startswith(b"text/css") or path.endswith(_CODE_SUFFIXES):
+        return "code"
+    return "page" if is_like_page else "other"
+
+
+def _is_prefetch(request: Request) -> bool:
+    return b"sec-purpose" in request.by_name
 
 
 class PageRequest:
@@ -137,10 +156,12 @@ class PageRequest:
     ) -> None:
         """Find the page load that a request follows, and prepare the request for its instance.
 
-        ``versions`` are those that get calls. An affinity key replaces the cookies, because it
-        selects the instance that has the visitor's state.
+        ``versions`` are those that share the calls, and are empty if one version gets them all. An
+        affinity key replaces the cookies, because it selects the instance with the visitor's state.
         """
         self._purpose = purpose
+        self._cookies = cookies
+        self._has_choice = bool(versions)
         self._uses_cookies = not has_key
         self._page_cookie, self._redirect_cookie = _cookie_names(service)
         self._is_navigation = purpose in ("page", "dependent page")
@@ -155,12 +176,17 @@ class PageRequest:
             self._load = _load_in(cookies.get(self._page_cookie, b""), versions)
         self.version = None if self._load is None else self._load.version
 
+        if self._has_choice:
+            self._prepare(request)
+
+    def _prepare(self, request: Request) -> None:
         # The browser's copy may be from another version, which a status of 304 would confirm. Two
         # builds of a page often have the same size and time, from which servers derive the ETag.
         if self._is_navigation and request.method == b"GET":
             request.remove((b"if-modified-since", b"if-none-match"))
-        elif purpose == "code":
+        elif self._purpose == "code":
             request.remove((b"if-modified-since",))
+
         if self._load is not None or self._is_file:
             request.set(_PAGE_HEADER, b"1")
 
@@ -180,12 +206,20 @@ class PageRequest:
 
     def mark(self, response: Response, version: str) -> None:
         """Prepare a version's response for the browser."""
-        if self.is_lacking(response):  # The file may exist once the release has advanced.
+        if self.is_lacking(response):  # The file may exist after a release or a rollback.
             _forbid_caching(response)
+        elif not self._has_choice:
+            self._expire_cookies(response)
         elif self._is_navigation and response.status in _REDIRECTS:
             self._mark_redirect(response, version)
         elif self._is_navigation and _is_html(response):
             self._mark_page(response, version)
+
+    def _expire_cookies(self, response: Response) -> None:
+        """Keep a new page from following an earlier page's version, which a rollback may start."""
+        if self._purpose == "page":
+            for name in self._cookies:
+                _set_cookie(response, name, b"", 0)
 
     def _mark_redirect(self, response: Response, version: str) -> None:
         """Keep the next navigation on this version, because no other may have its target."""
