@@ -31,18 +31,26 @@ def test_failure_replaces_the_success_of_its_load() -> None:
         tally.count((*ROW, PAGE_PART + "500", FAILED))
         tally.judge_page(ROW, PagePart(b"load"), "500")
 
-    assert calls_in(tally, PageLoads()) == (3, 1)
+    assert calls_in(tally, PageLoads("2")) == (3, 1)
 
 
 def test_late_failure_replaces_a_later_success_of_the_same_witness() -> None:
     tally = Tally()
-    loads = PageLoads()
+    loads = PageLoads("2")
     tally.judge_page(ROW, PagePart(b"load"), "500")
     assert calls_in(tally, loads) == (1, 1)
 
     for identity, calls in ("other", 2), ("gateway", 1), ("gateway", 2):
         tally.add(*ROW, "", None, count=2)
         assert calls_in(tally, loads, identity) == (calls, 0)
+
+
+def test_failure_replaces_no_redirect() -> None:
+    tally = Tally()
+    tally.add(*ROW, "redirect", None)
+    tally.judge_page(ROW, PagePart(b"load"), "500")
+
+    assert calls_in(tally, PageLoads("2")) == (2, 1)
 
 
 @pytest.mark.parametrize("status", ["", "401", "canceled"])
@@ -73,7 +81,7 @@ def rejections(visitors: int, fault: Fault) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("visitors", [3, 10])
-@pytest.mark.parametrize("fault", ["none", "one page fails"])
+@pytest.mark.parametrize("fault", ["none", "one page fails", "one visitor fails"])
 def test_identical_code_is_accepted(visitors: int, fault: Fault) -> None:
     assert rejections(visitors, fault) <= 2
 

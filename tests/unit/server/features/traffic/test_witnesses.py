@@ -165,6 +165,8 @@ def after_reports(*reports: tuple[str, Counts, Counts]) -> Run:
         (Counts(1, 1), Counts(2, 2), "completed"),
         (Counts(4, 2), quick(9), "completed"),
         (Counts(3, 3), Counts(3, 2), "completed"),
+        (Counts(5, 3), Counts(7, 3), "completed"),
+        (Counts(2, 2), Counts(50, 1), "rolled_back"),
     ],
 )
 def test_mostly_failed_calls_reject_a_version_unless_the_old_one_fails_too(

@@ -6,7 +6,7 @@ own, and loads a page about every 15 s.
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -15,8 +15,8 @@ from waypost._balance.split import Split, golden_sequence
 from waypost._protocol.reports.tally import PAGE_PART, PagePart, Tally, bucket_for
 from waypost._protocol.reports.traffic import REPORT_S, InstanceCounts
 
-Fault = Literal["none", "one page fails", "api fails"]
-"""API calls fail on one page of one visitor in both versions, or on all pages of the new one."""
+Fault = Literal["none", "one page fails", "one visitor fails", "api fails"]
+"""API calls fail on one or all pages of a visitor in both versions, or on all of the new one's."""
 _Kind = Literal["page", "api", "missing image", "file"]
 _MEDIANS_S: dict[_Kind, float] = {"page": 0.04, "api": 0.03, "missing image": 0.002, "file": 0.002}
 
@@ -32,7 +32,7 @@ class _Visitor:
     pages: list[_Page]
     slowness: float
     pause_s: float
-    failing_page: _Page | None = None
+    failing_pages: Sequence[_Page] = ()
 
 
 class Browsing(Run):
@@ -48,8 +48,11 @@ class Browsing(Run):
 
         pages = [self._new_page() for _ in range(8)]
         self._visitors = [self._new_visitor(pages) for _ in range(visitors)]
+        unlucky = self._visitors[0]
         if fault == "one page fails":
-            self._visitors[0].failing_page = self._visitors[0].pages[0]
+            unlucky.failing_pages = unlucky.pages[:1]
+        elif fault == "one visitor fails":
+            unlucky.failing_pages = unlucky.pages
 
     def _new_page(self) -> _Page:
         rng = self.rng
@@ -76,7 +79,7 @@ class Browsing(Run):
         replicas = self.of(version)
         page = self.rng.choice(visitor.pages)
         load_id = self.rng.randbytes(8)
-        api_fails = page is visitor.failing_page or (self._fault == "api fails" and version == NEW)
+        api_fails = page in visitor.failing_pages or (self._fault == "api fails" and version == NEW)
         statuses = {"api": "500" if api_fails else "", "missing image": "404"}
 
         for kind in page.requests:
@@ -94,7 +97,7 @@ class Browsing(Run):
         if part is not None:
             self._proxy.judge_page(row, part, status)
 
-    def _rows(self, _consumer: Consumer, _pending: Mapping) -> Iterator[InstanceCounts]:
+    def _rows(self, _consumer: Consumer, _pending: object) -> Iterator[InstanceCounts]:
         for report in self._proxy.take_reports("proxy", "", 1):
             yield from report.services["orders"]
 

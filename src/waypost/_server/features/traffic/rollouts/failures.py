@@ -1,12 +1,18 @@
 """Find a canary that fails most of its calls, even if they are too few for a statistical proof."""
 
 from dataclasses import dataclass
+from math import sqrt
 from typing import Final
 
 from waypost._protocol.reports.traffic import Counts
 
 _CALLS_MIN: Final = 3
 """The fewest calls that show a fault. One reset connection can fail a call and its retry."""
+_DEVIATIONS_MIN: Final = 2.5
+"""The standard deviations by which the canary's error rate must exceed a failing old version's.
+
+Identical code does so about once in 100 comparisons.
+"""
 
 
 @dataclass(slots=True)
@@ -63,7 +69,19 @@ class Failures:
     @property
     def is_fault(self) -> bool:
         """Whether the canary has failed most of enough calls, and the old version has not."""
-        return self.calls >= _CALLS_MIN and self._has_mostly_failed
+        return self.calls >= _CALLS_MIN and self._has_mostly_failed and not self.may_be_chance
+
+    @property
+    def may_be_chance(self) -> bool:
+        """Whether the old version fails too, at a rate from which the canary's hardly differs."""
+        has_old_error_rate = self.old_errors > 0 and self.old_calls >= _CALLS_MIN
+        if not (self.calls and has_old_error_rate):
+            return False
+
+        joint_rate = (self.errors + self.old_errors) / (self.calls + self.old_calls)
+        deviation = sqrt(joint_rate * (1 - joint_rate) * (1 / self.calls + 1 / self.old_calls))
+        excess = self.errors / self.calls - self.old_errors / self.old_calls
+        return excess <= _DEVIATIONS_MIN * deviation
 
     @property
     def _has_mostly_failed(self) -> bool:

@@ -15,9 +15,10 @@ from waypost._protocol.reports.traffic import InstanceCounts
 class PageLoads:
     """Replaces the success of a page load with the failure that one of its requests has caused."""
 
-    def __init__(self) -> None:
-        self._owed = Counter[tuple[str, str]]()
-        """The successes that are still to be omitted, by identity and version.
+    def __init__(self, new_version: str) -> None:
+        self._new_version = new_version
+        self._owed = Counter[tuple[str, bool]]()
+        """The successes to be omitted, by identity and whether they are the canary's.
 
         A page may fail after its load was reported. A later success is then omitted instead.
         """
@@ -26,15 +27,17 @@ class PageLoads:
         """Return the rows of a report that a rollout compares, without changing the report."""
         calls = [row for row in rows if row.page_role == "failure"]
         for row in calls:
-            self._owed[identity, row.version] += row.counts.requests
+            self._owed[identity, row.version == self._new_version] += row.counts.requests
 
         for row in rows:
             if row.page_role:
                 continue
+
+            key = identity, row.version == self._new_version
             counts = row.counts
-            successes = counts.requests - counts.errors - counts.client_errors
-            if omitted := min(successes, self._owed[identity, row.version]):
-                self._owed[identity, row.version] -= omitted
+            successes = counts.requests - counts.errors - counts.client_errors - counts.redirects
+            if omitted := min(successes, self._owed[key]):
+                self._owed[key] -= omitted
                 # The latencies remain, because those pages have loaded.
                 counts = replace(counts, requests=counts.requests - omitted)
             calls.append(replace(row, counts=counts))

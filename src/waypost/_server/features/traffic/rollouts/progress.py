@@ -76,7 +76,7 @@ class Progress:
         self._fleet, self._sampler = Fleet(), Sampler(rule)
         self._witnesses = Witnesses(rollout.plan)
         self._has_ignored_reports = False
-        self._page_loads = PageLoads()
+        self._page_loads = PageLoads(rollout.version)
         self._restarts = Restarts(lambda each: each == rollout.version), Restarts(rule.accepts)
         self._new, self._old = _Calls(), _Calls()
         self._healthy_ms = holds.holds_before(rollout.plan, rollout.step)

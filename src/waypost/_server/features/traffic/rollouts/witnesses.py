@@ -170,12 +170,14 @@ class Witnesses:
         Only the total counts, because one of many callers can fail its only call by chance.
         """
         called = _total_failures(self._callers.values())
-        if called.is_suspicious:
+        if called.is_suspicious and not called.may_be_chance:
             errors = {name: caller.failures.errors for name, caller in self._callers.items()}
             return called, _ranked(errors)
 
         served = self._served_failures()
-        return (served, (PROVIDERS,)) if served.is_suspicious else None
+        if served.is_suspicious and not served.may_be_chance:
+            return served, (PROVIDERS,)
+        return None
 
     def _served_failures(self) -> Failures:
         # A caller's route may fail on both versions. The providers cannot see that if most of the
