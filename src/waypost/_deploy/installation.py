@@ -6,9 +6,10 @@ begins by removing the units that are not accepted, so an interrupted one needs 
 
 import os
 import sys
+import threading
 import time
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Generator, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
@@ -24,6 +25,7 @@ from waypost._deploy import units
 from waypost._deploy.locks import machine_lock
 from waypost._deploy.messages import (
     BOOT_S,
+    PROGRESS_S,
     STEADY_S,
     AcceptedVersion,
     Beginning,
@@ -422,8 +424,11 @@ class Installation:
         systemctl("stop", names, "--no-block")
 
     def _stop(self, names: Collection[str]) -> None:
-        """Stop some units, and say so if a program has to be killed."""
-        systemctl("stop", names)
+        """Stop some units. Say so if that takes long, or if a program has to be killed."""
+        # The cleanup after an interruption is not a step, so the command shows no progress for it.
+        subject = ", ".join(self._titles_of(names))
+        with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
+            systemctl("stop", names)
         self._report_kills(names)
 
     def _titles_of(self, names: Collection[str]) -> list[str]:
@@ -663,6 +668,24 @@ def _tell(text: str) -> None:
     """Add a line to the command's output. The cleanup goes on if the command has ended."""
     with suppress(OSError):
         warn(text)
+
+
+@contextmanager
+def _reminders(text: str) -> Generator[None]:
+    """Print a text with the elapsed time, at intervals during a block."""
+    has_ended = threading.Event()
+
+    def remind() -> None:
+        elapsed_s = 0.0
+        while not has_ended.wait(PROGRESS_S):
+            elapsed_s += PROGRESS_S
+            _tell(f"{text} ({elapsed_s:g} s).")
+
+    threading.Thread(target=remind, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
 
 
 def _is_calendar_event(schedule: str) -> bool:

@@ -12,6 +12,8 @@ STEADY_S: Final = 10.0
 """How long a worker must stay up. Most faults of a configuration show within seconds."""
 BOOT_S: Final = 30.0
 """How long an accepted version may take to become healthy after its start, as after a boot."""
+PROGRESS_S: Final = 10.0
+"""The longest time without a line, after which a pipeline's log would look stuck."""
 TEXT_CHARS_MAX: Final = 256
 """The length of a machine's text in the record. Longer ones could push out earlier releases."""
 

@@ -1,13 +1,10 @@
 """The lines in which a deploy describes its steps."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
-from waypost._deploy.messages import OngoingRun
+from waypost._deploy.messages import PROGRESS_S, OngoingRun
 from waypost._deploy.plan import Step, listed
-
-_PROGRESS_S: Final = 10.0
-"""The longest time without a line, after which a pipeline's log would look stuck."""
 
 
 class Reporter(Protocol):
@@ -38,7 +35,7 @@ class ProgressLines:
         self._shown_s[subject] = self._now()
 
     def is_due(self, subject: str) -> bool:
-        return self._now() >= self._shown_s[subject] + _PROGRESS_S
+        return self._now() >= self._shown_s[subject] + PROGRESS_S
 
     def show(self, subject: str, text: str, phase: str = "") -> None:
         if subject not in self._phases:

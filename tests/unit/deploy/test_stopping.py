@@ -1,10 +1,13 @@
 """Tests for an old version that needs long to stop."""
 
+import threading
+
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import record_of
 from tests.unit.deploy.tables import database, service, worker
+from waypost._deploy import installation
 
 
 @pytest.mark.parametrize(
@@ -88,3 +91,28 @@ def test_data_moves_only_after_its_slow_stop(fleet: Fleet) -> None:
     assert fleet.deploy("r2", leaves="db")
 
     assert fleet.events[:2] == ["stop db 7 m1", "start db 7 m2"]
+
+
+def test_cleanup_after_an_interruption_shows_its_progress(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = list[str]()
+    has_told = threading.Event()
+
+    def tell(line: str) -> None:
+        lines.append(fleet.plain(line))
+        has_told.set()
+
+    def drain() -> None:
+        has_told.wait(10)
+
+    fleet.install("r1", worker("mail"))
+    fleet.release("r2", worker("mail"))
+    fleet.after["start mail r2 m1"] = fleet.kill
+    fleet.after["stop mail r2 m1"] = drain
+    monkeypatch.setattr(installation, "PROGRESS_S", 0.01)
+    monkeypatch.setattr(installation, "_tell", tell)
+
+    assert not fleet.deploy("r2")
+
+    assert "m1: Waiting for mail r2 to stop (0.01 s)." in lines

@@ -84,7 +84,7 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     is_deploying: bool = False
     """Whether this deploy was still running. An interrupted deploy leaves it set."""
     stop_ms: int = 0
-    """The longest time that a program may take to stop, during which this deploy cannot write."""
+    """The longest time that a program may take to stop. A cleanup blocks all writes that long."""
     completed: int = 0
     """The number of the latest deploy that has succeeded."""
     current: str = ""
