@@ -356,7 +356,7 @@ class Releaser:
         if not step.unchanged:
             return
 
-        if step.kind == "service" and self._is_needed_later(step):
+        if step.kind == "service" and self._is_needed_later(step) and self._may_recover(step):
             obstacle = yield from self._await_unchanged(step, self._clock.now())
         else:
             obstacle = self._obstacle_of(step)
@@ -365,6 +365,13 @@ class Releaser:
             self._doubtful.append(step)
         else:
             self._report_kept(step)
+
+    def _may_recover(self, step: Step) -> bool:
+        """Return True if the replicas that stay are starting, or may have got a repaired callee."""
+        started = {done.name for done in self.done}.union(self.restarts)
+        if not started.isdisjoint((step.name, *step.prerequisites)):
+            return True
+        return self._is_starting(step, step.unchanged)
 
     def _await_unchanged(self, step: Step, since_s: float) -> Waiting[str]:
         """Give the replicas that stay time to start. Return their last obstacle, or ""."""
@@ -468,6 +475,7 @@ class Releaser:
 
     def _await_old_version(self, step: Step) -> Waiting[None]:
         """Give an old version time to start, but do not let its outage delay a fix."""
+        machines = [name for name in step.old if name not in step.superseded]
         version = min(step.old_versions)
         subject = f"{step.name} {version}"
         deadline_s = self._clock.now() + BOOT_S
@@ -477,14 +485,13 @@ class Releaser:
             if verdict.state not in ("unknown", "unhealthy"):
                 return
 
-            if self._clock.now() > deadline_s or not self._is_old_version_starting(step):
+            if self._clock.now() > deadline_s or not self._is_starting(step, machines):
                 self._reporter.warning(f"{subject} is not healthy. {verdict.why}")
                 return
             self._progress.show(subject, verdict.why)
             yield
 
-    def _is_old_version_starting(self, step: Step) -> bool:
-        machines = [name for name in step.old if name not in step.superseded]
+    def _is_starting(self, step: Step, machines: Iterable[str]) -> bool:
         return any(self._fleet.machines[name].is_starting(step.name) for name in machines)
 
     def _trial_states(self, step: Step, machines: Iterable[str]) -> set[str]:

@@ -154,6 +154,29 @@ def test_caller_waits_for_an_unchanged_callee(fleet: Fleet) -> None:
     assert fleet.times_s["start migrate r2 m1"] == 4
 
 
+def test_caller_does_not_wait_for_a_callee_that_has_long_been_unhealthy(fleet: Fleet) -> None:
+    fleet.install("r1", database())
+    fleet.m1.modes["db 7"] = "unhealthy"
+    fleet.now_s += 60
+    fleet.release("r2", database() + service("api", calls=["db"]))
+
+    assert not fleet.deploy("r2")
+
+    assert fleet.times_s["start api r2 m1"] == 0
+
+
+def test_caller_waits_for_a_callee_that_the_deploy_may_have_repaired(fleet: Fleet) -> None:
+    text = service("db") + service("api", version="1", calls=["db"])
+    fleet.install("r1", text)
+    fleet.m1.modes["api 1"] = "unhealthy"
+    fleet.now_s += 60
+    fleet.on_sleep = fleet.m1.modes.clear
+
+    fleet.install("r2", text + service("web", calls=["api"]))
+
+    assert fleet.times_s["start web r2 m1"] == 0.5
+
+
 @pytest.mark.parametrize(
     ("old", "new"),
     [
