@@ -122,6 +122,9 @@ class DeployRegistry:
             readiness = await core_of(registry).readiness(ReadyRequest(service, version))
             is_interrupted = rollout is not None and rollout.is_active
             if not (is_interrupted or readiness.state == "rejected"):
+                has_verdict = rollout is not None and rollout.state == "completed"
+                if is_canary and not has_verdict:  # An interrupted --now may have left it accepted.
+                    await _cancel(registry, service, version)
                 return
 
             if not is_canary:

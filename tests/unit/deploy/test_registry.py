@@ -705,6 +705,24 @@ async def test_skipped_canary_leaves_the_next_one_intact(shop: _Shop) -> None:
     assert (await shop.judge("3", "later")).state == "canary"
 
 
+async def test_interrupted_skip_does_not_spare_a_version_its_canary(shop: _Shop) -> None:
+    text = 'services."eu/api" = { rollout.automatic = true, run.command = "a" }'
+    await shop.deploy(text)
+    await shop.run("old", "1")
+
+    registry = shop.registry(text)
+    await registry.check({}, [])
+    await registry.prepare([])
+    await shop.run("new", "2")
+    await shop.server.registry.deregister("eu/api", "new")
+
+    await registry.prepare(["eu.api"])
+    await registry.forget_attempt("eu.api", "2", is_canary=True)
+
+    await shop.run("new", "2")
+    assert (await shop.judge("2", "new")).state == "canary"
+
+
 async def test_abandoned_rollout_does_not_block_a_rejected_version(
     shop: _Shop, client: waypost.Registry
 ) -> None:
