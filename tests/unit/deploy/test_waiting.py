@@ -162,11 +162,11 @@ def test_caller_does_not_wait_for_a_callee_that_has_long_been_unhealthy(fleet: F
 
     assert not fleet.deploy("r2")
 
-    assert fleet.times_s["start api r2 m1"] == 0
+    assert fleet.times_s["start api r2 m1"] == 60
 
 
 def test_caller_waits_for_a_callee_that_the_deploy_may_have_repaired(fleet: Fleet) -> None:
-    text = service("db") + service("api", version="1", calls=["db"])
+    text = service("ads") + service("api", version="1", calls=["ads"])
     fleet.install("r1", text)
     fleet.m1.modes["api 1"] = "unhealthy"
     fleet.now_s += 60
@@ -174,7 +174,7 @@ def test_caller_waits_for_a_callee_that_the_deploy_may_have_repaired(fleet: Flee
 
     fleet.install("r2", text + service("web", calls=["api"]))
 
-    assert fleet.times_s["start web r2 m1"] == 0.5
+    assert fleet.times_s["start web r2 m1"] == 60.5
 
 
 @pytest.mark.parametrize(
