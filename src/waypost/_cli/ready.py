@@ -40,7 +40,7 @@ _EXIT_CODES: Final[dict[ReadyState, int]] = {
 @click.option(
     "--timeout",
     type=duration,
-    default="10m",
+    default="15m",  # A canary can run for ten minutes after its first healthy instance.
     show_default=True,
     metavar="DURATION",
     help="How long to keep trying, also while the registry is down. 0 sends one request.",
