@@ -87,7 +87,8 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
         label: If the rollout has completed: "passed", "not measured" or "promoted".
         why: The reason for the state, or "" while the rollout is running. A verdict also lists
             the figures that were compared, and those that could not be seen.
-        waiting: The reason why a running rollout cannot take its next step, or "".
+        waiting: The reason why a running rollout cannot take its next step, or "". During a hold,
+            it names any fault toward which the evidence leans.
         warning: A problem that needs an operator's attention, and its fix, or "".
         step: The index of the current or last step.
         has_begun: False if step 0 has not begun, because the version has not registered.

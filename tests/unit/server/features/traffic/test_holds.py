@@ -112,6 +112,18 @@ def test_canary_that_is_no_plain_fix_is_not_accepted_early(new: Version, old: Ve
     assert Run(new, old).until(90).rollout.state != "completed"
 
 
+@pytest.mark.parametrize("new", [Version(errors=0, redirects=1), Version(errors=0, not_found=1)])
+def test_fix_that_turns_calls_away_takes_its_steps(new: Version) -> None:
+    assert Run(new, BROKEN).until(60).rollout.state == "running"
+
+
+def test_suspicion_is_shown_during_the_hold() -> None:
+    status = after_reports(("shop", Counts(1, 1), quick(20))).status
+
+    assert status.hold_left_ms
+    assert status.waiting == f"Version {NEW} may fail more often than the old version."
+
+
 def test_fix_waits_for_the_end_of_a_pause() -> None:
     run = Run(GOOD, BROKEN)
     run.pause()

@@ -63,6 +63,12 @@ class _Calls:
     def merged(self) -> Sums:
         return merge(self.called, self.served)
 
+    @property
+    def are_mostly_turned_away(self) -> bool:
+        """Whether the callers or the providers have mostly seen redirects and client errors."""
+        sides = self.called, self.served
+        return any(side.redirects + side.client_errors > side.requests / 2 for side in sides)
+
 
 class Progress:
     """One node's observations of a canary, since it registered or its rollout was last resumed."""
@@ -185,7 +191,7 @@ class Progress:
         is_running = self.rollout.state == "running"
         return replace(
             verdicts.status_of(service, self._rule, self._fleet),
-            waiting=self._obstacle() if is_running else "",
+            waiting=self._concern() if is_running else "",
             step_hold_ms=self._hold_ms() if is_running else 0,
             hold_left_ms=self._hold_left_ms() if is_running else 0,
             new=verdicts.figures_of(self._new.merged()),
@@ -277,6 +283,14 @@ class Progress:
     def _has_restarted(self) -> bool:
         return self._excess_restarts() >= 1 / RESTARTS_MAX
 
+    def _concern(self) -> str:
+        """Return the step's obstacle, or else a suspicion, which may become one after the hold."""
+        if obstacle := self._obstacle():
+            return obstacle
+
+        suspicion = self._suspicion()
+        return f"{suspicion}." if suspicion else ""
+
     def _obstacle(self) -> str:
         """Return the reason why the step cannot end, apart from its hold, or ""."""
         if not self.is_healthy:
@@ -362,6 +376,8 @@ class Progress:
         if repaired is None or not self.is_healthy or self._awaits_check:
             return None
         if self.rollout.is_failing or self._has_restarted or self._suspicion():
+            return None
+        if self._new.are_mostly_turned_away:  # Such responses do not show that anything works.
             return None
 
         lacks_evidence = bool(self._missing_evidence())
