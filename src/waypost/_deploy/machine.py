@@ -206,8 +206,11 @@ class Machine:
     def check_registry(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
         return asyncio.run(self._registry.check(rejected, without_mtls))
 
-    def forget_attempt(self, name: str, version: str, is_canary: bool) -> None:
-        asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
+    def forget_attempt(self, name: str, version: str, is_canary: bool) -> bool:
+        return asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
+
+    def restart_rollout(self, name: str, version: str) -> None:
+        asyncio.run(self._registry.restart_rollout(name, version))
 
     def prepare_registry(self, canaries: list[str]) -> None:
         asyncio.run(self._registry.prepare(canaries))

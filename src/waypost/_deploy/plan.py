@@ -39,6 +39,8 @@ class Step(NamedTuple):
     job_key: str = ""
     """The key of a one-time job's success, which is its version or else the folder."""
     is_canary: bool = False
+    why_no_canary: str = ""
+    """A sentence about a service that replaces an old version without a canary, or ""."""
     stops_first: bool = False
     """Whether a machine must stop the old version before it starts the new one."""
     relocations: int = 0
@@ -109,8 +111,7 @@ def make_plan(
     """
     _check_placement(fleet)
     attempt = attempt_of(record, fleet.lead_survey.folder, fleet.surveys, anyway=anyway)
-    has_canaries = not (skips_canaries or attempt.is_rollback)
-    planner = _Planner(fleet, record, attempt, has_canaries=has_canaries)
+    planner = _Planner(fleet, record, attempt, skips_canaries=skips_canaries)
 
     names = list(fleet.lead_survey.specs)
     for survey in fleet.surveys.values():
@@ -156,11 +157,12 @@ class _Planner:
     """Makes the step of each program."""
 
     def __init__(
-        self, fleet: Fleet, record: ApplicationRecord, attempt: Attempt, *, has_canaries: bool
+        self, fleet: Fleet, record: ApplicationRecord, attempt: Attempt, *, skips_canaries: bool
     ) -> None:
         self._fleet = fleet
         self._attempt = attempt
-        self._has_canaries = has_canaries
+        self._skips_canaries = skips_canaries
+        self._is_rollback = attempt.is_rollback
         self.record = record
         self.warnings = list[str]()
 
@@ -272,11 +274,25 @@ class _Planner:
 
         is_new = not known_versions.issuperset(step.versions.values())
         wants_canary = any(local.is_canary for local in local_specs.values())
+        why_no_canary = self._why_no_canary(wants_canary=wants_canary, is_new=is_new)
         return step._replace(
             batches=list(batches.values()),
-            is_canary=wants_canary and is_new and self._has_canaries,
+            is_canary=not why_no_canary,
+            why_no_canary=why_no_canary if step.old else "",
             stops_first=stops_first,
         )
+
+    def _why_no_canary(self, *, wants_canary: bool, is_new: bool) -> str:
+        """Return the reason why a version starts without a canary, or "" if it has one."""
+        if self._is_rollback:
+            return "A rollback has no canary."
+        if not wants_canary:
+            return "A service with 'data' or 'rollout.automatic = false' has no canary."
+        if not is_new:
+            return "This version was accepted before, so it needs no canary."
+        if self._skips_canaries:
+            return "Its canary was skipped (--now)."
+        return ""
 
     def _with_runs(self, step: Step) -> Step:
         """Choose the machines on which a one-time job must still run."""

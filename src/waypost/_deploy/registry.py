@@ -33,7 +33,6 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.native.declarations import NAMED_KINDS
 from waypost._protocol.overrides import is_maintenance
-from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownRollout, UnknownService
@@ -113,8 +112,12 @@ class DeployRegistry:
         # The deploy of another application may have taken a name since the check.
         self._refuse_foreign_names(await self._send("diff", entries))
 
-    async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> None:
-        """Judge a version anew, because the interruption of a deploy may have failed its calls."""
+    async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> bool:
+        """Judge a version anew, because the interruption of a deploy may have failed its calls.
+
+        Returns:
+            True if the caller must wait for the last reports, and then call ``restart_rollout``.
+        """
         service = self._declared_names[name]
 
         async with self._connect() as registry:
@@ -125,19 +128,23 @@ class DeployRegistry:
                 has_verdict = rollout is not None and rollout.state == "completed"
                 if is_canary and not has_verdict:  # An interrupted --now may have left it accepted.
                     await _cancel(registry, service, version)
-                return
+                return False
 
             if not is_canary:
                 if not is_interrupted:
                     await _cancel_abandoned_rollout(registry, service)
                 await registry.promote_rollout(service, version)
-                return
+                return False
 
             if is_interrupted:
                 await registry.abort_rollout(service)
             await _await_departure(registry, service, version)
-            await asyncio.sleep(REPORT_S + 1)  # The last reports must not count for the new start.
-            await registry.start_rollout(service, version)
+            return True
+
+    async def restart_rollout(self, name: str, version: str) -> None:
+        """Give a version whose attempt was forgotten another canary."""
+        async with self._connect() as registry:
+            await registry.start_rollout(self._declared_names[name], version)
 
     async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
         """Judge the instances with the given ids, or else any instance of the version."""
@@ -169,6 +176,7 @@ class DeployRegistry:
     async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
         """Apply the exact file. ``versions`` has the jobs' versions whose failures remain."""
         await self._clear_abandoned_jobs(versions)
+        await self._complete_canceled_rollouts()
 
         entries = self._file
         warnings: tuple[str, ...] = ()
@@ -250,6 +258,15 @@ class DeployRegistry:
             for name in abandoned:
                 del entries["jobs", name]
             await self._send("apply", entries)
+
+    async def _complete_canceled_rollouts(self) -> None:
+        """Record the acceptance of the versions that run although their canary was canceled."""
+        services = [name for kind, name in self._file if kind == "services"]
+
+        async with self._connect() as registry:
+            for service in services:
+                with suppress(Rejected, UnknownRollout, UnknownService):
+                    await _promote_if_accepted(registry, await registry.rollout(service))
 
     async def _enforce(self, entries: Entries) -> str:
         """Apply entries with their mutual TLS. Return the reason why it is not enforced, or ""."""
@@ -368,6 +385,15 @@ async def _cancel_abandoned_rollout(registry: "waypost.Registry", service: str) 
             await _cancel(registry, service, rollout.version)
 
 
+async def _promote_if_accepted(registry: "waypost.Registry", rollout: RolloutStatus) -> None:
+    if rollout.state != "canceled":
+        return
+
+    readiness = await core_of(registry).readiness(ReadyRequest(rollout.service, rollout.version))
+    if readiness.state == "ready":
+        await registry.promote_rollout(rollout.service, rollout.version)
+
+
 async def _instances_of(registry: "waypost.Registry", service: str) -> Sequence[Instance]:
     with suppress(UnknownService):
         return (await registry.resolve(service, health="any")).instances
@@ -413,4 +439,9 @@ def _progress(rollout: RolloutStatus) -> Verdict:
         )
 
     why = " ".join(filter(None, (*sentences, rollout.waiting, rollout.why, rollout.warning)))
-    return Verdict("canary", why, f"{rollout.state} {step}")
+
+    # A new phase is shown at once.
+    phase = f"{rollout.state} {step}"
+    if rollout.waiting:
+        phase += ", in doubt"
+    return Verdict("canary", why, phase)

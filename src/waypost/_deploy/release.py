@@ -25,10 +25,13 @@ from waypost._deploy.reporting import (
 )
 from waypost._deploy.schedule import Waiting
 from waypost._protocol.native.applications import instance_id_of
+from waypost._protocol.reports.traffic import REPORT_S
 from waypost.errors import WaypostError
 
 _POLL_S: Final = 0.5
 """The pause between two looks at a new version, which adds little to a start of several seconds."""
+_LAST_REPORTS_S: Final = REPORT_S + 1
+"""The time in which the last reports on a stopped version arrive, with a second for the network."""
 _WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
 
 
@@ -193,7 +196,7 @@ class Releaser:
             version = step.versions[batch[0]]
             if version not in begun_versions:
                 begun_versions.add(version)
-                self._fleet.lead.forget_attempt(step.name, version, step.is_canary)
+                yield from self._forget_attempt(step, version)
 
             instance_ids = self._start(step, batch)
             verdict = yield from self._await_verdict(step, version, instance_ids)
@@ -211,7 +214,9 @@ class Releaser:
         if passed := [verdict for verdict in verdicts if verdict.phase == "passed"]:
             report_step(self._reporter, step, "accepted", passed[0].why)
         elif verdicts:
-            report_step(self._reporter, step, "running, not judged", verdicts[0].why)
+            report_step(
+                self._reporter, step, "running, not judged", _why_unjudged(step, verdicts[0])
+            )
         yield from self._check_unchanged(step)
 
     def _release_worker(self, step: Step) -> Waiting[None]:
@@ -408,6 +413,19 @@ class Releaser:
 
     # Waiting for a new version
 
+    def _forget_attempt(self, step: Step, version: str) -> Waiting[None]:
+        """Keep the calls of an earlier attempt from counting against a version's new start."""
+        if not self._fleet.lead.forget_attempt(step.name, version, step.is_canary):
+            return
+
+        text = "Waiting for the last reports on its earlier canary."
+        deadline_s = self._clock.now() + _LAST_REPORTS_S
+        while self._clock.now() < deadline_s:
+            self._progress.show(f"{step.name} {version}", text, "forgetting")
+            yield
+
+        self._fleet.lead.restart_rollout(step.name, version)
+
     def _await_verdict(
         self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
     ) -> Waiting[Verdict]:
@@ -533,6 +551,16 @@ class Releaser:
         """Return True if a later step starts a program that depends on this one."""
         later_steps = self._plan.steps[self._plan.steps.index(step) + 1 :]
         return any(later.batches and step.name in later.prerequisites for later in later_steps)
+
+
+def _why_unjudged(step: Step, verdict: Verdict) -> str:
+    """Return the reason why a service's new version was accepted without passing a canary."""
+    if not step.why_no_canary:
+        return verdict.why or "No old version was running to compare it with."
+
+    if verdict.phase:  # The verdict describes an earlier rollout of the version.
+        return step.why_no_canary
+    return f"{step.why_no_canary} {verdict.why}".strip()
 
 
 def _waiting_text(step: Step, machines: Iterable[str]) -> str:

@@ -59,6 +59,8 @@ class Registry:
         self.key = "key"
         self.address = "a1"
         self.healthy_s = 0.0
+        self.interrupted = set[str]()
+        """The services whose canary an earlier deploy has left running."""
         self.forgives = False
         self.refuses_machines = False
         self.warnings: tuple[str, ...] = ()
@@ -98,8 +100,12 @@ class Registry:
     async def prepare(self, canaries: Collection[str]) -> None:
         self._receive("prepare", list(canaries))
 
-    async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> None:
+    async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> bool:
         self._receive("forget", (name, self._fleet.plain(version), is_canary))
+        return name in self.interrupted
+
+    async def restart_rollout(self, name: str, version: str) -> None:
+        self._receive("restart", (name, self._fleet.now_s))
 
     async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
         label = self._fleet.plain(version)

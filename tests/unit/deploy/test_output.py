@@ -180,3 +180,14 @@ def test_registry_learns_no_versions_of_other_programs(fleet: Fleet) -> None:
     fleet.install("r2", service("api"))
 
     assert fleet.registry.requests["apply"] == [{}]
+
+
+def test_result_says_why_a_version_had_no_canary(fleet: Fleet) -> None:
+    fleet.install("r1", service("api"))
+    fleet.release("r2", service("api"))
+
+    assert fleet.deploy("r2", now=True)
+    assert "api r2: running, not judged. Its canary was skipped (--now)." in fleet.output[0]
+
+    assert fleet.deploy("r1")
+    assert "api r1: running, not judged. A rollback has no canary." in "".join(fleet.output)

@@ -495,6 +495,7 @@ async def test_unhealthy_verdict_quotes_the_failing_check(
             "paused in step 1 of 3. Ann paused it. Resume it.",
             "paused step 1 of 3",
         ),
+        ({"waiting": "It may hang."}, "step 1 of 3. It may hang.", "running step 1 of 3, in doubt"),
         ({"version": "3"}, "", ""),
     ],
 )
@@ -688,6 +689,21 @@ async def test_cancellation_is_not_the_reason_for_a_later_acceptance(shop: _Shop
     assert await shop.judge("2", "new") == Verdict("accepted")
 
 
+@pytest.mark.usefixtures("canary")
+async def test_canceled_rollout_is_completed_once_its_version_is_deployed(
+    shop: _Shop, client: waypost.Registry
+) -> None:
+    await shop.server.registry.deregister("eu/api", "new")
+    await shop.registry().cancel("eu.api", "2")
+    await shop.deploy(FIRST)
+    assert (await client.rollout("eu/api")).state == "canceled"
+
+    await shop.run("new", "2")
+    await shop.deploy(FIRST)
+
+    assert (await client.rollout("eu/api")).state == "completed"
+
+
 async def test_skipped_canary_leaves_the_next_one_intact(shop: _Shop) -> None:
     text = 'services."eu/api" = { rollout.automatic = true, run.command = "a" }'
     await shop.deploy(text)
@@ -737,20 +753,17 @@ async def test_abandoned_rollout_does_not_block_a_rejected_version(
     assert (await shop.judge("2", "new")).state == "accepted"
 
 
-@pytest.mark.parametrize(
-    ("is_canary", "state", "wait_s"), [(True, "running", 6), (False, "completed", 0)]
-)
-async def test_rejection_is_forgotten_after_the_last_reports(
-    shop: _Shop, client: waypost.Registry, is_canary: bool, state: str, wait_s: int
+@pytest.mark.parametrize(("is_canary", "state"), [(True, "running"), (False, "completed")])
+async def test_rejection_is_forgotten(
+    shop: _Shop, client: waypost.Registry, is_canary: bool, state: str
 ) -> None:
     await shop.run("old", "1")
     await client.start_rollout("eu/api", "2")
     await client.abort_rollout("eu/api")
-    began_s = time.monotonic()
 
-    await shop.registry().forget_attempt("eu.api", "2", is_canary=is_canary)
+    if await shop.registry().forget_attempt("eu.api", "2", is_canary=is_canary):
+        await shop.registry().restart_rollout("eu.api", "2")
 
-    assert time.monotonic() - began_s == pytest.approx(wait_s, abs=0.5)
     rollout = await client.rollout("eu/api")
     assert (rollout.version, rollout.state) == ("2", state)
 
@@ -765,8 +778,10 @@ async def test_interrupted_rollout_restarts_even_if_its_instances_remain(
     await asyncio.sleep(1)
     assert (await client.rollout("eu/api")).state == "aborted"
 
-    await forgetting
-    assert time.monotonic() - began_s == pytest.approx(36, abs=0.9)
+    assert await forgetting
+    assert time.monotonic() - began_s == pytest.approx(30, abs=0.9)
+
+    await shop.registry().restart_rollout("eu.api", "2")
     assert (await client.rollout("eu/api")).state == "running"
 
 
@@ -781,6 +796,6 @@ async def test_interrupted_rollout_restarts_when_its_instances_are_gone(
     forgetting = asyncio.create_task(shop.registry().forget_attempt("eu.api", "2", is_canary=True))
     await asyncio.sleep(2.5)
     await shop.server.registry.deregister("eu/api", "new")
-    await forgetting
 
-    assert time.monotonic() - began_s == pytest.approx(9, abs=0.5)
+    assert await forgetting
+    assert time.monotonic() - began_s == pytest.approx(3, abs=0.5)

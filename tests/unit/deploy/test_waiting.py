@@ -216,3 +216,14 @@ def test_canary_waits_for_the_first_of_several_old_versions(fleet: Fleet) -> Non
     fleet.install("r3", service("api", "all"))
 
     assert fleet.registry.requests["verdict"][0] == ("api", "r1", [])
+
+
+def test_interrupted_canaries_wait_for_their_last_reports_together(fleet: Fleet) -> None:
+    text = service("api") + service("web")
+    fleet.install("r1", text)
+    fleet.registry.interrupted = {"api", "web"}
+    restart_s = fleet.now_s + 6
+
+    fleet.install("r2", text)
+
+    assert fleet.registry.requests["restart"] == [("api", restart_s), ("web", restart_s)]
