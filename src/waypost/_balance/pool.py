@@ -263,7 +263,7 @@ class ServicePool:
         self.pick_now = routing.pick or self._refuse
         self.serving = routing.serving
         versions = routing.called_versions()
-        self.shared_versions = versions if len(versions) > 1 else frozenset()
+        self.shared_versions = versions if len(versions) > 1 else frozenset[str]()
         self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
 
     def pick(self, key: AffinityKey | None = None) -> TrackedEndpoint:
