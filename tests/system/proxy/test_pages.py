@@ -60,6 +60,13 @@ class Site:
             return 200, [HTML, (b"set-cookie", b"session=1"), *cached]
         if path == "/moved":
             return 302, [(b"location", f"/{version}/".encode())]
+        if path.startswith("/hops/"):
+            left = int(path.removeprefix("/hops/")) - 1
+            return 302, [(b"location", f"/hops/{left}".encode() if left else b"/api")]
+        if path == "/loop":
+            return (302, [(b"location", b"/loop")]) if version == "v2" else (200, [HTML])
+        if path == "/login":
+            return 403, [HTML]
         return 500 if path == "/broken" else 404, cached
 
     async def get(self, path: str, destination: str = "empty", **headers: str) -> httpx2.Response:
@@ -263,6 +270,36 @@ async def test_redirect_leads_to_its_own_version(site: Site) -> None:
         assert (await site.get("/api")).text == page.text
         versions.add(page.text)
     assert versions == {"v1", "v2"}
+
+
+async def test_redirect_loop_fails_its_load_and_draws_again(site: Site) -> None:
+    await site.split(v1=50, v2=50)
+    site.browser.follow_redirects = True
+
+    for _ in range(4):
+        assert (await site.get("/loop", "document")).text == "v1"
+
+    hops = [version for version, _ in site.received[1:]].count("v2")
+    assert hops
+    assert (await site.reported())["failure", "redirect_loop"] == hops / 8
+
+
+async def test_redirects_that_end_fail_no_load(site: Site) -> None:
+    site.browser.follow_redirects = True
+
+    for _ in range(2):
+        assert (await site.get("/hops/7", "document")).status_code == 200
+
+    assert await site.reported() == {("", ""): 2, ("part", ""): 14}
+
+
+@pytest.mark.parametrize("destination", ["document", "empty"], ids=["form", "fetch"])
+async def test_refused_login_counts_once_for_its_page(site: Site, destination: str) -> None:
+    await site.get("/", "document")
+    for _ in range(3):
+        await site.browser.post("/login", headers={"sec-fetch-dest": destination})
+
+    assert await site.reported() == {("", ""): 1, ("part", "403"): 3, ("failure", "403"): 1}
 
 
 async def test_only_the_first_retry_stays_on_the_version(site: Site) -> None:

@@ -24,11 +24,13 @@ NO_INSTANCE: Final = "no_instance"
 """The call found no instance. Only figures use this label, because the call had no attempt."""
 REDIRECT: Final = "redirect"
 """The response was a redirect. That is a success, which reports count but do not list by status."""
+REDIRECT_LOOP: Final = "redirect_loop"
+"""A browser's redirects did not end. Only a page load fails with this label."""
 _NOT_MODIFIED: Final = 304
 """The only 3xx status that does not send the client elsewhere."""
 
 FAILURES: Final = frozenset((
-    CONNECT, RESET, TIMEOUT, CANCELED, EXCEPTION, UNKNOWN,
+    CONNECT, RESET, TIMEOUT, CANCELED, EXCEPTION, UNKNOWN, REDIRECT_LOOP,
     "429", *map(str, range(500, 600)),
     "DATA_LOSS", "DEADLINE_EXCEEDED", "INTERNAL", "RESOURCE_EXHAUSTED", "UNAVAILABLE", "UNKNOWN",
 ))  # fmt: skip

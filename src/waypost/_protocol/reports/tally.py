@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 from waypost._os.counter_lock import counter_lock
 from waypost._protocol.reports.routes import RouteCounts
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, REDIRECT
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, REDIRECT, REDIRECT_LOOP
 from waypost._protocol.reports.traffic import (
     OVERDUE_S,
     ROWS_PER_REPORT_MAX,
@@ -51,6 +51,7 @@ _RETRACTED_REPORTS: Final = 12
 OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
 
 CallResult = Literal["answered", "failed", "no_instance"]
+_PageFault = Literal["error", "missing file", "client error"]
 _Row = tuple[ServiceName, InstanceId, str]
 AttemptKey = tuple[ServiceName, InstanceId, str, str, int]
 RouteKey = tuple[ServiceName, InstanceId, str, str, str]
@@ -63,6 +64,18 @@ class PagePart(NamedTuple):
     """The page load that the attempt can fail, or b"" if there is none."""
     may_be_missing: bool = False
     """Whether the page works without the file, as it does without an image."""
+    may_redirect: bool = True
+    """False after so many redirects that another one shows a loop."""
+
+
+def _page_fault(part: PagePart, status: str) -> _PageFault | None:
+    """Return the kind of fault that the status of a page's request shows, if any."""
+    # A browser cancels a page's requests whenever its user leaves the page.
+    if status in ("", REDIRECT, CANCELED):
+        return None
+    if status == "404":
+        return None if part.may_be_missing else "missing file"
+    return "error" if status in FAILURES else "client error"
 
 
 def _split_status(text: str) -> tuple[str, str]:
@@ -108,8 +121,8 @@ class Tally:
         """The open streams that have not been counted, and the success that each would count as."""
         self._retracted: dict[tuple[ServiceName, InstanceId, str, str], tuple[int, int]] = {}
         """The successes that are still to be omitted, and the number of reports left for that."""
-        self._failed_pages: dict[tuple[bytes, bool], None] = {}
-        """The latest page loads that have failed, and whether by an error. The oldest is first."""
+        self._failed_pages: dict[tuple[bytes, _PageFault], None] = {}
+        """The latest page loads that have failed, and their faults. The oldest is first."""
 
     def count(self, key: AttemptKey, count: int = 1) -> None:
         """Count attempts under a key."""
@@ -127,22 +140,23 @@ class Tally:
     def judge_page(self, row: _Row, part: PagePart, status: str) -> None:
         """Count a page load as failed if the status of one of its parts shows that it is broken.
 
-        A load fails at most once by a missing file, and once by an error. A file that is missing in
-        every version therefore cannot hide an error.
+        A load fails at most once by each kind of fault. A missing file or a 401 that every version
+        has therefore cannot hide a fault of another kind.
         """
-        # A browser cancels a page's requests whenever its user leaves the page.
-        is_error = status in FAILURES and status != CANCELED
-        is_missing = status == "404" and not part.may_be_missing
-        if not (part.load_id and (is_error or is_missing)):
+        if status == REDIRECT and not part.may_redirect:
+            status = REDIRECT_LOOP
+        fault = _page_fault(part, status)
+        if fault is None or not part.load_id:
             return
 
+        bucket = FAILED if fault == "error" else UNTIMED
         with counter_lock:
-            if (part.load_id, is_error) in self._failed_pages:
+            if (part.load_id, fault) in self._failed_pages:
                 return
-            self._failed_pages[part.load_id, is_error] = None
+            self._failed_pages[part.load_id, fault] = None
             if len(self._failed_pages) > _FAILED_PAGES_MAX:
                 del self._failed_pages[next(iter(self._failed_pages))]
-            self.attempts[*row, _PAGE_FAILURE + status, FAILED if is_error else UNTIMED] += 1
+            self.attempts[*row, _PAGE_FAILURE + status, bucket] += 1
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Follow an attempt that has begun to stream. It must end with ``end_stream``."""

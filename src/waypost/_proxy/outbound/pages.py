@@ -23,9 +23,12 @@ COOKIE_PREFIX: Final = b"waypost-"
 _PAGE_COOKIE_S: Final = 3_600
 """How long a page follows its version. That covers a release, and the cookie then disappears."""
 _REDIRECT_COOKIE_S: Final = 10
-"""How long a navigation follows the version that has redirected it.
+"""How long a navigation follows the version that has redirected it. A browser follows at once."""
+_LOOP_REDIRECTS: Final = 8
+"""The number of redirects in a row that fails a page load, after which the browser draws again.
 
-A browser follows a redirect at once. If the redirects form a loop, a later reload draws again.
+A login takes about half as many. Browsers give up after 20, so the same navigation can still reach
+a version that works.
 """
 _LOAD_ID_BYTES: Final = 8
 """The random bytes that identify a page load, which are enough to prevent collisions."""
@@ -64,6 +67,8 @@ class _Load(NamedTuple):
     version: str
     id: bytes
     """A random value, or b"" if the load has already failed."""
+    redirects: int
+    """The number of redirects in a row that have led to this request."""
 
 
 def remove_page_header(request: Request) -> None:
@@ -175,6 +180,8 @@ class PageRequest:
         elif self._uses_cookies and purpose != "page":
             self._load = _load_in(cookies.get(self._page_cookie, b""), versions)
         self.version = None if self._load is None else self._load.version
+        self._redirects = 0 if self._load is None else self._load.redirects
+        self._may_redirect = self._redirects + 1 < _LOOP_REDIRECTS
 
         if self._has_choice:
             self._prepare(request)
@@ -193,7 +200,8 @@ class PageRequest:
     def part_for(self, version: str) -> PagePart | None:
         """Return how an attempt on a version counts, or None if it is a call of its own."""
         if self._load is not None and self._load.version == version and not self.has_asked_other:
-            return PagePart(self._load.id, may_be_missing=self._purpose == "image")
+            is_image = self._purpose == "image"
+            return PagePart(self._load.id, may_be_missing=is_image, may_redirect=self._may_redirect)
         if self._load is not None or self.has_asked_other:
             return PagePart()
         return None
@@ -212,8 +220,10 @@ class PageRequest:
             self._expire_cookies(response)
         elif self._is_navigation and response.status in _REDIRECTS:
             self._mark_redirect(response, version)
-        elif self._is_navigation and _is_html(response):
-            self._mark_page(response, version)
+        elif self._is_navigation:
+            self._end_redirects(response)
+            if _is_html(response):
+                self._mark_page(response, version)
 
     def _expire_cookies(self, response: Response) -> None:
         """Keep a new page from following an earlier page's version, which a rollback may start."""
@@ -224,9 +234,16 @@ class PageRequest:
     def _mark_redirect(self, response: Response, version: str) -> None:
         """Keep the next navigation on this version, because no other may have its target."""
         _forbid_caching(response)
-        if self._uses_cookies and not self._was_redirected:
-            value = self._cookie_value(response, version)
+        if not self._may_redirect:
+            self._end_redirects(response)
+        elif self._uses_cookies:
+            value = b"%s.%d" % (self._cookie_value(response, version), self._redirects + 1)
             _set_cookie(response, self._redirect_cookie, value, _REDIRECT_COOKIE_S)
+
+    def _end_redirects(self, response: Response) -> None:
+        """Let the next page load draw a version again."""
+        if self._was_redirected:
+            _set_cookie(response, self._redirect_cookie, b"", 0)
 
     def _mark_page(self, response: Response, version: str) -> None:
         """Set the cookie. A cached page would be shown again without it."""
@@ -234,8 +251,6 @@ class PageRequest:
         if self._uses_cookies:
             value = self._cookie_value(response, version)
             _set_cookie(response, self._page_cookie, value, _PAGE_COOKIE_S)
-        if self._was_redirected:
-            _set_cookie(response, self._redirect_cookie, b"", 0)
 
     def _cookie_value(self, response: Response, version: str) -> bytes:
         if self._load is not None and self._load.version == version:
@@ -259,10 +274,14 @@ def _cookie_names(service: str) -> tuple[bytes, bytes]:
 
 
 def _load_in(cookie: bytes, versions: frozenset[str]) -> _Load | None:
-    tag, _, load_id = cookie.partition(b".")
+    tag, _, rest = cookie.partition(b".")
+    load_id, _, count = rest.partition(b".")
+    is_valid_count = len(count) <= 2 and count.isdigit()  # A client can send any value.
+    redirects = int(count) if is_valid_count else 0
+
     for version in versions:
         if _tag(version) == tag:
-            return _Load(version, load_id[: 2 * _LOAD_ID_BYTES])
+            return _Load(version, load_id[: 2 * _LOAD_ID_BYTES], redirects)
     return None
 
 

@@ -45,20 +45,29 @@ def test_late_failure_replaces_a_later_success_of_the_same_witness() -> None:
         assert calls_in(tally, loads, identity) == (calls, 0)
 
 
-def test_failure_replaces_no_redirect() -> None:
+def test_failed_load_that_began_with_a_redirect_is_one_call() -> None:
     tally = Tally()
     tally.add(*ROW, "redirect", None)
     tally.judge_page(ROW, PagePart(b"load"), "500")
 
-    assert calls_in(tally, PageLoads("2")) == (2, 1)
+    assert calls_in(tally, PageLoads("2")) == (1, 1)
 
 
-@pytest.mark.parametrize("status", ["", "401", "canceled"])
+@pytest.mark.parametrize("status", ["", "redirect", "canceled"])
 def test_other_statuses_fail_no_page(status: str) -> None:
     tally = Tally()
     tally.judge_page(ROW, PagePart(b"load"), status)
 
     assert not rows_of(tally)
+
+
+def test_client_errors_count_once_and_hide_no_other_fault() -> None:
+    tally = Tally()
+    for status in "401", "403", "401", "404", "500":
+        tally.judge_page(ROW, PagePart(b"load"), status)
+
+    (row,) = rows_of(tally)
+    assert row.counts == Counts(3, 1, client_errors=2, statuses={"401": 1, "404": 1, "500": 1})
 
 
 def test_broken_websocket_of_a_page_retracts_no_page_load() -> None:
@@ -74,9 +83,10 @@ def test_broken_websocket_of_a_page_retracts_no_page_load() -> None:
     }
 
 
-def rejections(visitors: int, fault: Fault) -> int:
+def rejections(visitors: int, fault: Fault, status: str = "500", *, redirects: bool = False) -> int:
     """Return how many of 100 releases are rejected."""
-    return sum(Browsing(visitors, fault, seed).outcome() != "completed" for seed in range(100))
+    runs = (Browsing(visitors, fault, status, seed, redirects=redirects) for seed in range(100))
+    return sum(run.outcome() != "completed" for run in runs)
 
 
 @pytest.mark.slow
@@ -88,5 +98,18 @@ def test_identical_code_is_accepted(visitors: int, fault: Fault) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("visitors", [3, 10])
-def test_release_whose_api_fails_is_rejected(visitors: int) -> None:
-    assert rejections(visitors, "api fails") >= 99
+@pytest.mark.parametrize("redirects", [False, True])
+def test_visitor_who_has_logged_out_rejects_no_release(visitors: int, redirects: bool) -> None:
+    assert rejections(visitors, "one visitor fails", "401", redirects=redirects) <= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("visitors", [3, 10])
+@pytest.mark.parametrize("status", ["500", "403"])
+def test_release_whose_api_fails_is_rejected(visitors: int, status: str) -> None:
+    assert rejections(visitors, "api fails", status) >= 99
+
+
+@pytest.mark.slow
+def test_release_that_refuses_logins_after_a_redirect_is_rejected() -> None:
+    assert rejections(3, "api fails", "403", redirects=True) >= 99

@@ -12,11 +12,15 @@ from typing import Literal
 
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Replica, Run, Version
 from waypost._balance.split import Split, golden_sequence
+from waypost._protocol.reports.statuses import REDIRECT
 from waypost._protocol.reports.tally import PAGE_PART, PagePart, Tally, bucket_for
 from waypost._protocol.reports.traffic import REPORT_S, InstanceCounts
 
 Fault = Literal["none", "one page fails", "one visitor fails", "api fails"]
-"""API calls fail on one or all pages of a visitor in both versions, or on all of the new one's."""
+"""API calls fail on one or all pages of a visitor in both versions, or on all of the new one's.
+
+They fail with a given status, such as 401 for a visitor who has logged out.
+"""
 _Kind = Literal["page", "api", "missing image", "file"]
 _MEDIANS_S: dict[_Kind, float] = {"page": 0.04, "api": 0.03, "missing image": 0.002, "file": 0.002}
 
@@ -38,10 +42,15 @@ class _Visitor:
 class Browsing(Run):
     """Two replicas of each version, which report their requests too, behind one proxy."""
 
-    def __init__(self, visitors: int, fault: Fault, seed: int) -> None:
+    def __init__(
+        self, visitors: int, fault: Fault, status: str, seed: int, *, redirects: bool
+    ) -> None:
         version = Version(replicas=2)
         super().__init__(version, version, [Consumer("gateway", 0, source="proxy")], seed=seed)
         self._fault = fault
+        self._status = status
+        self._redirects = redirects
+        """Whether each page load begins with a redirect, such as one to a login form."""
         self._points = golden_sequence(self.rng.random)
         self._proxy = Tally()
         self._hooks = {replica: Tally() for replica in self.replicas}
@@ -80,7 +89,9 @@ class Browsing(Run):
         page = self.rng.choice(visitor.pages)
         load_id = self.rng.randbytes(8)
         api_fails = page in visitor.failing_pages or (self._fault == "api fails" and version == NEW)
-        statuses = {"api": "500" if api_fails else "", "missing image": "404"}
+        statuses = {"api": self._status if api_fails else "", "missing image": "404"}
+        if self._redirects:
+            statuses["page"] = REDIRECT
 
         for kind in page.requests:
             replica = self.rng.choice(replicas)

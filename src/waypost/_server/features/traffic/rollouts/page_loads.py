@@ -35,10 +35,11 @@ class PageLoads:
 
             key = identity, row.version == self._new_version
             counts = row.counts
-            successes = counts.requests - counts.errors - counts.client_errors - counts.redirects
+            successes = counts.requests - counts.errors - counts.client_errors
             if omitted := min(successes, self._owed[key]):
                 self._owed[key] -= omitted
-                # The latencies remain, because those pages have loaded.
+                # The latencies and redirects remain, because those pages have loaded. A lower share
+                # of redirects would look like a repair, which excuses client errors.
                 counts = replace(counts, requests=counts.requests - omitted)
             calls.append(replace(row, counts=counts))
         return calls
