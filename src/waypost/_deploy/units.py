@@ -49,6 +49,8 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     """The record in a target."""
     job_key: str = ""
     """As in ``AcceptedVersion``."""
+    namespace: str = ""
+    """The namespace of the application, or "" for the default one."""
 
     @property
     def account(self) -> str:
