@@ -108,6 +108,16 @@ class Installation:
         versions = self.accepted().values()
         return sorted({accepted.folder for accepted in versions if not accepted.runs_once})
 
+    def folders_of_others(self) -> list[str]:
+        """Return the folders beside this release that others use, such as its staging copy."""
+        folders = set[Path]()
+        for _, mark in self._all_marks():
+            is_foreign = mark.source != self._source
+            if is_foreign and mark.accepted and not mark.accepted.runs_once:
+                folders.add(Path(mark.accepted.folder))
+
+        return [str(folder) for folder in folders if folder.parent == self._release.path.parent]
+
     def damaged(self) -> tuple[str, ...]:
         """Return the accepted programs whose folders no longer hold the code that was judged."""
         manifests = self.state.manifests

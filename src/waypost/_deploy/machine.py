@@ -167,7 +167,7 @@ class Machine:
         self._installation.state.store_copy(record)
 
     def folders(self) -> list[str]:
-        return self._installation.folders()
+        return self._installation.folders() + self._installation.folders_of_others()
 
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions, except those with data that are moving."""

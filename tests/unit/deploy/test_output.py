@@ -3,7 +3,9 @@
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
-from tests.unit.deploy.tables import database, job, service, timer
+from tests.unit.deploy.tables import database, job, service, timer, worker
+from waypost._deploy import units
+from waypost._deploy.messages import AcceptedVersion
 from waypost.errors import Rejected
 
 DIFFERENCES = "The registry would change as follows:\n+ a difference"
@@ -24,6 +26,26 @@ def test_folder_of_a_finished_job_is_not_in_use(fleet: Fleet) -> None:
     fleet.install("r1", job("migrate"))
 
     assert fleet.output[-1] == "Folders in use: none"
+
+
+def test_folder_of_another_application_is_in_use_if_it_is_beside_the_release(fleet: Fleet) -> None:
+    for name, source in ("r1", "staging"), ("blog/r1", "blog"):
+        folder = fleet.release(name, "")
+        accepted = AcceptedVersion(
+            kind="worker",
+            version="1",
+            folder=str(folder),
+            replicas=1,
+            has_data=False,
+            is_scheduled=False,
+            prerequisites=(),
+        )
+        target = fleet.m1.units / f"{source}-mail.target"
+        target.write_text(units.target_text(source, "mail", accepted))
+
+    fleet.install("r2", worker("mail"))
+
+    assert fleet.output[-1] == "Folders in use: /srv/r1, /srv/r2"
 
 
 def test_folders_of_all_machines_are_in_use(fleet: Fleet) -> None:
