@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+from functools import partial
 
 import pytest
 
@@ -72,6 +73,28 @@ def test_machines_need_the_same_file(fleet: Fleet) -> None:
     fleet.m2.on_survey = lambda: fleet.release("r1", service("web"))
 
     _assert_refused(fleet, "m2: The file differs from that on m1.")
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("env.KEY", "$SECRET"),
+        ("command", "true $SECRET"),
+        ("upstreams.DB", "postgresql://shop:$SECRET@db.waypost/shop"),
+        ("check_header.Authorization", "$SECRET"),
+    ],
+)
+@pytest.mark.parametrize("owner", ["m1", "m2"])
+def test_machine_needs_only_the_secrets_of_its_programs(
+    fleet: Fleet, owner: str, key: str, value: str
+) -> None:
+    api = service("api", owner, check="http=/", **{key: value})
+    env_file = fleet.release("r1", api + worker("mail", "all")) / ".env"
+    for host in fleet.hosts.values():
+        text = "SECRET=tea" if host.name == owner else ""
+        host.on_survey = partial(env_file.write_text, text)
+
+    assert fleet.deploy("r1")
 
 
 def test_machine_needs_systemd(fleet: Fleet) -> None:
