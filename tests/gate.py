@@ -103,7 +103,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_demo_passes_and_cleans_up[default]",
         "test_demo_passes_and_cleans_up[apis]",
     ),
-    "system/api/test_rest_docs.py": ("test_examples_for_a_secured_registry",),
+    "system/api/test_rest_docs.py": ("test_examples_for_an_open_registry",),
     "system/clients/test_secured.py": (),
     "compat/across/system/test_secured_clients.py": ("test_grpc_authenticates_with_a_certificate",),
     # A killed leader of etcd, a killed node, and a restore

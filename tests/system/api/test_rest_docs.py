@@ -6,13 +6,11 @@ import re
 import sys
 from pathlib import Path
 
-from tests.support.nodes import running_server, secured_config
+from tests.support.nodes import running_server
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
-from tests.support.secured import connection_string_for
 
 PAGE = (ROOT / "docs/integrations/http.md").read_text()
-OPEN, SECURED = PAGE.split("## Use a secured registry")
 _EXAMPLE = re.compile(r"^\$ ((?:[^\n]*\\\n)*[^\n]*)\n(.*?)(?=^\$ |\Z)", re.DOTALL | re.MULTILINE)
 _BOOKMARK = re.compile(r"event: bookmark\nid: \d+\ndata: .*\n\n")
 """A node can send a bookmark at any time, so the page cannot show where one appears."""
@@ -30,9 +28,9 @@ def pattern_of(expected: str) -> re.Pattern[str]:
     return re.compile(".*?".join(map(re.escape, parts)), re.DOTALL)
 
 
-async def run_examples(text: str, directory: Path, **variables: str) -> None:
+async def run_examples(text: str, directory: Path) -> None:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = {**os.environ, "PATH": path, "no_proxy": "*", **variables}
+    environment = {**os.environ, "PATH": path, "no_proxy": "*"}
     unused_port = free_port()
     assert len(examples(text)) > 3
     for command, expected in examples(re.sub(r"\b8000\b", str(unused_port), text)):
@@ -45,11 +43,4 @@ async def run_examples(text: str, directory: Path, **variables: str) -> None:
 
 async def test_examples_for_an_open_registry(tmp_path: Path) -> None:
     async with running_server() as server:
-        await run_examples(OPEN.replace("localhost:8500", server.http_address), tmp_path)
-
-
-async def test_examples_for_a_secured_registry(tmp_path: Path) -> None:
-    async with running_server(secured_config(tmp_path / "data"), https_port=0) as server:
-        port = server.addresses["https"].rpartition(":")[2]
-        text = SECURED.replace("localhost:8501", f"localhost:{port}")
-        await run_examples(text, tmp_path, WAYPOST=connection_string_for(server))
+        await run_examples(PAGE.replace("localhost:8500", server.http_address), tmp_path)

@@ -38,12 +38,6 @@ mkdir items && echo 'green tea' > items/1
 waypost run orders --version 1 -- python -m http.server 8000 --bind 127.0.0.1 &
 waypost ready orders --version 1
 """
-REDIS = """
-export REDIS_PASSWORD=tea
-waypost run redis --version 1 -- \\
-    redis-server --save "" --port 6400 --bind 127.0.0.1 --requirepass tea &
-waypost ready redis --version 1
-"""
 DATABASES = """
 export REDIS_PASSWORD=tea POSTGRES_PASSWORD=milk
 export PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
@@ -204,14 +198,13 @@ def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
     assert _run([SECURED_NODE, script], tmp_path).count("[refused 4]") == 2
 
 
-def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
+def test_node_and_curl_call_through_the_proxy(tmp_path: Path) -> None:
     installed("node", "nodejs")
-    installed("redis-server", "redis-server")
     recipes = Page("call-services.md").section("Run Go, Java and Node services")
 
-    output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *steps_of(recipes)], tmp_path)
+    output = _run([SECURED_NODE, STATIC_ORDERS, *steps_of(recipes)], tmp_path)
 
-    assert re.findall("green tea|PONG", output) == ["green tea", "PONG", "green tea", "green tea"]
+    assert output.count("green tea") == 2
 
 
 def test_database_guide_connects_and_switches_to_a_standby(tmp_path: Path) -> None:

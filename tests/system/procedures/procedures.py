@@ -11,7 +11,6 @@ import os
 import re
 import shlex
 import shutil
-import signal
 import ssl
 import subprocess
 import sys
@@ -55,9 +54,8 @@ def has_learner(m: GuideMachines, name: str) -> bool:
 
 
 def give_access(m: GuideMachines) -> None:
-    allow, _ = commands("Register a service with a token")
     m.wait_for_health()
-    m.run("b", allow)
+    m.run("b", "waypost allow orders --calls prices --output orders.token")
     m.service = Path("orders.token").read_text().strip()
     m.admin = m.call("a", "allow", "ann", "--admin").out.strip()
     m.register("first")
@@ -320,22 +318,6 @@ def admit_and_revoke_teammate(m: GuideMachines) -> None:
     m.run("d", "waypost list services", server=bob)
     m.run("a", revoke)
     m.run("d", "waypost list services", server=bob, code=4)
-
-
-@procedure("scripted", "Register a service with a token")
-def wrap_program(m: GuideMachines) -> None:
-    _, command = commands("Register a service with a token")
-    arguments = [sys.executable if w == "python3" else w for w in m.arguments("d", command)]
-    with m.launch("d", *arguments, server=m.service) as wrapper:
-        poll_until(
-            lambda: m.hosts["d"] in m.call("a", "resolve", "orders").out,
-            "the program is registered",
-        )
-        assert wrapper.stop().code == -signal.SIGTERM
-    poll_until(
-        lambda: m.hosts["d"] not in m.call("a", "resolve", "orders").out,
-        "the program is deregistered",
-    )
 
 
 @procedure("scripted", "WaypostMemberDown", "WaypostSlowDisk")

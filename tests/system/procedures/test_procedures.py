@@ -1,6 +1,5 @@
 """Check that the documented procedures work, and that every procedure has a test."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -8,7 +7,6 @@ import pytest
 from tests.support.namespaces import run_in_namespace
 from tests.support.paths import ROOT
 from tests.system.procedures.guides import GUIDES, commands, sections
-from tests.system.procedures.one_machine import HEADING
 from tests.system.procedures.procedures import FAILED, SCENARIOS, TESTED
 
 OVERVIEWS = {
@@ -51,8 +49,6 @@ MARKS = {
     "alerts": pytest.mark.prove,
     "upkeep": pytest.mark.prove,
 }
-TRIAL = "docs/how-to/cluster.md"
-"""The guide that can be tried on one machine."""
 
 
 @pytest.mark.timeout(400)
@@ -74,19 +70,9 @@ def test_runbook_recovers_from_a_failed_entry(engine: str, tmp_path: Path) -> No
     assert result.code == 0
 
 
-def test_guide_works_on_one_machine(tmp_path: Path) -> None:
-    result = run_in_namespace("tests.system.procedures.one_machine", TRIAL, tmp_path)
-    print(result.out)
-
-    assert result.code == 0
-    *_, resolved = (line for line in result.out.splitlines() if '"instances":[' in line)
-    assert {each["id"] for each in json.loads(resolved)["instances"]} == {"first", "second"}
-
-
 def test_every_section_of_the_guides_has_a_test() -> None:
     headings = {heading for page in GUIDES for heading in sections(page)}
 
-    assert headings - TESTED - {HEADING} == OVERVIEWS | ELSEWHERE.keys()
-    assert {page for page in GUIDES if HEADING in sections(page)} == {TRIAL}
+    assert headings - TESTED == OVERVIEWS | ELSEWHERE.keys()
     assert not [heading for heading in OVERVIEWS if commands(heading)]
     assert all((ROOT / path).exists() for path in ELSEWHERE.values())
