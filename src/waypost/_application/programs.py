@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import UNSET
 
-from waypost._application import variables
+from waypost._application import variables, writable_paths
 from waypost._application.options import Option, validate_options
 from waypost._application.tables import (
     NO_VARIABLES,
@@ -116,6 +116,7 @@ def program_of(
     _check_variables(table)
     _check_env(table, kind)
     _check_calls(table)
+    writable_paths.check_paths(table)
 
     mtls = ""
     is_canary = False

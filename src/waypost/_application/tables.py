@@ -261,6 +261,20 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
             "versions then never run together."
         ),
     ] = False
+    volumes: Annotated[
+        tuple[str, ...],
+        _about(
+            "The writable folders, relative to the file, that outlive releases. The programs on a "
+            "machine that name the same path share it, and run as one user."
+        ),
+    ] = ()
+    temporary: Annotated[
+        tuple[str, ...],
+        _about(
+            "The writable folders, relative to the file, that belong to one replica, and that "
+            "'waypost deploy' deletes with it."
+        ),
+    ] = ()
     only: Annotated[
         Stage | UnsetType,
         _about(

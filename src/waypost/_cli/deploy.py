@@ -75,8 +75,8 @@ class _Printer:
     "--leave-data",
     multiple=True,
     metavar="NAME",
-    help="Let a program with data = true move to other machines, end, or start although its data "
-    "is gone. No data is copied or deleted. Can be repeated.",
+    help="Let a program with data or a volume move to other machines, end, or start although its "
+    "data is gone. No data is copied or deleted. Can be repeated.",
 )
 @click.option(
     "--without",

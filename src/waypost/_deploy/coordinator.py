@@ -1,5 +1,6 @@
 """The course of a whole deploy: the checks, the steps, and then the file or the withdrawal."""
 
+import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,6 +22,7 @@ _SILENCE_S: Final = 30.0
 """How long a lost machine's programs may take to fall silent, which is three default leases."""
 _POLL_S: Final = 1.0
 """The pause between two looks during that wait."""
+_READ_ONLY: Final = re.compile(r"read-only file ?system|\bEROFS\b", re.IGNORECASE)
 
 
 class DeployOptions(NamedTuple):
@@ -215,6 +217,11 @@ class Deploy:
             lines = self._fleet.machines[failure.machine].last_output(step.name)
             if lines:
                 self._reporter.note("\n    ".join(("Its last output was:", *lines)))
+            if any(_READ_ONLY.search(line) for line in lines):
+                self._reporter.note(
+                    "The release is read-only. Name the folders to which the program writes in "
+                    'its table, as in volumes = ["storage"] or temporary = ["tmp", "log"].'
+                )
 
         unused = self._fleet.surveys[failure.machine].unused_variables
         if unused:

@@ -37,6 +37,7 @@ from waypost._deploy.state import STATE_NAME, MachineState
 from waypost._deploy.survey import ReleaseFolder, local_spec_of, stops_first, variables_of
 from waypost._deploy.systemctl import reload_units, states_of, systemctl
 from waypost._deploy.units import Mark, UnitSpec
+from waypost._deploy.volumes import Volumes
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation, instance_id_of
@@ -76,6 +77,7 @@ class Installation:
         self._root = root
         self._units = root / "etc/systemd/system"
         self.state = MachineState(root, release.source)
+        self._volumes = Volumes(release, root)
 
         self._trials = dict[str, _Candidate]()
         self._acceptances = dict[str, _Acceptance]()
@@ -150,7 +152,8 @@ class Installation:
 
     def local_spec(self, name: str) -> LocalSpec:
         has_data_folder = self._exists(units.data_folder(self._account(name)))
-        return local_spec_of(self._release, name, has_data_folder=has_data_folder)
+        spec = local_spec_of(self._release, name, has_data_folder=has_data_folder)
+        return replace(spec, missing_volumes=self._volumes.missing(name))
 
     def check(self, leaves_data: Collection[str]) -> None:
         """Raise an error if a program would take a name or a port that is not its own."""
@@ -167,6 +170,8 @@ class Installation:
 
             if program.times and not _is_calendar_event(program.times):
                 raise program.invalid("schedule", INVALID_SCHEDULE)
+
+        self._volumes.check()
 
     def trial(self, name: str) -> Trial:
         self._report_kills(self._displaced & self._marks().keys())
@@ -244,6 +249,13 @@ class Installation:
             account = self._account(name)
             host.ensure_user(account, self._comment(name), str(units.cache_folder(account)))
 
+        self._volumes.create()
+        if hidden := self._volumes.hidden_files():
+            _tell(
+                f"{self._machine}: A volume hides the release's {hidden[0]}, because only a new "
+                "volume gets the release's files. Copy it into the volume, or move it elsewhere."
+            )
+
         # The team may have stopped a program that leaves this machine, to copy its data.
         with_data = {name for name, accepted in self.accepted().items() if accepted.has_data}
         self._moving = with_data.difference(self._release.programs)
@@ -295,6 +307,9 @@ class Installation:
         candidate = _Candidate(record, {})
         self._trials[name] = candidate
         unit_names = units.replica_names(self._account(name), version, record.replicas)
+        for unit in unit_names:
+            self._volumes.prepare_replica(name, unit, Path(record.folder))
+
         with machine_lock(self._root):  # A port is taken once a unit names it.
             for number, unit in enumerate(unit_names, 1):
                 if unit not in running:
@@ -463,6 +478,7 @@ class Installation:
         """Remove the units of a program, or of all, that are neither accepted nor on trial."""
         self._delete(self._removable(program))
         self.state.keep_only((mark.program, mark.version) for mark in self._marks().values())
+        self._volumes.keep_temporary_of(self._marks())
 
     def _removable(self, program: str | None) -> list[str]:
         """Stop the timers among the leftovers, and return all leftovers but the runs that stay."""
@@ -548,7 +564,8 @@ class Installation:
         program = self._release.programs[name]
         folder = Path(record.folder)
         options = ["--file", str(folder / DEFAULT_FILE), "--version", record.version]
-        variables = variables_of(folder, self._account(name), program)
+        volume_user = self._volumes.user_of(name)
+        variables = variables_of(folder, self._account(name), program, volume_user)
         ports = [port for _, port in program_checks.fixed_ports(program)]
 
         if program.kind == "service":
@@ -574,6 +591,7 @@ class Installation:
                 self.state.saved_file(name, record.version, "env")
             )
 
+        unit = units.replica_names(self._account(name), record.version, number)[-1]
         mark = Mark(
             source=self._source,
             program=name,
@@ -594,6 +612,8 @@ class Installation:
             saved_files=saved_files,
             after=tuple(self._predecessors(name, record)),
             stop_s=program.stop_s,
+            volume_user=volume_user,
+            writable_paths=self._volumes.mounts_of(name, unit, folder),
         )
 
     def _predecessors(self, name: str, record: AcceptedVersion) -> Iterator[str]:
@@ -626,7 +646,7 @@ class Installation:
 
         is_taken = (
             host.comment_of(account) is not None
-            or account == STATE_NAME
+            or account in (STATE_NAME, units.VOLUMES_NAME)
             or self._exists(units.cache_folder(account))
             or states_of([target])[target].exists
         )

@@ -58,6 +58,7 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     is_scheduled: bool
     prerequisites: tuple[str, ...]
     """The services that it calls and the jobs in its ``after``, without cycles."""
+    volumes: tuple[str, ...] = ()
 
     @property
     def runs_once(self) -> bool:
@@ -88,6 +89,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     has_host: bool
     has_data_folder: bool
     """Whether the folder for ``data = true`` exists."""
+    missing_volumes: tuple[str, ...] = ()
+    """The program's volumes that have no folder here."""
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):

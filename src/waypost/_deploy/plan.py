@@ -9,6 +9,7 @@ from waypost._deploy import units
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
 from waypost._deploy.record import Attempt, attempt_of, is_superseded, with_success
+from waypost._deploy.volume_checks import check_volumes, volume_warnings
 from waypost._protocol.native.applications import (
     VERSION_DIGITS,
     ApplicationRecord,
@@ -71,6 +72,10 @@ class Step(NamedTuple):
         return self.spec is not None and self.spec.has_data
 
     @property
+    def volumes(self) -> tuple[str, ...]:
+        return () if self.spec is None else self.spec.volumes
+
+    @property
     def prerequisites(self) -> tuple[str, ...]:
         return () if self.spec is None else self.spec.prerequisites
 
@@ -122,6 +127,8 @@ def make_plan(
     for step in steps.values():
         if step.name not in leaves_data:
             _check_data(step, fleet, record)
+    check_volumes(fleet, record, leaves_data)
+    planner.warnings += volume_warnings(fleet, record)
 
     order = _rollback_order(steps) if attempt.is_rollback else _release_order(steps)
     return Plan(planner.record, attempt, [steps[name] for name in order], planner.warnings)

@@ -179,7 +179,7 @@ def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
     for name, program in record.programs.items():
         retired = _latest(program.retired, _NAMES_MAX)
         shortened = replace(program, retired=retired, history=program.history[-count:])
-        if program.machines or program.data:
+        if program.machines or program.data or program.volumes:
             programs[name] = shortened
         elif retired:
             removed[name] = shortened

@@ -172,6 +172,8 @@ class RecordWriter:
                 self._depart(step.name, machine, placement)
 
         self._change(step.name, data=tuple(sorted(step.versions)) if step.has_data else ())
+        volumes = dict.fromkeys(step.versions, step.volumes) if step.volumes else {}
+        self._change(step.name, volumes=volumes)
         if bounded(self.record) != before:
             self._write()
 
@@ -200,6 +202,9 @@ class RecordWriter:
         program = self._program_of(step)
         history = [version for version in program.history if version != accepted.version]
         data = {*program.data, machine} if accepted.has_data and step.has_data else program.data
+        volumes = dict(program.volumes)
+        if step.volumes and accepted.version == step.versions.get(machine):
+            volumes[machine] = step.volumes
 
         self._forget(step.name, machine)
         self._change(
@@ -209,6 +214,7 @@ class RecordWriter:
             is_scheduled=step.spec is not None and step.spec.is_scheduled,
             machines=program.machines | {machine: placement},
             data=tuple(sorted(data)),
+            volumes=volumes,
             history=(*history, accepted.version),
         )
 

@@ -20,6 +20,7 @@ from waypost._application.files import DEFAULT_FILE, Configuration, read_configu
 from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram, variables_in
 from waypost._application.variables import ENV_FILE, Environment, expanded, read_env_file
+from waypost._application.writable_paths import linked_volumes
 from waypost._deploy import systemd_host, units
 from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec
 from waypost._protocol.native.applications import short_name
@@ -102,12 +103,14 @@ def read_release(path: str, machine: str) -> ReleaseFolder:
     return ReleaseFolder(folder, text, configuration, specs, declared_names, programs, env_file)
 
 
-def variables_of(folder: Path, account: str, program: FileProgram) -> dict[str, str]:
+def variables_of(
+    folder: Path, account: str, program: FileProgram, volume_user: str = ""
+) -> dict[str, str]:
     """Return the variables of a program's unit, apart from its port and its token."""
-    cache = str(units.cache_folder(account))
+    cache = str(units.cache_folder(units.cache_name(account, volume_user)))
     variables = {
         "PATH": f"{folder}/.venv/bin:{_SYSTEM_PATH}:{Path(sys.executable).parent}",
-        "USER": account,
+        "USER": volume_user or account,
         "HOME": cache,
         "CACHE_DIRECTORY": cache,
     }
@@ -126,7 +129,7 @@ def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -
     return LocalSpec(
         label=re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_LABEL_CHARS_MAX],
         is_pinned="version" in program.options,
-        digest=_digest_of(program, release.path),
+        digest=_digest_of(program, release),
         replicas=program.replicas,
         stop_s=program.stop_s,
         stops_first=stops_first(program),
@@ -162,16 +165,25 @@ def _spec_of(
         has_data=program.table.data,
         is_scheduled=bool(program.schedule),
         prerequisites=tuple(sorted(prerequisites)),
+        volumes=program.table.volumes,
     )
 
 
-def _digest_of(program: LocalProgram, folder: Path) -> str:
+def _digest_of(program: LocalProgram, release: ReleaseFolder) -> str:
     """Hash everything whose change makes a new version."""
+    folder = release.path
     table = dict[str, object]()
     # The keys are sorted, so that the order of their declaration cannot change a version.
     for key, value in sorted(msgspec.structs.asdict(program.table).items()):
         if key not in _NOT_HASHED and value is not msgspec.UNSET:
             table[key] = value
+
+    for key in "volumes", "temporary":
+        if not table[key]:  # A version from a build without these keys must keep its name.
+            del table[key]
+    if program.table.volumes:  # The linked volumes decide which user runs the program.
+        tables = [other.table for other in release.configuration.programs.values()]
+        table["linked_volumes"] = linked_volumes(program.table.volumes, tables)
 
     used = variables_in(table)
     secrets = {name: value for name, value in program.from_env_file.items() if name in used}

@@ -129,6 +129,17 @@ def comment_of(name: str) -> str | None:
     return None
 
 
+def owner_of(path: Path) -> str:
+    """Return the user that owns a file, or "" if the file or the user does not exist."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+
+    try:
+        return path.owner()
+    except (FileNotFoundError, KeyError):
+        return ""
+
+
 def ensure_user(name: str, comment: str, home: str | Path) -> None:
     """Create a system user with its own group and no login, unless it exists.
 

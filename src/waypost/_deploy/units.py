@@ -17,6 +17,8 @@ import msgspec
 from waypost._application.programs import ProgramKind
 from waypost._deploy.messages import AcceptedVersion
 
+VOLUMES_NAME: Final = "waypost-volumes"
+"""The name of the directory in /var/lib that has all volumes, and that only root can enter."""
 _MARK: Final = "X-Waypost="
 """Begins the line that tells whose file this is. systemd ignores keys that begin with X-."""
 _HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
@@ -72,6 +74,10 @@ class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The copy that the process sees in place of each file of the release."""
     after: tuple[str, ...]
     stop_s: float
+    volume_user: str = ""
+    """The user of the program's volumes, which runs the process in place of its own, or ""."""
+    writable_paths: dict[str, str] = {}
+    """The folder that the process sees in place of each volume and temporary path."""
 
 
 def account_of(source: str, program: str) -> str:
@@ -85,6 +91,23 @@ def data_folder(account: str) -> PurePosixPath:
 
 def cache_folder(account: str) -> PurePosixPath:
     return PurePosixPath("/var/cache", account)
+
+
+def cache_name(account: str, volume_user: str) -> str:
+    """Return a program's folder in /var/cache.
+
+    systemd gives that folder to the user of a starting unit, so two users cannot share one.
+    """
+    return f"{volume_user}/{account}" if volume_user else account
+
+
+def volume_folder(source: str, path: str) -> PurePosixPath:
+    return PurePosixPath("/var/lib", VOLUMES_NAME, source, folder_name_of(path))
+
+
+def folder_name_of(path: str) -> str:
+    """Return one name for a whole path, so that no folder is inside one that a program controls."""
+    return path.replace("/", "+")
 
 
 def replica_names(account: str, version: str, count: int, suffix: str = "service") -> list[str]:
@@ -139,7 +162,7 @@ def _lifecycle(spec: UnitSpec, *, is_trial: bool) -> list[str]:
 
 def _process(spec: UnitSpec) -> list[str]:
     lines = [
-        f"User={spec.mark.account}",
+        f"User={spec.volume_user or spec.mark.account}",
         f"WorkingDirectory={spec.folder}",
         f"ExecStart={' '.join(spec.command)}",
         f"SyslogIdentifier={spec.mark.account}",
@@ -150,6 +173,8 @@ def _process(spec: UnitSpec) -> list[str]:
         lines.append(f"Environment={name}={value}")
     for path, copy in spec.saved_files.items():
         lines.append(f"BindReadOnlyPaths={copy}:{path}")
+    for path, folder in spec.writable_paths.items():
+        lines.append(f"BindPaths={folder}:{path}")
 
     lines.append("KillMode=mixed")  # Only 'waypost run' gets the stop signal, so that it can drain.
     lines.append(f"TimeoutStopSec={spec.stop_s:.0f}")
@@ -164,7 +189,10 @@ def with_stop_timeout(text: str, stop_s: float) -> str:
 
 
 def _permissions(spec: UnitSpec) -> list[str]:
-    lines = [f"CacheDirectory={spec.mark.account}", "CacheDirectoryMode=0700"]
+    cache = cache_name(spec.mark.account, spec.volume_user)
+    lines = [f"CacheDirectory={cache}", "CacheDirectoryMode=0700"]
+    if spec.volume_user:  # The program's own group can read its saved files.
+        lines.append(f"SupplementaryGroups={spec.mark.account}")
     if spec.has_data:
         lines += f"StateDirectory={spec.mark.account}", "StateDirectoryMode=0700"
 

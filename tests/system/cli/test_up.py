@@ -184,6 +184,15 @@ def test_program_starts_when_its_job_has_succeeded(up: Up, cli: Cli) -> None:
     assert sorted(events, key=process.err.index) == list(events)
 
 
+def test_volumes_and_temporary_paths_are_ordinary_folders(up: Up, cli: Cli) -> None:
+    paths = 'volumes = ["public/uploads"]\ntemporary = ["log"]'
+
+    up(f"[services.web.run]\n{SERVE}\n{paths}").wait_for_event("ready")
+
+    assert (cli.directory / "public/uploads").is_dir()
+    assert (cli.directory / "log").is_dir()
+
+
 def test_failed_job_stops_the_start(up: Up, cli: Cli) -> None:
     (cli.directory / "code").write_text("3")
 

@@ -409,6 +409,7 @@ class Fleet:
                 "run": self._run,
                 "write_file": self._write_file,
                 "comment_of": self._comment_of,
+                "owner_of": self._owner_of,
                 "ensure_user": self._ensure_user,
                 "journal_lines": self._journal_lines,
                 "logged_ending": lambda *_: "was killed by signal 11",
@@ -451,6 +452,9 @@ class Fleet:
     def _comment_of(self, name: str) -> str | None:
         user = self.current.users.get(name)
         return user[0] if user else None
+
+    def _owner_of(self, path: Path) -> str:
+        return self.current.owner_of(path)
 
     def _ensure_user(self, name: str, comment: str, home: str | Path) -> None:
         self.current.users.setdefault(name, (comment, str(home)))

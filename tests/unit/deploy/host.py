@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -65,6 +66,7 @@ class Host:
         self.modes = dict[str, str]()
         self.loaded = dict[str, str]()
         self.users = dict[str, tuple[str, str]]()
+        self._owners = dict[int, str]()
         self.permissions = dict[str, tuple[int, str | None]]()
         self.operations = list[str]()
         self.failing = list[str]()
@@ -121,6 +123,9 @@ class Host:
         mode = self.modes.get(f"{program} {label}", mode)
         return self.modes.get(f"{program} {label} {number}", mode)
 
+    def owner_of(self, path: Path) -> str:
+        return self._owners.get(path.stat().st_ino, "root") if path.exists() else ""
+
     def disconnect(self) -> None:
         self.is_reachable = False
 
@@ -163,6 +168,10 @@ class Host:
         command = " ".join((program, *words))
         if command.startswith(tuple(self.failing)):
             return 1, ""
+        if program in ("cp", "chmod", "rm"):
+            return subprocess.run([program, *words], check=False).returncode, ""
+        if program == "chown":
+            self._owners[Path(words[-1]).stat().st_ino] = words[-2].removesuffix(":")
         if program != "systemctl":
             return 0, ""
 

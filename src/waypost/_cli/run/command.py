@@ -305,7 +305,7 @@ def _stop_signal_of(options: OptionValues) -> int:
 
 
 def _variables_of(program: "LocalProgram") -> dict[str, str]:
-    """Return the variables for a program of a file, and create its data folder."""
+    """Return the variables for a program of a file, and create its writable folders."""
     env = {"PWD": str(program.directory)}
     if program.kind != "service":
         env["WAYPOST_SERVICE"] = program.name
@@ -313,6 +313,8 @@ def _variables_of(program: "LocalProgram") -> dict[str, str]:
     if program.table.data:
         env["STATE_DIRECTORY"] = str(program.data_folder)
         program.data_folder.mkdir(0o700, parents=True, exist_ok=True)
+    for path in *program.table.volumes, *program.table.temporary:
+        (program.file.parent / path).mkdir(parents=True, exist_ok=True)
 
     for key, address in program.outside.items():
         with suppress(OSError):

@@ -61,6 +61,8 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     """Its latest accepted versions."""
     relocations: int = 0
     """How often it had to leave a damaged folder. Its version's hash includes the number."""
+    volumes: dict[str, tuple[str, ...]] = {}
+    """The paths of its volumes, by machine."""
 
 
 class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
