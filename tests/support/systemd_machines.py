@@ -57,7 +57,8 @@ mkdir -p /run/sshd /run/systemd/journal
 touch /run/systemd/journal/flushed  # journald then writes to /var at once.
 hostname -F /etc/hostname
 ldconfig
-exec env -i container=test SYSTEMD_UNIT_PATH=/etc/systemd/system:/etc/systemd/base \
+exec env -i container=test \
+  SYSTEMD_UNIT_PATH=/run/systemd/transient:/etc/systemd/system:/etc/systemd/base \
   /lib/systemd/systemd --unit=multi-user.target --log-target=journal
 """
 _FILES: Final = {

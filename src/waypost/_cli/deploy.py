@@ -136,6 +136,7 @@ def deploy(
         options = DeployOptions(
             timeout_s=timeout,
             holder=f"{path} by {_user_name()} on {socket.gethostname()}",
+            ssh_targets=names,
             is_dry=dry_run,
             leaves_data=leave_data,
             without=[short_name(name) for name in without],

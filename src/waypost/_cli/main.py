@@ -35,6 +35,8 @@ GROUPS: Final = {
             "deploy:deploy", "Release that file on machines with systemd, or roll back."
         ),
         "ps": Command("ps:ps", "Show what should run on each machine, and what does."),
+        "logs": Command("logs:logs", "Read or follow the logs of deployed programs."),
+        "exec": Command("exec:exec_command", "Run a one-off command as a deployed program."),
         "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
         "run": Command("run.command:run", "Run a program that serves or calls services."),
         "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),

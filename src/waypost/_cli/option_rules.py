@@ -60,6 +60,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
+    "logs": (Excludes("--follow", "--until"),),
     "mtls": (Excludes("--back", "--enforce"), Needs("--anyway", "--enforce")),
     "override": (Excludes("--remove", "--weight --meta"),),
     # With --ttl 0, this command exits at once, whereas 'waypost run' keeps its port open.

@@ -28,15 +28,11 @@ from waypost.errors import Invalid, Rejected, Unavailable, WaypostError
 SERVE_OPTION: Final = "--as-machine"
 _HEARTBEAT_S: Final = 0.5
 """The time between two empty lines. A second deploy waits for a few of them before it gives up."""
-_SILENCE_S: Final = 60.0
+SILENCE_S: Final = 60.0
 """How long a machine waits for a heartbeat. A laptop that changes its network needs less."""
-_GREETING: Final = f"waypost deploy {waypost.__version__}\n".encode()
+GREETING: Final = f"waypost deploy {waypost.__version__}\n".encode()
 """The first line of a machine. A shell's startup file may print other lines before it."""
-_REMOTE_COMMAND: Final = (
-    f'if [ "$(id -u)" = 0 ]; then exec waypost deploy {SERVE_OPTION}; '
-    f"else exec sudo -n waypost deploy {SERVE_OPTION}; fi"
-)
-_SSH: Final = "ssh", "-T", "-o", "ServerAliveInterval=10", "--"
+_SSH: Final = "ssh", "-T", "-o", "ServerAliveInterval=10"
 """With the default of three missed replies, ssh notices a lost machine after 30 s."""
 
 
@@ -50,13 +46,38 @@ class Lost(Unavailable):
     """The process on a machine has ended, or the connection to it has."""
 
 
+def machine_command(target: str, subcommand: str, *ssh_options: str) -> list[str]:
+    """Return the command that starts a subcommand's process on a target of ``ssh``, or here."""
+    if not target:
+        return [sys.executable, "-P", "-m", "waypost", subcommand, SERVE_OPTION]
+
+    waypost_command = f"waypost {subcommand} {SERVE_OPTION}"
+    script = (
+        f'if [ "$(id -u)" = 0 ]; then exec {waypost_command}; '
+        f"else exec sudo -n {waypost_command}; fi"
+    )
+    return [*_SSH, *ssh_options, "--", target, shlex.join(("sh", "-c", script))]
+
+
+def await_greeting(target: str, responses: IO[bytes]) -> None:
+    """Read up to a machine's greeting, or raise ``Lost`` or ``Rejected``."""
+    prefix = f"{target}: " if target else ""
+    greetings = (line for line in responses if line.startswith(b"waypost deploy "))
+    line = next(greetings, None)
+
+    if line is None:
+        raise Lost(
+            f"{prefix}Cannot run 'waypost' as root. Check that ssh reaches the machine "
+            "as root or as a user with sudo, and that /usr/local/bin/waypost exists there."
+        )
+    if line != GREETING:
+        raise Rejected(f"{prefix}It has another version of Waypost. Install {waypost.__version__}.")
+
+
 @contextmanager
 def connect(target: str) -> Generator[Machine]:
     """Yield the machine behind a target of ``ssh``, or this machine for an empty target."""
-    command = [sys.executable, "-P", "-m", "waypost", "deploy", SERVE_OPTION]
-    if target:
-        command = [*_SSH, target, shlex.join(("sh", "-c", _REMOTE_COMMAND))]
-
+    command = machine_command(target, "deploy")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -70,6 +91,7 @@ def connect(target: str) -> Generator[Machine]:
 
 class _Remote:
     def __init__(self, target: str, requests: IO[bytes], responses: IO[bytes]) -> None:
+        self._target = target
         self._prefix = f"{target}: " if target else ""
         self._requests = requests
         self._responses = responses
@@ -77,18 +99,7 @@ class _Remote:
         self._is_closed = threading.Event()
 
     def greet(self) -> None:
-        greetings = (line for line in self._responses if line.startswith(b"waypost deploy "))
-        line = next(greetings, None)
-        if line is None:
-            raise Lost(
-                f"{self._prefix}Cannot run 'waypost' as root. Check that ssh reaches the machine "
-                "as root or as a user with sudo, and that /usr/local/bin/waypost exists there."
-            )
-        if line != _GREETING:
-            raise Rejected(
-                f"{self._prefix}It has another version of Waypost. Install {waypost.__version__}."
-            )
-
+        await_greeting(self._target, self._responses)
         threading.Thread(target=self._keep_alive, daemon=True).start()
 
     def close(self) -> None:
@@ -137,8 +148,8 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
     threading.Thread(target=read, daemon=True).start()
     try:
         with suppress(queue.Empty, BrokenPipeError):
-            _send(responses, _GREETING)
-            while (line := lines.get(timeout=_SILENCE_S)) is not None:
+            _send(responses, GREETING)
+            while (line := lines.get(timeout=SILENCE_S)) is not None:
                 if line:
                     _send(responses, msgspec.json.encode(_respond(machine, line)) + b"\n")
     finally:

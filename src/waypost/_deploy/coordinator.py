@@ -31,6 +31,8 @@ class DeployOptions(NamedTuple):
     timeout_s: float
     holder: str = ""
     """The user and the folder, as another deploy should name them."""
+    ssh_targets: Sequence[str] = ()
+    """The value of ``--ssh``, for the commands that a message suggests."""
     is_dry: bool = False
     leaves_data: Collection[str] = ()
     without: Collection[str] = ()
@@ -74,7 +76,13 @@ class Deploy:
         stopping = self._check_absent_machines(options.without)
         self._writer = RecordWriter(self._fleet, self._plan, stored.deploy, stopping, clock.now)
         self._releaser = Releaser(
-            self._fleet, self._plan, self._writer, reporter, options.timeout_s, clock
+            self._fleet,
+            self._plan,
+            self._writer,
+            reporter,
+            options.timeout_s,
+            clock,
+            options.ssh_targets,
         )
         self._schedule = Schedule(self._plan, self._releaser.pause)
 
@@ -256,9 +264,9 @@ class Deploy:
                 self._attempt(partial(self._resume, step))
             self._attempt(lambda: self._fleet.lead.restore_registry([step.name for step in done]))
 
-        source = self._fleet.lead_survey.source
+        log = self._releaser.logs_command(failed.name) if failed else ""
         suspended = self._releaser.suspended
-        sentences = describe_withdrawal(failed, done, suspended, source, is_complete=is_complete)
+        sentences = describe_withdrawal(failed, done, suspended, log, is_complete=is_complete)
         self._reporter.note(" ".join(sentences))
 
         recorded = failed and self._writer.record.programs.get(failed.name)

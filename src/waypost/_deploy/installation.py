@@ -315,6 +315,7 @@ class Installation:
                 if unit not in running:
                     candidate.units[unit] = self._unit_spec(name, record, number)
                     text = units.service_text(candidate.units[unit], is_trial=True, rivals=rivals)
+                    self.state.store_owner(candidate.units[unit].mark)
                     host.write_file(self._units / unit, text)
 
         reload_units()
@@ -330,6 +331,9 @@ class Installation:
         for unit, spec in candidate.units.items():
             file = self._units / unit
             host.write_file(file, units.service_text(spec, is_trial=False))
+            if record.runs_once:  # Its unit is removed, but 'waypost exec' needs the settings.
+                copy = self.state.saved_file(name, record.version, "unit")
+                host.write_file(copy, file.read_bytes(), 0o600)
             if schedule:
                 timer = units.timer_text(Mark(self._source, name, record.version), schedule)
                 host.write_file(file.with_suffix(".timer"), timer)

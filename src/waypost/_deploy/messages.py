@@ -117,6 +117,8 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The runs of each one-time job that an interrupted deploy has left, as versions by job key."""
     holder: _Text
     """As in ``Placement``."""
+    namespace: str = ""
+    """The namespace of the application, or "" for the default one."""
 
     # The remaining fields are empty unless the machine can apply the file.
     key: str = ""

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from waypost._deploy.fleet import Fleet
+from waypost._deploy.inventory import title_of
 from waypost._deploy.messages import BOOT_S, STEADY_S, Verdict
 from waypost._deploy.plan import Plan, Step, listed
 from waypost._deploy.record_writer import RecordWriter
@@ -70,6 +71,7 @@ class Releaser:
         reporter: Reporter,
         timeout_s: float,
         clock: Clock,
+        ssh_targets: Sequence[str] = (),
     ) -> None:
         self._fleet = fleet
         self._plan = plan
@@ -77,6 +79,7 @@ class Releaser:
         self._reporter = reporter
         self._timeout_s = timeout_s
         self._clock = clock
+        self._ssh_targets = ssh_targets
 
         self._progress = ProgressLines(reporter, clock.now)
         self._doubtful = list[Step]()
@@ -155,8 +158,13 @@ class Releaser:
                 return f"It {ending} on {machine} after its successful start."
         return ""
 
+    def logs_command(self, name: str) -> str:
+        """Return the command that shows a program's log where this deploy was started."""
+        command = f"waypost logs {title_of(self._fleet.lead_survey.namespace, name)}"
+        return f"{command} --ssh {','.join(self._ssh_targets)}" if self._ssh_targets else command
+
     def _report_unhealthy(self, step: Step, why: str) -> None:
-        log = f"journalctl -t {self._fleet.lead_survey.source}-{step.name}"
+        log = self.logs_command(step.name)
         report_step(self._reporter, step, "not healthy", f"{why} Log: {log}")
 
     def await_stop(self, names: Collection[str]) -> Waiting[list[str]]:

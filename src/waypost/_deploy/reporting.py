@@ -104,7 +104,7 @@ def describe_withdrawal(
     failed: Step | None,
     done: Sequence[Step],
     suspended: Collection[str],
-    source: str,
+    log: str,
     *,
     is_complete: bool,
 ) -> Iterator[str]:
@@ -114,7 +114,7 @@ def describe_withdrawal(
         failed: The step that has failed, or None if none had begun.
         done: The steps whose new version at least one machine has accepted.
         suspended: The programs that were stopped on the machines that they leave.
-        source: The name of the application.
+        log: The command that shows the log of the failed step.
         is_complete: Whether all machines have returned to their accepted versions.
     """
     begun = list(done)
@@ -134,6 +134,6 @@ def describe_withdrawal(
         yield f"Nothing undoes the work of {', '.join(jobs)}."
 
     if failed is not None:
-        yield f"Log: journalctl -t {source}-{failed.name}"
+        yield f"Log: {log}"
     if not is_complete:
         yield "Run the command again when all machines can be reached."

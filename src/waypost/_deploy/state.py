@@ -12,6 +12,7 @@ import msgspec
 
 from waypost._deploy import systemd_host
 from waypost._deploy.manifests import Manifests
+from waypost._deploy.units import Mark
 from waypost._protocol.native.applications import ApplicationRecord, Confirmation
 
 STATE_NAME: Final = "waypost-deploy"
@@ -55,8 +56,15 @@ class MachineState:
     def store_token(self, program: str, connection_string: str) -> None:
         systemd_host.write_file(self.token_file(program), f"WAYPOST={connection_string}\n", 0o600)
 
+    def store_owner(self, mark: Mark) -> None:
+        """Remember a program for good, because its log outlives its units."""
+        owner = Mark(mark.source, mark.program, namespace=mark.namespace)
+        systemd_host.write_file(
+            self._private / f"{mark.program}.owner", msgspec.json.encode(owner), 0o600
+        )
+
     def saved_file(self, program: str, version: str, suffix: str) -> Path:
-        """Return the path of a version's copy of services.toml or of .env."""
+        """Return the path of a version's copy of services.toml, of .env or of a job's unit."""
         return self._private / f"{program}@{version}.{suffix}"
 
     def confirmation_file(self, program: str, version: str) -> Path:
@@ -76,6 +84,12 @@ class MachineState:
         for file in *self._private.glob("*@*"), *self._public.glob("*@*"):
             if file.stem not in stems:
                 file.unlink()
+
+
+def stored_owners(root: Path) -> list[Mark]:
+    """Return the programs that ``store_owner`` has stored, of all applications."""
+    files = sorted(root.glob(f"var/lib/{STATE_NAME}/*/*.owner"))
+    return [msgspec.json.decode(file.read_bytes(), type=Mark) for file in files]
 
 
 def _text_of(file: Path) -> str:

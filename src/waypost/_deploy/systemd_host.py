@@ -17,7 +17,7 @@ from waypost.errors import Rejected
 SYSTEMD_MIN: Final = 247
 """The first version of systemd with ``LoadCredential``."""
 NODE_USER: Final = "waypost"
-_ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8"}
+ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8"}
 """The whole environment of a command, so that the caller's variables cannot redirect root."""
 _NOTICES_MAX: Final = 20
 """An upper bound for the messages that systemd logs about one invocation of a unit."""
@@ -56,7 +56,7 @@ def run(*words: str | Path, check: bool = True) -> subprocess.CompletedProcess[s
             capture_output=True,
             encoding="utf-8",
             errors="replace",
-            env=_ENVIRONMENT,
+            env=ENVIRONMENT,
             cwd="/",
             check=False,
         )
@@ -154,7 +154,7 @@ def ensure_user(name: str, comment: str, home: str | Path) -> None:
     try:
         user = pwd.getpwnam(name)
     except KeyError:
-        shell = shutil.which("nologin", path=_ENVIRONMENT["PATH"]) or "/bin/false"
+        shell = shutil.which("nologin", path=ENVIRONMENT["PATH"]) or "/bin/false"
         options = "--comment", comment, "--home-dir", home, "--shell", shell
         # useradd refuses an existing group of that name, which could have any rights.
         run("useradd", "--system", "--user-group", "--no-create-home", *options, "--", name)
@@ -220,7 +220,7 @@ def journal_lines(unit: str, count: int) -> list[str]:
         if len(invocations) > 1:
             break
         if is_own:
-            lines.append(_message_text(entry.get("MESSAGE")))
+            lines.append(message_text(entry.get("MESSAGE")))
     return lines[:count][::-1]
 
 
@@ -244,7 +244,7 @@ def logged_ending(unit: str, since_s: float) -> str:
     return ""
 
 
-def _message_text(message: Any) -> str:
+def message_text(message: Any) -> str:
     """Decode a message, which the journal exports as numbers if it has control characters."""
     with contextlib.suppress(TypeError):
         return bytes(message).decode(errors="replace")

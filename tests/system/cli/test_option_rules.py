@@ -29,7 +29,7 @@ register: --port --host --id --weight --tag --meta --version --ttl
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger --confirmation
     --stop-signal --check --check-header --check-interval --load-from --ready-port --no-patch
     --mtls --mtls-port --open --check-timeout --zone --upstream --allow-host --upstream-ca
-    --access-log --file
+    --access-log --file --one-off
 up: --without --allow-outside
 proxy: --access-log --host --name --allow-host --upstream-ca
 resolve: --one --health --tag --zone --meta --version
@@ -44,6 +44,8 @@ rollout start: --to --steps --hold --max-slowdown --deadline --no-wait
 rollout status: --wait
 ready: --version --instance --timeout
 deploy: --ssh --dry-run --now --leave-data --timeout --as-machine --without --anyway
+logs: --ssh --follow --lines --since --until --grep --as-machine
+exec: --ssh --as-machine
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 ui: --port

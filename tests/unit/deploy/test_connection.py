@@ -172,7 +172,7 @@ def test_each_line_of_the_command_is_a_heartbeat() -> None:
 
 
 def test_machine_cleans_up_when_the_network_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "_SILENCE_S", 0.001)
+    monkeypatch.setattr(connection, "SILENCE_S", 0.001)
     machine = _Machine()
     reading, writing = os.pipe()
     earlier_threads = set(threading.enumerate())

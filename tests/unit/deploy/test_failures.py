@@ -7,7 +7,7 @@ from tests.unit.deploy.tables import job, service, timer, worker
 from waypost.errors import Rejected
 
 LAST_OUTPUT = "Its last output was:\n    Starting\n    Traceback"
-API_STAYS = "api r1 still runs. Log: journalctl -t shop-api"
+API_STAYS = "api r1 still runs. Log: waypost logs api"
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_failure_names_the_programs_that_are_already_new(fleet: Fleet) -> None:
 
     assert fleet.output[-1] == (
         "These programs are already new: api. Nothing undoes the work of migrate. "
-        "Log: journalctl -t shop-mail"
+        "Log: waypost logs mail"
     )
     assert fleet.running["m1"] == ["api r1"]
     assert fleet.registry.requests["withdraw"] == [["migrate", "api"]]
@@ -105,7 +105,7 @@ def test_failed_job_stops_the_release(fleet: Fleet) -> None:
     assert not fleet.deploy("r2")
 
     assert fleet.events == ["start migrate r2 m1"]
-    assert fleet.output[-1] == "Nothing undoes the work of migrate. Log: journalctl -t shop-migrate"
+    assert fleet.output[-1] == "Nothing undoes the work of migrate. Log: waypost logs migrate"
 
 
 def test_job_is_not_repeated_where_it_has_succeeded(fleet: Fleet) -> None:
@@ -163,7 +163,7 @@ def test_missing_log_is_left_out(fleet: Fleet, failing: list[str]) -> None:
 
     assert not fleet.deploy("r1")
 
-    assert fleet.output[1:] == ["Log: journalctl -t shop-api"]
+    assert fleet.output[1:] == ["Log: waypost logs api"]
 
 
 def test_failure_names_the_unused_variables(fleet: Fleet) -> None:
@@ -241,7 +241,7 @@ def test_lost_machine_keeps_the_registry_prepared(fleet: Fleet) -> None:
     assert fleet.output == [
         "Warning: m2: The connection has ended.",
         "Warning: m2: The connection has ended.",
-        "Log: journalctl -t shop-api Run the command again when all machines can be reached.",
+        "Log: waypost logs api Run the command again when all machines can be reached.",
     ]
 
 

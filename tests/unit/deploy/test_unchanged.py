@@ -72,7 +72,7 @@ def test_unhealthy_program_fails_the_command_but_not_the_release(
 
     assert not fleet.deploy("r2")
 
-    assert f"db 7: not healthy. {why} Log: journalctl -t shop-db" in fleet.output
+    assert f"db 7: not healthy. {why} Log: waypost logs db" in fleet.output
     assert "report r2" in fleet.running["m1"]
     assert "apply" in fleet.events
 

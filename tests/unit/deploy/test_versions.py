@@ -56,7 +56,7 @@ def test_failure_without_a_new_replica_has_no_log(fleet: Fleet) -> None:
 
     assert not fleet.deploy("r1")
 
-    assert fleet.output[1:] == ["api r1 still runs. Log: journalctl -t shop-api"]
+    assert fleet.output[1:] == ["api r1 still runs. Log: waypost logs api"]
 
 
 def test_new_machine_restarts_nothing(fleet: Fleet) -> None:

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
 
     from waypost._application.local_programs import LocalProgram
     from waypost._application.programs import FileProgram
+    from waypost._cli.run.one_off import Surroundings
     from waypost._supervisor.child import Guard, Program, Start, Stop
 
     _Follow = Coroutine[Any, Any, Program | OSError | int]
@@ -114,6 +115,7 @@ class _RunCommand(GroupedCommand):
     "Other options, and a program after --, override the file.",
 )
 @click.option("--confirmation", type=click.Path(readable=False, path_type=Path), hidden=True)
+@click.option("--one-off", is_flag=True, hidden=True)
 @program_options("run")
 @namespace_option
 @address_option
@@ -123,6 +125,7 @@ def run(
     command: tuple[str, ...],
     file: Path | None,
     confirmation: Path | None,
+    one_off: bool,
     server: str,
     namespace: str | None,
     **flags: Any,
@@ -148,6 +151,11 @@ def run(
 
     written = read_program(file, name or "")
     options = given_flags(flags)
+    if one_off:
+        from waypost._cli.run.one_off import run_one_off
+
+        return run_one_off(written.name, partial(_surroundings_of, written, options, connection))
+
     if confirmation is not None and not _may_start(written, confirmation, server):
         return 0
 
@@ -227,6 +235,28 @@ def _run(
     if sys.platform != "win32" and status < 0:
         die_of(-status)  # Shells and systemd treat an exit code differently.
     return result.exit_code
+
+
+def _surroundings_of(
+    written: "FileProgram", flags: OptionValues, connection: Mapping[str, Any]
+) -> "Surroundings":
+    """Prepare the variables and the upstreams of a program for a command of ``waypost exec``."""
+    from waypost._application.program_checks import is_in_use
+    from waypost._cli.run.one_off import Surroundings
+
+    program = replace(_on_this_machine(written, flags), command=())
+    options = {**program.options, **connection}
+    env = _environment(options) | _variables_of(program) | {"WAYPOST_SERVICE": program.name}
+
+    # A replica that runs already offers its fixed ports, and the command uses those.
+    taken = tuple(
+        f":{key}" for key in program.table.upstreams if key.isdecimal() and is_in_use(int(key))
+    )
+    texts = [text for text in value_of(options, "upstream") if not text.endswith(taken)]
+
+    upstreams = _open_upstreams(texts, env)
+    launch = _launch_of((), program, env, has_upstreams=bool(upstreams))
+    return Surroundings(launch.env, launch.directory, upstreams, options)
 
 
 def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:

@@ -57,7 +57,7 @@ _SUMMARIES: Final[dict[ReplicaState, PlacementState]] = {
 _MESSAGES: Final = {
     "ReplicaMissing": (
         "The application {application} lacks replicas on {places}. If the machine is off, start "
-        "it or deploy without it. Otherwise, read the program's log there."
+        "it or deploy without it. Otherwise, run 'waypost logs' there."
     ),
     "ReplicaUnrecorded": (
         "The application {application} runs replicas on {places} that are not in its record, as "

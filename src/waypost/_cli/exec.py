@@ -1,0 +1,205 @@
+"""The ``waypost exec`` command. ``_deploy/one_off_unit.py`` has an overview."""
+
+import io
+import os
+import signal
+import sys
+import threading
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Final
+
+import click
+
+from waypost._cli import exits
+from waypost._cli.machine_options import as_machine_option, program_namespace_option, targets_in
+from waypost._deploy import one_off_unit
+from waypost._deploy.channel import (
+    CHUNK_BYTES,
+    Channel,
+    Enter,
+    Exit,
+    Input,
+    InputTaken,
+    Inventory,
+    Output,
+    Ready,
+    Start,
+    WindowSize,
+    in_background,
+    open_channel,
+    serve_standard_streams,
+    write_all,
+)
+from waypost._deploy.connection import Lost
+from waypost._deploy.inventory import DeployedProgram, Selection, not_found, selection_of
+from waypost._os.terminal import warn
+from waypost.errors import WaypostError
+
+_INPUTS_IN_FLIGHT: Final = 32
+"""With full chunks, this is 2 MiB, which is also the window of ssh."""
+
+
+class _ExecCommand(click.Command):
+    """Leaves everything after ``--`` to the command."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        ctx.params["command"] = args[end + 1 :]
+
+        is_complete = ctx.params.get("program") and any(ctx.params["command"][:1]) and not rest
+        if not (is_complete or ctx.params.get("is_machine") or ctx.resilient_parsing):
+            ctx.fail("Name a program, and put the command after --, as in 'waypost exec db -- sh'.")
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
+        return ["[OPTIONS]", "PROGRAM", "-- COMMAND..."]
+
+
+@click.command("exec", cls=_ExecCommand, context_settings={"allow_extra_args": True})
+@click.argument("program", default="")
+@click.option(
+    "--ssh",
+    "targets",
+    default="",
+    metavar="MACHINE[,MACHINE]",
+    help="Use the first of these machines that has the program. [default: this machine]",
+)
+@program_namespace_option
+@as_machine_option
+def exec_command(
+    program: str, command: Sequence[str], targets: str, namespace: str, is_machine: bool
+) -> int:
+    """Run COMMAND with the user, folder, variables, token and upstreams of a deployed program.
+
+    COMMAND gets a terminal if the input and the output are one, and binary pipes otherwise. No
+    shell reads it, so use sh -c '...' for the program's variables. It is not registered, is no run
+    of a job, and is stopped when this command or its connection ends.
+
+    \b
+    Exit codes: that of COMMAND, 128 + N after signal N, or 126 or 127 if it cannot be run.
+    With a message: 1 unknown program, 3 a machine is unreachable, 4 refused.
+    """
+    if is_machine:
+        serve_standard_streams(one_off_unit.serve)
+        return exits.OK
+
+    selection = selection_of(program, namespace)
+    if not selection.name:
+        raise click.UsageError(f"Name one program, as in {program}api.")
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The terminal must be restored.
+    with _entered(selection, targets_in(targets)) as channel:
+        try:
+            return _run(channel, command)
+        except Lost as error:
+            raise Lost(
+                f"{error.message} The machine stops the command. Check how far it has come "
+                "before you run it again."
+            ) from None
+        except BrokenPipeError:
+            return exits.PIPE_CLOSED
+
+
+@contextmanager
+def _entered(selection: Selection, targets: Sequence[str]) -> Generator[Channel]:
+    """Yield the channel to a new unit on the first machine that has the program."""
+    choices = list[DeployedProgram]()
+    searched = list[str]()
+
+    for target in targets:
+        with ExitStack() as stack:
+            try:
+                channel = stack.enter_context(open_channel(target, "exec"))
+                inventory = channel.expect(Inventory)
+            except WaypostError as error:
+                if len(targets) == 1:
+                    raise
+                warn(error.message)
+                continue
+
+            accepted = [program for program in inventory.programs if program.version]
+            if program := next(filter(selection.includes, accepted), None):
+                if len(targets) > 1:
+                    warn(f"Using {program.title} {program.version} on {target}.")
+                _enter(channel, program)
+                yield channel
+                return
+
+            choices += accepted
+            searched.append(target or inventory.machine)
+
+    if len(searched) < len(targets):
+        raise Lost(f"No machine that responds has {selection.name}. Try again when all respond.")
+    raise not_found(selection, choices, searched)
+
+
+def _enter(channel: Channel, program: DeployedProgram) -> None:
+    channel.send(Enter(program))
+    try:
+        channel.expect(Ready)
+    except Lost as error:
+        hint = f"The command has not started. See 'waypost logs {program.title}'."
+        raise Lost(f"{error.message} {hint}") from None
+
+
+def _run(channel: Channel, command: Sequence[str]) -> int:
+    """Start the command, connect it to the standard streams, and return its exit code."""
+    words = [os.fsencode(word) for word in command]
+    has_terminal = sys.platform != "win32" and os.isatty(0) and os.isatty(1)
+    if not has_terminal:
+        channel.send(Start(words))
+        return _exchange(channel)
+
+    channel.send(Start(words, _window_size(), os.environ.get("TERM", "dumb")))
+    with _raw_terminal(channel):
+        return _exchange(channel)
+
+
+def _exchange(channel: Channel) -> int:
+    stdout = io.FileIO(1, "w", closefd=False)
+    stderr = io.FileIO(2, "w", closefd=False)
+    window = threading.Semaphore(_INPUTS_IN_FLIGHT)
+    in_background(_send_input, channel, window)
+
+    while not isinstance(message := channel.receive(), Exit):
+        if isinstance(message, Output):
+            write_all(stderr if message.is_error else stdout, message.data)
+        elif isinstance(message, InputTaken):
+            window.release()
+    return message.code
+
+
+def _send_input(channel: Channel, window: threading.Semaphore) -> None:
+    with suppress(OSError):  # Under nohup, the input cannot be read.
+        while window.acquire() and (data := os.read(0, CHUNK_BYTES)):
+            channel.send(Input(data))
+    channel.send(Input(b""))
+
+
+def _window_size() -> WindowSize:
+    size = os.get_terminal_size(1)
+    return WindowSize(size.lines, size.columns)
+
+
+@contextmanager
+def _raw_terminal(channel: Channel) -> Generator[None]:
+    """Leave all keys, such as Ctrl-C, to the command's terminal, and pass on changes of size."""
+    assert sys.platform != "win32"
+    import termios
+    import tty
+
+    def resize(*_: object) -> None:
+        in_background(channel.send, _window_size())  # A signal handler must not wait for a lock.
+
+    settings = termios.tcgetattr(0)
+    signal.signal(signal.SIGWINCH, resize)
+    try:
+        tty.setraw(0, termios.TCSADRAIN)
+        yield
+    finally:
+        signal.signal(signal.SIGWINCH, signal.SIG_DFL)
+        # The flush keeps the terminal's replies to the command's escapes from the user's shell.
+        with suppress(termios.error):
+            termios.tcsetattr(0, termios.TCSAFLUSH, settings)

@@ -1,0 +1,239 @@
+"""The ``waypost logs`` command. It prints text even in a pipe, because people search it there."""
+
+import heapq
+import queue
+import re
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+import click
+
+from waypost._cli import exits, output
+from waypost._cli.machine_options import as_machine_option, program_namespace_option, targets_in
+from waypost._cli.options import is_json_chosen, json_option, parse_local_time
+from waypost._deploy import journal
+from waypost._deploy.channel import (
+    Channel,
+    Inventory,
+    LogLine,
+    LogQuery,
+    in_background,
+    open_channel,
+    serve_standard_streams,
+)
+from waypost._deploy.inventory import not_found, selection_of
+from waypost._os.terminal import visible, warn
+from waypost.errors import WaypostError
+
+_DEFAULT_LINES: Final = 100
+"""A few screens, which hold a traceback and what led to it."""
+_MERGE_S: Final = 0.2
+"""How long a new line waits for earlier lines of other machines. A reader hardly notices it."""
+_WAITING_MAX: Final = 10_000
+"""The most new lines in memory. If the output is paused, the others wait in the journals."""
+
+
+class _Line(NamedTuple):
+    machine: str
+    logged: LogLine
+
+
+class _Journal:
+    """The log of one machine. A failure ends it with a warning."""
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+        self._channel: Channel | None = None
+        self.inventory = Inventory(target, [])
+
+    @property
+    def name(self) -> str:
+        return self._target or self.inventory.machine
+
+    @property
+    def is_connected(self) -> bool:
+        return self._channel is not None
+
+    def open(self, stack: ExitStack, query: LogQuery) -> None:
+        try:
+            self._channel = stack.enter_context(open_channel(self._target, "logs"))
+            self.inventory = self._channel.expect(Inventory)
+            self._channel.send(query)
+        except WaypostError as error:
+            self._fail(error)
+
+    def lines(self) -> Iterator[_Line]:
+        """Yield the earlier lines at the first call, and the new ones at the second."""
+        try:
+            while self._channel and isinstance(message := self._channel.receive(), LogLine):
+                yield _Line(self.name, message)
+        except WaypostError as error:
+            self._fail(error)
+
+    def _fail(self, error: WaypostError) -> None:
+        self._channel = None
+        warn(f"{error.message} Its lines are missing." if self._target else error.message)
+
+
+def _pattern(text: str) -> str:
+    try:
+        re.compile(text)
+    except re.error as error:
+        raise click.BadParameter(f"{error}. Put a backslash before a special character.") from None
+    return text
+
+
+@click.command()
+@click.argument("program", default="")
+@click.option(
+    "--ssh",
+    "targets",
+    default="",
+    metavar="MACHINE[,MACHINE]",
+    help="Read the logs of these machines. [default: only this machine]",
+)
+@click.option("-f", "--follow", is_flag=True, help="Go on printing new lines, until Ctrl-C.")
+@click.option(
+    "-n",
+    "--lines",
+    type=click.IntRange(0),
+    metavar="COUNT",
+    help=f"Show the last COUNT lines. [default: {_DEFAULT_LINES}, or all with --since]",
+)
+@click.option(
+    "--since",
+    "since_ms",
+    type=parse_local_time,
+    metavar="TIME",
+    help="Only show lines since this time, such as 2h (ago), 02:50 or 2026-12-24T02:50.",
+)
+@click.option(
+    "--until", "until_ms", type=parse_local_time, metavar="TIME", help="Omit the later lines."
+)
+@click.option(
+    "--grep",
+    "pattern",
+    type=_pattern,
+    metavar="PATTERN",
+    help="Only show lines that match this regular expression. Begin it with (?i) to ignore case.",
+)
+@program_namespace_option
+@as_machine_option
+@json_option
+def logs(
+    program: str,
+    targets: str,
+    follow: bool,
+    lines: int | None,
+    since_ms: int | None,
+    until_ms: int | None,
+    pattern: str | None,
+    namespace: str,
+    is_machine: bool,
+) -> int:
+    """Show the log of a deployed program, or of all programs of a namespace, merged by time.
+
+    Each line has its machine, program and version. The log includes versions that were removed,
+    and what systemd says about them, such as an exit code or a kill for lack of memory.
+
+    \b
+    Exit codes: 0 success, 1 unknown program, 3 the lines of a machine are missing.
+    """
+    if is_machine:
+        serve_standard_streams(journal.serve)
+        return exits.OK
+
+    if lines is None and since_ms is None:
+        lines = _DEFAULT_LINES
+    selection = selection_of(program, namespace)
+    query = LogQuery(selection, lines, since_ms, until_ms, pattern or "", follow)
+    journals = [_Journal(target) for target in targets_in(targets)]
+
+    with ExitStack() as stack:
+        with ThreadPoolExecutor(len(journals)) as pool:
+            openings = [pool.submit(machine.open, stack, query) for machine in journals]
+        for opening in openings:
+            opening.result()
+
+        reached = [machine for machine in journals if machine.is_connected]
+        if not reached:
+            return exits.NO_RESPONSE
+
+        programs = [found for machine in reached for found in machine.inventory.programs]
+        if not any(map(selection.includes, programs)):
+            raise not_found(selection, programs, [machine.name for machine in reached])
+
+        try:
+            _print_earlier(reached, query)
+            if follow:
+                _print_new(reached)
+        except BrokenPipeError:
+            return exits.PIPE_CLOSED
+
+    is_complete = all(machine.is_connected for machine in journals)
+    return exits.OK if is_complete else exits.NO_RESPONSE
+
+
+def _print_earlier(journals: Sequence[_Journal], query: LogQuery) -> None:
+    lines: Iterable[_Line] = heapq.merge(*(machine.lines() for machine in journals), key=_time_of)
+    if query.lines is not None:
+        lines = deque(lines, query.lines)
+
+    is_empty = True
+    for line in lines:
+        _print(line)
+        is_empty = False
+
+    if is_empty and not query.follows:
+        warn("The log has no such lines.")
+
+
+def _print_new(journals: Sequence[_Journal]) -> None:
+    """Print lines as they arrive, until all machines are lost."""
+    arrivals = queue.Queue[_Line](_WAITING_MAX)
+
+    def collect(machine: _Journal) -> None:
+        for line in machine.lines():
+            arrivals.put(line)
+
+    for machine in journals:
+        in_background(collect, machine)
+
+    while any(machine.is_connected for machine in journals) or not arrivals.empty():
+        time.sleep(_MERGE_S)
+        batch = [arrivals.get() for _ in range(arrivals.qsize())]
+        for line in sorted(batch, key=_time_of):
+            _print(line)
+
+
+def _time_of(line: _Line) -> int:
+    return line.logged.time_us
+
+
+def _print(line: _Line) -> None:
+    logged = line.logged
+    moment = datetime.fromtimestamp(logged.time_us / 1e6, UTC).astimezone()
+
+    if is_json_chosen():
+        output.print_json(
+            {
+                "time": moment.isoformat(timespec="microseconds"),
+                "machine": line.machine,
+                "program": logged.program,
+                "version": logged.version,
+                "replica": logged.replica,
+                "from_systemd": logged.is_from_systemd,
+                "message": logged.text,
+            }
+        )
+        return
+
+    origin = f"{moment:%Y-%m-%d %H:%M:%S} {line.machine} {logged.program} {logged.version}"
+    if logged.is_from_systemd:  # The word stands before the bar, where no program can put it.
+        origin += " systemd"
+    click.echo(f"{click.style(visible(origin), dim=True)} | {visible(logged.text.expandtabs())}")

@@ -1,0 +1,62 @@
+"""``waypost run --one-off``, which is the main process of a unit of ``waypost exec``."""
+
+import io
+import os
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from waypost._cli import exits
+from waypost._cli.client_log import log_warnings
+from waypost._cli.proxy import serving
+from waypost._deploy.channel import Channel, Exit, Failure, Output, Ready, Start
+from waypost._deploy.one_off_process import OneOffProcess
+from waypost._proxy.outbound.upstreams import Upstream
+from waypost._supervisor.child import NOT_EXECUTABLE, NOT_FOUND
+from waypost.errors import WaypostError
+
+
+class Surroundings(NamedTuple):
+    """What a command gets from its program."""
+
+    env: Mapping[str, str]
+    directory: Path | None
+    upstreams: Sequence[Upstream]
+    options: Mapping[str, Any]
+
+
+def run_one_off(caller: str, prepare: Callable[[], Surroundings]) -> int:
+    """Run the command that arrives on the standard input, without registering or recording it.
+
+    The command's exit code goes to ``waypost exec``. The unit succeeds whatever that code is.
+    """
+    channel = Channel(io.FileIO(0, "r", closefd=False), io.FileIO(os.dup(1), "w"))
+    os.dup2(2, 1)  # Nothing but messages may reach the socket.
+
+    try:
+        surroundings = prepare()
+        channel.send(Ready())
+        channel.send(Exit(_run(channel, caller, surroundings)))
+    except WaypostError as error:
+        channel.send(Failure(error.message))
+    return exits.OK
+
+
+def _run(channel: Channel, caller: str, surroundings: Surroundings) -> int:
+    start = channel.expect(Start)
+    env = {**os.environ, **surroundings.env}
+    try:
+        process = OneOffProcess(channel, start, env, surroundings.directory)
+    except OSError as error:
+        name = start.command[0].decode(errors="replace")
+        text = f"waypost: Cannot run {name!r} ({error.strerror}). For a shell's syntax, use sh -c."
+        ending = "\n" if start.window is None else "\r\n"
+        channel.send(Output(f"{text}{ending}".encode(), is_error=True))
+        return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+
+    log_warnings()
+    with ExitStack() as stack:
+        if surroundings.upstreams:
+            stack.enter_context(serving(surroundings.upstreams, caller, surroundings.options))
+        return process.wait()

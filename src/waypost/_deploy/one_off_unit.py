@@ -1,0 +1,160 @@
+"""The part of ``waypost exec`` that runs as root on a machine.
+
+    waypost exec ── ssh ── this module ── socket ── waypost run --one-off ── the command
+                           (root)                   (a transient unit of the program)
+
+The transient unit has the settings of the accepted version's own unit, so both have the same user,
+mounts and restrictions. It has no file among the application's units, so a deploy never sees it.
+
+This module only copies bytes. The command line reaches the unit through the socket, so systemd
+neither expands nor shows it, and the unit gets no descriptor of root's terminal.
+"""
+
+import os
+import queue
+import secrets
+import select
+import socket
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from waypost._deploy import connection, systemd_host, units
+from waypost._deploy.channel import CHUNK_BYTES, Channel, Enter, in_background, write_all
+from waypost._deploy.inventory import DeployedProgram
+from waypost._deploy.state import MachineState
+from waypost._deploy.systemctl import systemctl
+from waypost.errors import Rejected
+
+_ONE_OFF_VERSION: Final = "exec"
+"""Stands in a transient unit's name where a replica has its version."""
+_STOP_S: Final = 5
+"""The time between SIGTERM and SIGKILL. Nobody receives the command's output any more."""
+_CONNECT_S: Final = 30.0
+"""systemd connects before it starts the unit's process, so only a failed start takes this long."""
+_OWN_SETTINGS: Final = {
+    "Type": "exec",
+    "Restart": "no",
+    "RemainAfterExit": "no",
+    "KillMode": "control-group",
+    "TimeoutStopSec": str(_STOP_S),
+    "TimeoutStopFailureMode": "terminate",
+    "OOMPolicy": "continue",  # The unit must survive its command to report the exit code.
+    "StandardError": "journal",
+}
+"""The settings in which a one-off command differs from a replica."""
+
+
+def serve(channel: Channel) -> None:
+    """Start a unit for the program that the command chooses, and stop it with the connection."""
+    assert sys.platform != "win32"
+    program = channel.expect(Enter).program
+    unit = f"{program.account}@{_ONE_OFF_VERSION}-{secrets.token_hex(4)}.service"
+
+    try:
+        with _start(program, unit) as unit_socket:
+            _relay(channel, unit_socket)
+    finally:
+        systemctl("stop", [unit], check=False)
+
+
+def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: str) -> list[str]:
+    """Return the command that starts a transient unit with the settings of a program.
+
+    Raises:
+        Rejected: The accepted version's unit or its release folder is gone.
+    """
+    [replica] = units.replica_names(program.account, program.version, 1)
+    text = _unit_text(root, program, replica).replace("%n", unit)
+
+    options = ["--quiet", "--collect", f"--unit={unit}"]
+    options.append(f"--description=waypost exec {program.title}")
+    command = list[str]()
+    for line in text.partition("\n[Service]\n")[2].splitlines():
+        key, _, value = line.partition("=")
+        if key == "WorkingDirectory" and not Path(value).is_dir():
+            raise Rejected(f"{program.title} needs {value}, which is gone. Restore that folder.")
+
+        if key == "ExecStart":
+            command = value.split()
+        elif key == "BindPaths" and replica in value:
+            options.append(f"--property={_temporary_mount(value)}")
+        elif key not in _OWN_SETTINGS:
+            options.append(f"--property={line}")
+
+    streams = dict.fromkeys(("StandardInput", "StandardOutput"), f"file:{socket_path}")
+    for key, value in (_OWN_SETTINGS | streams).items():
+        options.append(f"--property={key}={value}")
+    return ["systemd-run", *options, "--", *command, "--one-off"]
+
+
+def _temporary_mount(binding: str) -> str:
+    """Share a temporary path with the first replica. A finished job's folder is gone."""
+    folder, _, path = binding.partition(":")
+    if Path(folder).is_dir():
+        return f"BindPaths={binding}"
+    return f"TemporaryFileSystem={path}:mode=1777"
+
+
+def _unit_text(root: Path, program: DeployedProgram, replica: str) -> str:
+    of_job = MachineState(root, program.source).saved_file(program.name, program.version, "unit")
+    for file in root / "etc/systemd/system" / replica, of_job:
+        with suppress(FileNotFoundError):
+            return file.read_text("utf-8")
+
+    raise Rejected(
+        f"{program.title} {program.version} has no unit. If a deploy has just replaced it, run "
+        "the command again. Otherwise, deploy a new release."
+    )
+
+
+def _start(program: DeployedProgram, unit: str) -> socket.socket:
+    """Start the unit, and return the socket that is its input and its output."""
+    assert sys.platform != "win32"
+    with (
+        tempfile.TemporaryDirectory(prefix="waypost-exec-", dir="/run") as private_folder,
+        socket.socket(socket.AF_UNIX) as listener,
+    ):
+        path = f"{private_folder}/socket"
+        listener.bind(path)
+        listener.listen()
+        listener.settimeout(_CONNECT_S)
+
+        started = systemd_host.run(*start_command(Path("/"), program, unit, path), check=False)
+        if started.returncode == 0:
+            with suppress(TimeoutError):
+                return listener.accept()[0]
+
+    reason = " ".join(started.stderr.split())
+    raise Rejected(f"The command cannot start ({reason}). See 'waypost logs {program.title}'.")
+
+
+def _relay(channel: Channel, unit_socket: socket.socket) -> None:
+    """Copy both ways, until the unit has ended, or the command has ended or fallen silent."""
+    ended = queue.SimpleQueue[None]()
+    commands = channel.incoming.fileno()
+    unit_socket.settimeout(connection.SILENCE_S)  # A unit that does not read must not stay.
+
+    def to_unit() -> None:
+        with suppress(OSError):
+            while select.select([commands], [], [], connection.SILENCE_S)[0]:
+                data = os.read(commands, CHUNK_BYTES)
+                if not data:
+                    break
+                with suppress(ConnectionError):  # The unit's last output is still on its way.
+                    unit_socket.sendall(data)
+        ended.put(None)
+
+    def from_unit() -> None:
+        with suppress(OSError, ValueError):
+            while select.select([unit_socket], [], []) and (data := unit_socket.recv(CHUNK_BYTES)):
+                write_all(channel.outgoing, data)
+        ended.put(None)
+
+    in_background(to_unit)
+    in_background(from_unit)
+    ended.get()
+    with suppress(OSError):  # A close would not reach the unit while a thread waits for it.
+        unit_socket.shutdown(socket.SHUT_RDWR)
