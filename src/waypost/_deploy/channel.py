@@ -116,7 +116,7 @@ class CaughtUp(Message, frozen=True):
     """All earlier lines have been sent."""
 
 
-_DECODER: Final = msgspec.msgpack.Decoder(
+_DECODER: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(
     Heartbeat
     | Failure
     | Inventory

@@ -149,7 +149,10 @@ def _relay(channel: Channel, unit_socket: socket.socket) -> None:
 
     def from_unit() -> None:
         with suppress(OSError, ValueError):
-            while select.select([unit_socket], [], []) and (data := unit_socket.recv(CHUNK_BYTES)):
+            while select.select([unit_socket], [], [])[0]:  # The timeout is only for sending.
+                data = unit_socket.recv(CHUNK_BYTES)
+                if not data:
+                    break
                 write_all(channel.outgoing, data)
         ended.put(None)
 
