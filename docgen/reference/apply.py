@@ -39,10 +39,12 @@ def page() -> Iterator[str]:
     )
     yield (
         'A line `source = "NAME"` above the first table names the '
-        "[source](../how-to/gitops.md#name-the-source) of all files that are applied together."
+        "[source](../how-to/gitops.md#name-the-source) of all files that are applied together. "
+        'A line `namespace = "NAME"` there names their '
+        "[namespace](../how-to/operate.md#run-staging-beside-production)."
     )
     yield (
-        "Every value of a program, except `calls`, `after`, `only`, `machines` and `data`, may "
+        "Every value of a program, except `calls`, `after`, `only` and `data`, may "
         "be a string with "
         '[variables](../how-to/up.md#use-variables), such as `replicas = "${COUNT:-2}"`.'
     )

@@ -30,7 +30,7 @@ from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.native.configuration import validate_entry, validate_source
 from waypost._protocol.native.declarations import NAMED_KINDS, Entry, EntryKey, EntryKind, key_text
 from waypost.errors import Denied, Invalid, Rejected, did_you_mean
-from waypost.model import qualified
+from waypost.model import qualified, validate_namespace
 from waypost.model._limits import REQUEST_BYTES_MAX
 
 DEFAULT_FILE: Final = "services.toml"
@@ -60,6 +60,8 @@ class Configuration(NamedTuple):
     """The programs by their full names."""
     excluded: dict[str, FileProgram]
     """The further programs, which ``only`` reserves for the other stage. They have no entries."""
+    namespace: str = ""
+    """The namespace of the names that have none."""
 
 
 def read_configuration(
@@ -69,7 +71,7 @@ def read_configuration(
 
     Args:
         path: A file, or a directory with files.
-        namespace: The namespace of the names that have none, or "".
+        namespace: The namespace of the names that have none, unless the files name one.
         environment: The variables, of which only the secret URLs of webhooks are used.
         stage: The programs that are only for another stage are excluded.
 
@@ -80,12 +82,15 @@ def read_configuration(
     if not files:
         raise Invalid(f"{path} has no .toml files. Check the path.")
 
+    documents = {file: _parse(file) for file in files}
+    own_namespace = _pop_namespace(documents)
+    namespace = own_namespace or namespace
+
     source = ""
     entries = dict[EntryKey, Written]()
     empty_files = list[Path]()
     programs = dict[str, FileProgram]()
-    for file in files:
-        document = _parse(file)
+    for file, document in documents.items():
         if "source" in document:
             source = _source_of(file, document.pop("source"), earlier=source)
         if not document:
@@ -93,7 +98,8 @@ def read_configuration(
 
         for key, written in _entries_of(file, document, namespace, environment):
             _add_once(entries, key, written)
-        for program in _programs_of(file, document):
+        for written_program in _programs_of(file, document):
+            program = _in_namespace(written_program, own_namespace)
             check_constant_options(program)
             full_name = qualified(program.name, namespace).lower()
             _add_once(programs, full_name, program)
@@ -107,7 +113,13 @@ def read_configuration(
 
     # With a fixed default or a base name, unrelated files would prune each other's entries.
     source = source or str(path.resolve())
-    return Configuration(source, entries, empty_files, programs, excluded)
+    return Configuration(source, entries, empty_files, programs, excluded, namespace)
+
+
+def read_namespace(path: Path) -> str:
+    """Return the namespace that the files at a path name, or ""."""
+    files = _files_below(path) if path.is_dir() else [path]
+    return _pop_namespace({file: _parse(file) for file in files})
 
 
 def read_program(file: Path, name: str) -> FileProgram:
@@ -118,7 +130,7 @@ def read_program(file: Path, name: str) -> FileProgram:
     """
     document = _parse(file)
     for program in _programs_of(file, document, only=name):
-        return program
+        return _in_namespace(program, _pop_namespace({file: document}))
 
     programs = [program.name for program in _programs_of(file, document)]
     problem = f"{file} has no program {name!r}." if name else "--file needs a NAME."
@@ -134,6 +146,47 @@ def with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Writte
             problem = error.message.removeprefix(prefix)
             return type(error)(f"{place}: {problem}")
     return error
+
+
+def without_options_of_apply(error: Rejected, command: str) -> Rejected:
+    """Reword a node's refusal for a command that applies a file, but lacks the options of apply.
+
+    Args:
+        error: The refusal.
+        command: The ``waypost apply`` command for the same file.
+    """
+    take_over = f"'{command} --take-over'"
+    message = error.message.replace(", or pass --anyway.", ".")
+    message = message.replace("pass --take-over", f"run {take_over}")
+    return Rejected(message.replace("Pass --take-over", f"Run {take_over}"))
+
+
+def _pop_namespace(documents: dict[Path, dict[str, Any]]) -> str:
+    """Remove the key ``namespace`` from some files, which must agree, and return its value."""
+    namespace = ""
+    for file, document in documents.items():
+        if "namespace" not in document:
+            continue
+
+        value = document.pop("namespace")
+        if not isinstance(value, str):
+            raise invalid_key(file, ("namespace",), 'The value is invalid. Write "NAME".')
+        try:
+            named = validate_namespace(value)
+        except Invalid as error:
+            raise invalid_key(file, ("namespace",), error.message) from None
+
+        if namespace not in ("", named):
+            message = f"Another file names the namespace {namespace!r}. Apply each separately."
+            raise invalid_key(file, ("namespace",), message)
+        namespace = named
+    return namespace
+
+
+def _in_namespace(program: FileProgram, namespace: str) -> FileProgram:
+    placed = replace(program, namespace=namespace)
+    placed.require_plain_name()
+    return placed
 
 
 def _files_below(directory: Path) -> Iterator[Path]:

@@ -174,13 +174,13 @@ def _from_env_file(
     if not missing:
         return {}
 
-    values = variables.read_env_file(program.file.with_name(variables.ENV_FILE), environment)
+    values = variables.read_env_file(program.env_file, environment)
     return {name: value for name, value in values.items() if name in missing}
 
 
 def _expanded(program: FileProgram, key: str, text: str, known: Environment) -> str:
     try:
-        return variables.expanded(text, known)
+        return variables.expanded(text, known, program.env_file.name)
     except Invalid as error:
         raise program.invalid(key, error.message) from None
 
@@ -283,7 +283,7 @@ def _outside_addresses(
 def _origin_of(name: str, program: FileProgram, environment: Environment) -> str:
     if name in environment:
         return "the environment"
-    return "env" if name in program.table.env else variables.ENV_FILE
+    return "env" if name in program.table.env else program.env_file.name
 
 
 def _proxied(program: FileProgram, values: Mapping[str, str], outside: Container[str]) -> list[str]:

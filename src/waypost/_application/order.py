@@ -6,13 +6,14 @@ from waypost._application.local_programs import outside_addresses
 from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment
 from waypost._protocol.access.identities import covers_service
+from waypost.model import qualified
 
 _Programs = Mapping[str, FileProgram]
 _Graph = Mapping[str, set[str]]
 
 
 def called_by(program: FileProgram, environment: Environment) -> dict[str, str]:
-    """Return the dependencies that no outside address replaces, with the keys that name them."""
+    """Return the full names of the dependencies that no outside address replaces, with keys."""
     outside = outside_addresses(program, environment)
 
     proxied = set[str]()
@@ -21,7 +22,7 @@ def called_by(program: FileProgram, environment: Environment) -> dict[str, str]:
             proxied.update(services)
 
     return {
-        service: key
+        qualified(service, program.namespace): key
         for service, key in program.dependencies.items()
         if key == "calls" or service in proxied
     }
@@ -41,9 +42,10 @@ def prerequisites(programs: _Programs, environment: Environment) -> dict[str, se
 
     before = {name: _jobs_before(program, programs) for name, program in programs.items()}
     for name, program in programs.items():
+        called = {qualified(service, program.namespace) for service in program.dependencies}
         for needed in sorted(all_needs[name]):
             # A job ends, so unlike a service it cannot catch up with a callee that starts later.
-            if program.kind == "job" and needed in program.dependencies:
+            if program.kind == "job" and needed in called:
                 would_form_cycle = name in _reachable(before, [needed])
             else:
                 would_form_cycle = name in all_needs[needed]

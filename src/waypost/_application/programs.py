@@ -16,6 +16,7 @@ from msgspec import UNSET
 from waypost._application import variables, writable_paths
 from waypost._application.options import Option, validate_options
 from waypost._application.tables import (
+    INVALID_MACHINES,
     NO_VARIABLES,
     PROGRAM_OPTIONS,
     TYPED_KEYS,
@@ -25,8 +26,10 @@ from waypost._application.tables import (
 from waypost._application.upstreams import services_of_upstreams
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import Grants, validate_identity
+from waypost._protocol.native.applications import identity_of
 from waypost.errors import Invalid
 from waypost.model import qualified, validate_service
+from waypost.model._names import written_name
 
 _COMMAND_PART: Final = re.compile(
     rf"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|{variables.REFERENCE.pattern}|(?P<shell>[;&|<>`]|\$\()""",
@@ -62,6 +65,15 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     """The words of the command, with their variables."""
     upstream_services: dict[str, list[str]]
     """The services that each key of ``upstreams`` names, by the defaults of its variables."""
+    namespace: str = ""
+    """The namespace that the file and the environment give to the program, or ""."""
+    environment: str = ""
+    """The environment that ``--namespace`` has selected, or "" for production."""
+
+    @property
+    def env_file(self) -> Path:
+        """The only file that may provide the program's variables."""
+        return self.file.with_name(variables.env_file_name(self.environment))
 
     @property
     def dependencies(self) -> dict[str, str]:
@@ -90,9 +102,15 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         place = f"{self.place}.{key}" if key else self.place
         return Invalid(f"{place}: {message}", field=key)
 
+    def require_plain_name(self) -> None:
+        """Raise ``Invalid`` if the program's name would take it out of its namespace."""
+        if self.namespace and "/" in written_name(self.name):
+            message = f"The application has the namespace {self.namespace}. Use a name without one."
+            raise self.invalid("", message)
+
     def identity(self, namespace: str) -> tuple[str, Grants]:
         """Return the name and the grants of the program's identity, or raise ``Invalid``."""
-        name = qualified(self.name, namespace).lower().replace("/", ".")
+        name = identity_of(qualified(self.name, namespace))
         if name in WITHOUT_TOKEN:
             raise Invalid(f"The identity {name!r} is that of clients without a token. Rename it.")
 
@@ -225,9 +243,13 @@ def _texts_in(value: Any) -> Iterator[str]:
 
 
 def _check_variables(table: RunTable) -> None:
-    for key in "calls", "after", "machines":
+    for key in "calls", "after":
         if variables_in(getattr(table, key)):
             raise Invalid(NO_VARIABLES, field=key)
+
+    is_one_word = isinstance(table.machines, str) and not variables_in(table.machines)
+    if is_one_word and table.machines != "all":
+        raise Invalid(INVALID_MACHINES, field="machines")
 
     for key, expected in TYPED_KEYS.items():
         value = getattr(table, key, UNSET)

@@ -14,6 +14,7 @@ from waypost._application.tables import (
     CALLER_TABLES,
     DURATIONS,
     INNER_TABLES,
+    INVALID_MACHINES,
     NO_VARIABLES,
     TABLES,
     RolloutTable,
@@ -46,7 +47,7 @@ def invalid_key(file: Path, key: tuple[str, ...], message: str) -> Invalid:
 
 def unknown_section(file: Path, section: str) -> Invalid:
     """Return the error for an unknown key at the top level of a file."""
-    fix = did_you_mean(section, [*TABLES, "source"]) or f" Use {', '.join(TABLES)}."
+    fix = did_you_mean(section, [*TABLES, "source", "namespace"]) or f" Use {', '.join(TABLES)}."
     return invalid_key(file, (section,), f"The table is unknown.{fix}")
 
 
@@ -79,7 +80,7 @@ def _describe_invalid_value(inner_key: tuple[str, ...], problem: str) -> str:
     """Return the message for a value that msgspec has rejected with ``problem``."""
     name = inner_key[-1] if inner_key else ""
     if name == "machines":
-        return 'The value is invalid. Write ["HOST"] or "all".'
+        return INVALID_MACHINES
     if inner_key == ("mtls",):
         return 'The value is invalid. Write "enforced" or "optional".'
     if name == "only" and "$" in problem:

@@ -59,6 +59,7 @@ TYPED_KEYS: Final = {"replicas": "an integer"} | {
 }
 """The keys of a program that accept a string only if it has a variable, with their types."""
 NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
+INVALID_MACHINES: Final = 'The value is invalid. Write ["HOST"] or "all".'
 _HAS_VARIABLE: Final = r"\$"
 
 Stage = Literal["up", "production"]
@@ -251,8 +252,14 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
     ] = ()
     after: Annotated[_Names, _about("The jobs that must succeed before the program starts.")] = ()
     machines: Annotated[
-        Literal["all"] | Annotated[_Names, Meta(min_length=1)] | UnsetType,
-        _about("The host names of the machines on which 'waypost deploy' runs the program."),
+        Annotated[str, Meta(extra_json_schema={"pattern": f"^all$|{_HAS_VARIABLE}"})]
+        | Annotated[_Names, Meta(min_length=1)]
+        | UnsetType,
+        _about(
+            "The host names of the machines on which 'waypost deploy' runs the program, or "
+            '"all". A variable may hold several names with commas, and must be the same on every '
+            "machine."
+        ),
     ] = UNSET
     data: Annotated[
         bool,
@@ -471,6 +478,10 @@ class ConfigurationFile(_Table, frozen=True):
 
     source: (
         Annotated[str, _about("The name of the configuration that manages the entries.")]
+        | UnsetType
+    ) = UNSET
+    namespace: (
+        Annotated[str, _about("The namespace of the file's services, workers and jobs.")]
         | UnsetType
     ) = UNSET
     services: dict[str, ServiceTable] = {}

@@ -27,6 +27,11 @@ REFERENCE: Final = re.compile(
 """Matches ``$$``, ``$NAME`` and ``${NAME}``. ``rest`` is the text after a name in braces."""
 
 
+def env_file_name(environment: str) -> str:
+    """Return the name of the file with an environment's variables. Production is ""."""
+    return f"{ENV_FILE}.{environment}" if environment else ENV_FILE
+
+
 def references_in(text: str) -> Iterator[tuple[str, str]]:
     """Yield the name and the default of each variable in a text, also inside a default."""
     for match in REFERENCE.finditer(text):
@@ -46,7 +51,7 @@ def check_syntax(text: str) -> None:
     expanded(text, dict.fromkeys(names_in(text), ""))
 
 
-def expanded(text: str, known: Environment) -> str:
+def expanded(text: str, known: Environment, env_file: str = ENV_FILE) -> str:
     """Replace the variables in a text, or raise ``Invalid`` if one has no value."""
 
     def value_of(match: re.Match[str]) -> str:
@@ -56,14 +61,14 @@ def expanded(text: str, known: Environment) -> str:
 
         rest = match["rest"] or ""
         if rest.startswith(":-"):
-            return known.get(name) or expanded(_default_of(match), known)
+            return known.get(name) or expanded(_default_of(match), known, env_file)
 
         alternatives = f"write ${{{name}:-DEFAULT}}, or $$ for a literal $."
         if rest:
             raise Invalid(f"The text after ${{{name} is not supported. Remove it, {alternatives}")
         if name not in known:
             problem = f"The variable ${name} is not set."
-            raise Invalid(f"{problem} Set it, add it to {ENV_FILE}, {alternatives}")
+            raise Invalid(f"{problem} Set it, add it to {env_file}, {alternatives}")
         return known[name]
 
     return REFERENCE.sub(value_of, text)

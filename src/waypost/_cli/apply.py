@@ -16,7 +16,8 @@ import click
 
 from waypost._application import differences
 from waypost._application.entries import table_of
-from waypost._application.files import Configuration, read_configuration, with_file
+from waypost._application.environments import in_environment, refuse_ambient
+from waypost._application.files import Configuration, read_configuration, read_namespace, with_file
 from waypost._application.tables import TABLES, values_of
 from waypost._application.toml_text import entry_text, line_text
 from waypost._cli import exits, output
@@ -117,14 +118,14 @@ async def _send(
     namespace: str | None,
 ) -> int:
     try:
-        namespace = await default_namespace(server, namespace)
+        default = await default_namespace(server, namespace)
     except Unavailable:
         # An invalid file is reported even without a registry.
         read_configuration(path, "any", os.environ)
         raise
 
-    configuration = read_configuration(path, namespace, os.environ)
-    wanted = _command_for(configuration, namespace, prune=prune, take_over=take_over)
+    configuration = _configuration_at(path, namespace, default)
+    wanted = _command_for(configuration, prune=prune, take_over=take_over)
     request = ConfigurationRequest(action, wanted, anyway)
     if len(wire.encode(request)) > REQUEST_BYTES_MAX:
         raise Invalid("The configuration is too large. Divide it, and apply each part.")
@@ -150,9 +151,26 @@ async def _send(
     return exits.OK
 
 
-def _command_for(
-    configuration: Configuration, namespace: str, *, prune: bool, take_over: bool
-) -> Apply:
+def _configuration_at(path: Path, option: str | None, default: str) -> Configuration:
+    """Read the files. For an application, ``--namespace`` selects an environment as in a deploy.
+
+    Args:
+        path: A file, or a directory with files.
+        option: The value of ``--namespace``, if it is given.
+        default: The namespace from that option, or else from the shell or the identity.
+    """
+    own_namespace = read_namespace(path)
+    if own_namespace and option is None:
+        refuse_ambient(default, own_namespace)
+
+    configuration = read_configuration(path, default, os.environ)
+    is_application = bool(configuration.programs) and configuration.source != str(path.resolve())
+    if option and (own_namespace or is_application):
+        return in_environment(read_configuration(path, "", os.environ), option)
+    return configuration
+
+
+def _command_for(configuration: Configuration, *, prune: bool, take_over: bool) -> Apply:
     """Return the command that applies a configuration, or raise ``Invalid``."""
     if prune and configuration.empty_files:
         file = configuration.empty_files[0]
@@ -161,6 +179,7 @@ def _command_for(
             "delete the file, or add the line [services] if it is meant to be empty."
         )
 
+    namespace = configuration.namespace
     header = Apply(configuration.source, prunes=prune, namespace=namespace, takes_over=take_over)
     entries = {key: written.entry for key, written in configuration.entries.items()}
     command = header.with_entries(entries)

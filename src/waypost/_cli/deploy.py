@@ -10,8 +10,10 @@ from typing import Final
 
 import click
 
+from waypost._application.environments import refuse_ambient
 from waypost._cli import exits, output
 from waypost._cli.options import duration, is_json_chosen, json_option
+from waypost._client.settings.namespace import chosen_namespace
 from waypost._deploy import connection
 from waypost._deploy.coordinator import Deploy, DeployOptions
 from waypost._os.terminal import visible, warn
@@ -65,6 +67,12 @@ class _Printer:
     "must have a node. "
     "[default: only this machine]",
 )
+@click.option(
+    "--namespace",
+    metavar="NAME",
+    help="Deploy a separate environment, such as staging, with its own names, users and data. It "
+    "reads .env.NAME, and never .env. '/' selects production. [default: production]",
+)
 @click.option("--dry-run", is_flag=True, help="Make all checks, and show what would change.")
 @click.option(
     "--now",
@@ -102,6 +110,7 @@ class _Printer:
 def deploy(
     folder: str,
     targets: str,
+    namespace: str | None,
     dry_run: bool,
     now: bool,
     leave_data: tuple[str, ...],
@@ -130,6 +139,7 @@ def deploy(
     if targets and not folder.startswith("/"):
         raise click.UsageError("With --ssh, FOLDER is on the machines. Give its absolute path.")
 
+    environment = _environment_of(namespace)
     with ExitStack() as stack:
         machines = [stack.enter_context(connection.connect(name)) for name in names or [""]]
         path = folder if names else str(Path(folder).absolute())
@@ -137,6 +147,7 @@ def deploy(
             timeout_s=timeout,
             holder=f"{path} by {_user_name()} on {socket.gethostname()}",
             ssh_targets=names,
+            environment=environment,
             is_dry=dry_run,
             leaves_data=leave_data,
             without=[short_name(name) for name in without],
@@ -154,6 +165,17 @@ def deploy(
         except KeyboardInterrupt:
             warn("The machines remove the versions that are not accepted. Run the command again.")
             raise
+
+
+def _environment_of(option: str | None) -> str:
+    """Return the environment, or "" for production. ``$WAYPOST_NAMESPACE`` never selects one."""
+    if option == "":  # An unset shell variable must not select production.
+        raise click.UsageError("--namespace is empty. Pass a name, or '/' for production.")
+
+    namespace = chosen_namespace(option)[0] or ""
+    if option is None:
+        refuse_ambient(namespace, "")
+    return namespace
 
 
 def _user_name() -> str:

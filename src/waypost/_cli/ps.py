@@ -9,6 +9,7 @@ import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._client.registry import core_of
+from waypost._protocol.native.applications import environment_of
 from waypost._protocol.native.placements import (
     ApplicationHealth,
     ApplicationList,
@@ -82,6 +83,9 @@ def _print_application(application: ApplicationHealth) -> None:
         note = "(a deploy is running, or was just interrupted)"
     elif application.is_unfinished:
         note = "(only a part of the latest release runs; deploy again, or roll back)"
+
+    if environment := environment_of(application.name):
+        note = f"(deployed with --namespace {environment}) {note}".strip()
 
     output.print_line(output.styled(application.name, "bold"), note)
 

@@ -33,6 +33,8 @@ class DeployOptions(NamedTuple):
     """The user and the folder, as another deploy should name them."""
     ssh_targets: Sequence[str] = ()
     """The value of ``--ssh``, for the commands that a message suggests."""
+    environment: str = ""
+    """The value of ``--namespace``, or "" for production."""
     is_dry: bool = False
     leaves_data: Collection[str] = ()
     without: Collection[str] = ()
@@ -57,7 +59,9 @@ class Deploy:
         self._clock = clock
 
         holder = None if options.is_dry else options.holder
-        self._fleet = survey_fleet(machines, folder, options.leaves_data, holder)
+        self._fleet = survey_fleet(
+            machines, folder, options.leaves_data, holder, options.environment
+        )
 
         source = self._fleet.lead_survey.source
         stored = self._fleet.lead.read_record().record or ApplicationRecord(source=source)
@@ -86,6 +90,9 @@ class Deploy:
         )
         self._schedule = Schedule(self._plan, self._releaser.pause)
 
+        if options.environment:
+            namespace = self._fleet.lead_survey.namespace
+            reporter.note(f"This is {source}, in the namespace {namespace}.")
         for warning in self._plan.warnings:
             reporter.warning(warning)
         if record.deploy > stored.deploy:
@@ -234,8 +241,8 @@ class Deploy:
         unused = self._fleet.surveys[failure.machine].unused_variables
         if unused:
             self._reporter.note(
-                "No program gets these variables of .env, because no table names them under env: "
-                f"{', '.join(unused)}."
+                f"No program gets these variables of {self._fleet.env_file}, because no table "
+                f"names them under env: {', '.join(unused)}."
             )
 
     def _abort_rollout(self, step: Step, failure: Failed) -> None:

@@ -9,8 +9,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._application.variables import env_file_name
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Survey
+from waypost._protocol.native.applications import environment_of
 from waypost.errors import Invalid, Rejected
 
 
@@ -29,6 +31,11 @@ class Fleet(NamedTuple):
         return next(iter(self.surveys.values()))
 
     @property
+    def env_file(self) -> str:
+        """The name of the file with the variables."""
+        return _env_file_of(self.lead_survey)
+
+    @property
     def is_spread(self) -> bool:
         """Whether a caller may be on another machine than its callee."""
         return len(self.machines) > 1 or self.lead_survey.nodes > 1
@@ -41,7 +48,11 @@ class Fleet(NamedTuple):
 
 
 def survey_fleet(
-    machines: Sequence[Machine], folder: str, leaves_data: Collection[str], holder: str | None
+    machines: Sequence[Machine],
+    folder: str,
+    leaves_data: Collection[str],
+    holder: str | None,
+    environment: str = "",
 ) -> Fleet:
     """Lock and check the machines, or raise an error.
 
@@ -50,10 +61,11 @@ def survey_fleet(
         folder: The path of the release on each of them.
         leaves_data: The programs that may adopt a data folder.
         holder: The description of this deploy for its locks, or None to take no lock.
+        environment: The value of ``--namespace``, or "" for production.
     """
     by_name = dict[str, Machine]()
     for machine in machines:
-        name = machine.open_release(folder)
+        name = machine.open_release(folder, environment)
         if name in by_name:
             raise Invalid(
                 f"{name}: Two machines have this host name. Name each machine once, and give each "
@@ -80,8 +92,22 @@ def survey_fleet(
                 f"{name}: The file differs from that on {lead_name}. Copy the same release to all "
                 "machines."
             )
+        _require_same_placement(name, survey, lead)
         surveys[name] = _with_placed_programs(name, survey, lead)
     return Fleet(by_name, surveys)
+
+
+def _env_file_of(survey: Survey) -> str:
+    return env_file_name(environment_of(survey.source))
+
+
+def _require_same_placement(machine: str, survey: Survey, lead: Survey) -> None:
+    for name, spec in lead.specs.items():
+        if survey.specs.get(name, spec).machines != spec.machines:
+            raise Invalid(
+                f"{machine}: The machines of {name} differ from those on the first machine. Give "
+                f"their variable the same value in both {_env_file_of(lead)} files."
+            )
 
 
 def _with_placed_programs(machine: str, survey: Survey, lead: Survey) -> Survey:
@@ -99,7 +125,7 @@ def _with_placed_programs(machine: str, survey: Survey, lead: Survey) -> Survey:
         if spec.runs_once and (spec.version is None or spec.version != own_version):
             raise Invalid(
                 f"{machine}: The version of {name} differs from that on the first machine. Give "
-                "its variable the same value in both .env files."
+                f"its variable the same value in both {_env_file_of(lead)} files."
             )
 
     return replace(survey, local={name: survey.local[name] for name in placed})

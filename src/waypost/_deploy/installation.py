@@ -19,9 +19,9 @@ from waypost._application import program_checks
 from waypost._application.excerpts import SEARCHED_LINES, excerpt_of
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.programs import INVALID_SCHEDULE
-from waypost._application.variables import ENV_FILE, env_file_text
+from waypost._application.variables import env_file_text
+from waypost._deploy import env_files, units
 from waypost._deploy import systemd_host as host
-from waypost._deploy import units
 from waypost._deploy.locks import machine_lock
 from waypost._deploy.messages import (
     BOOT_S,
@@ -33,6 +33,7 @@ from waypost._deploy.messages import (
     OngoingRun,
     Trial,
 )
+from waypost._deploy.record import namespace_change
 from waypost._deploy.state import STATE_NAME, MachineState
 from waypost._deploy.survey import ReleaseFolder, local_spec_of, stops_first, variables_of
 from waypost._deploy.systemctl import reload_units, states_of, systemctl
@@ -72,6 +73,7 @@ class Installation:
     def __init__(self, release: ReleaseFolder, machine: str, root: Path) -> None:
         self._release = release
         self._source = release.source
+        self._namespace = release.namespace
         self._machine = machine
 
         self._root = root
@@ -157,6 +159,10 @@ class Installation:
 
     def check(self, leaves_data: Collection[str]) -> None:
         """Raise an error if a program would take a name or a port that is not its own."""
+        for mark in self._marks().values():
+            if mark.namespace != self._namespace:
+                raise namespace_change(self._source, mark.namespace, self._namespace)
+
         own_ports = {port for mark in self._marks().values() for port in mark.ports}
 
         for name, program in self._release.programs.items():
@@ -241,9 +247,7 @@ class Installation:
         known_folders = *beginning.folders, *self.folders(), str(self._release.path)
         self.state.manifests.prune(list(dict.fromkeys(map(Path, known_folders))))
 
-        env_file = self._release.path / ENV_FILE
-        if env_file.is_file():
-            env_file.chmod(env_file.stat().st_mode & 0o700)
+        env_files.make_private(self._release.path)
 
         for name in self._release.programs:
             account = self._account(name)
@@ -335,14 +339,15 @@ class Installation:
                 copy = self.state.saved_file(name, record.version, "unit")
                 host.write_file(copy, file.read_bytes(), 0o600)
             if schedule:
-                timer = units.timer_text(Mark(self._source, name, record.version), schedule)
+                mark = Mark(self._source, name, record.version, namespace=self._namespace)
+                timer = units.timer_text(mark, schedule)
                 host.write_file(file.with_suffix(".timer"), timer)
 
         # The team has just copied the folder, and the next boot depends on it.
         host.run("sync", "--file-system", record.folder)
         self._confirm(name, record)
         self._enable(self._target(name))
-        target_text = units.target_text(self._source, name, record)
+        target_text = units.target_text(self._source, name, record, self._namespace)
         host.write_file(self._units / self._target(name), target_text)
 
         ending = self.trial(name).why
@@ -572,6 +577,9 @@ class Installation:
         variables = variables_of(folder, self._account(name), program, volume_user)
         ports = [port for _, port in program_checks.fixed_ports(program)]
 
+        if program.environment:
+            options += "--namespace", program.environment
+
         if program.kind == "service":
             # Callers cannot learn another port while the registry is down, so the unit fixes it.
             port = program.options.get("port") or self._free_port(ports)
@@ -590,10 +598,8 @@ class Installation:
         saved_files = {
             str(folder / DEFAULT_FILE): str(self.state.saved_file(name, record.version, "toml"))
         }
-        if (folder / ENV_FILE).is_file():
-            saved_files[str(folder / ENV_FILE)] = str(
-                self.state.saved_file(name, record.version, "env")
-            )
+        for file in env_files.replaced_in(folder):
+            saved_files[str(file)] = str(self.state.saved_file(name, record.version, "env"))
 
         unit = units.replica_names(self._account(name), record.version, number)[-1]
         mark = Mark(
@@ -603,6 +609,7 @@ class Installation:
             ports=tuple(ports),
             runs_to_end=program.kind == "job",
             job_key=record.job_key,
+            namespace=self._namespace,
         )
         return UnitSpec(
             mark=mark,

@@ -60,10 +60,10 @@ class Machine:
 
     # Requests for any machine
 
-    def open_release(self, folder: str) -> str:
+    def open_release(self, folder: str, environment: str = "") -> str:
         """Read and check this machine's copy of the release, and return the machine's name."""
         systemd_host.require_systemd()
-        self._release = read_release(folder, self._name)
+        self._release = read_release(folder, self._name, environment)
         self._installation = Installation(self._release, self._name, self._root)
         return self._name
 
@@ -92,6 +92,7 @@ class Machine:
             damaged=installation.damaged(),
             unrecorded_runs=installation.unrecorded_runs(),
             holder=access.holder,
+            namespace=release.namespace,
         )
         if not access.is_admin:
             return survey
@@ -234,15 +235,16 @@ class Machine:
         """Store a valid token for a program, and return True if it is a new one."""
         state = self._installation.state
         stored = state.token(name)
-        renewed = stored and await machine_tokens.renewed(self._server, name, stored)
-        valid = renewed or await machine_tokens.obtain_token(self._server, name, self._name)
+        identity = self._release.identities[name]
+        renewed = stored and await machine_tokens.renewed(self._server, identity, stored)
+        valid = renewed or await machine_tokens.obtain_token(self._server, identity, self._name)
 
         state.store_token(name, valid)
         return not renewed
 
     def _check_access(self) -> _Access:
         """Return this machine's access to the registry, or raise an error if it lacks a grant."""
-        needed = list(self._release.programs)
+        needed = [self._release.identities[name] for name in self._release.programs]
         self._server = find_operator_connection_string()
         if not self._server:
             if not needed:

@@ -1,4 +1,4 @@
-"""The values that the command and its machines exchange. Programs have their identities' names."""
+"""The values that the command and its machines exchange. Programs are named as in the record."""
 
 from typing import Annotated, Final, Literal
 

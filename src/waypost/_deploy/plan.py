@@ -8,14 +8,22 @@ from waypost._application.programs import ProgramKind
 from waypost._deploy import units
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
-from waypost._deploy.record import Attempt, attempt_of, is_superseded, with_success
+from waypost._deploy.record import (
+    Attempt,
+    attempt_of,
+    is_superseded,
+    namespace_change,
+    with_success,
+)
 from waypost._deploy.volume_checks import check_volumes, volume_warnings
 from waypost._protocol.native.applications import (
     VERSION_DIGITS,
     ApplicationRecord,
     RecordedProgram,
+    identity_of,
 )
 from waypost.errors import Invalid, did_you_mean
+from waypost.model import namespace_of, qualified
 
 
 class Step(NamedTuple):
@@ -114,6 +122,7 @@ def make_plan(
         anyway: Whether an accepted folder may have changed.
         skips_canaries: Whether every new version only has to become healthy.
     """
+    _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet)
     attempt = attempt_of(record, fleet.lead_survey.folder, fleet.surveys, anyway=anyway)
     planner = _Planner(fleet, record, attempt, skips_canaries=skips_canaries)
@@ -137,6 +146,13 @@ def make_plan(
 def listed(names: Iterable[str]) -> str:
     """Format names in alphabetical order, each only once."""
     return ", ".join(sorted(set(names)))
+
+
+def _check_namespace(record: ApplicationRecord, namespace: str) -> None:
+    for name, program in record.programs.items():
+        is_deployed = bool(program.machines or program.data)
+        if is_deployed and identity_of(program.service) != identity_of(qualified(name, namespace)):
+            raise namespace_change(record.source, namespace_of(program.service), namespace)
 
 
 def _check_placement(fleet: Fleet) -> None:
@@ -189,7 +205,8 @@ class _Planner:
         step = self._with_versions(step)
         if len(set(step.versions.values())) > 1:
             self.warnings.append(
-                f"{name} differs between its machines. Check their .env and scripts."
+                f"{name} differs between its machines. Check their {self._fleet.env_file} and "
+                "scripts."
             )
         return self._with_runs(step) if spec.runs_once else self._with_batches(step)
 
@@ -205,7 +222,8 @@ class _Planner:
 
         described = spec or self.record.programs.get(name)
         if described is None:  # Only the machines still have it.
-            described = RecordedProgram(service=name, kind=next(iter(old.values())).kind)
+            service = qualified(name, self._fleet.lead_survey.namespace)
+            described = RecordedProgram(service=service, kind=next(iter(old.values())).kind)
 
         leaving = [machine for machine in old if machine not in self._local_specs(name)]
         return Step(

@@ -13,9 +13,10 @@ from waypost._protocol.native.applications import (
     Confirmation,
     RecordedProgram,
     RecordedRelease,
+    environment_of,
     supersession_of,
 )
-from waypost.errors import Rejected
+from waypost.errors import Invalid, Rejected
 
 _HISTORY_MAX: Final = 100
 """The number of releases that a record remembers. Teams keep far fewer folders."""
@@ -92,6 +93,18 @@ def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name:
         deploy=survey.confirmed[name],
     )
     return supersession_of(record, own) is not None
+
+
+def namespace_change(source: str, old: str, new: str) -> Invalid:
+    """Return the error for a file whose namespace differs from that of its deployed programs."""
+    environment = environment_of(source)
+    option = f" --namespace {environment}" if environment else ""
+    return Invalid(
+        f"{source} is deployed in the namespace {old or '/'}, but this file would put it into "
+        f"{new or '/'}. If this is another application, give it another source. To change the "
+        f"namespace, first run 'waypost deploy{option} --remove' with the current folder, which "
+        "keeps the data."
+    )
 
 
 def machines_of(record: ApplicationRecord) -> dict[str, list[str]]:

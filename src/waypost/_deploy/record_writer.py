@@ -20,6 +20,7 @@ from waypost._protocol.native.applications import (
     Departure,
     Placement,
     RecordedProgram,
+    identity_of,
 )
 from waypost._protocol.native.commands import PutApplication
 from waypost.errors import WaypostError
@@ -253,7 +254,10 @@ class RecordWriter:
 
         self._departures.append(
             Departure(
-                program=name, service=program.service, machine=machine, holder=placement.holder
+                program=identity_of(program.service),
+                service=program.service,
+                machine=machine,
+                holder=placement.holder,
             )
         )
 

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 import waypost
 from waypost._application import differences
-from waypost._application.files import with_file
+from waypost._application.environments import in_environment
+from waypost._application.files import DEFAULT_FILE, with_file, without_options_of_apply
 from waypost._client.admin import (
     read_application,
     read_status,
@@ -28,7 +29,14 @@ from waypost._deploy.survey import ReleaseFolder
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.mutual_tls import ProtectionRequest
-from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    ApplicationState,
+    Departure,
+    environment_of,
+    identity_of,
+    source_in,
+)
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.native.declarations import NAMED_KINDS
@@ -47,12 +55,13 @@ _POLL_S: Final = 1.0
 
 
 class DeployRegistry:
-    """Applies a release's file, and reads the verdicts. Programs have their identities' names."""
+    """Applies a release's file, and reads the verdicts. Programs are named as in the record."""
 
     def __init__(self, server: str, release: ReleaseFolder) -> None:
         self._server = server
         self._release = release
         self._declared_names = release.declared_names
+        self._by_identity = self._identities_of(release.declared_names)
 
         self._file = {key: written.entry for key, written in release.configuration.entries.items()}
         self._stored: Entries = {}
@@ -70,15 +79,13 @@ class DeployRegistry:
         Returns:
             The lines that describe the changes of the registry.
         """
-        try:
-            result = await self._send("diff", self._file)
-        except Rejected as error:
-            if "--take-over" in error.message:
-                raise Rejected(f"{error.message} That is an option of 'waypost apply'.") from None
-            raise
-
+        result = await self._send("diff", self._file)
         self._refuse_foreign_names(result)
-        self._stored = await self._own_entries()
+        exported = await request_configuration(
+            self._server, ConfigurationRequest("export", Apply(""))
+        )
+        self._refuse_access_to_environments(exported)
+        self._stored = self._own_entries(exported)
         for name in without_mtls:
             await self._refuse_enforced(self._declared_names[name])
         await self._refuse_rejected(versions)
@@ -106,7 +113,7 @@ class DeployRegistry:
     async def prepare(self, canaries: Collection[str]) -> None:
         """Add the entries that the new programs need, and take none away."""
         judged = [self._declared_names[name] for name in canaries]
-        entries = stages.before_release(self._stored, self._file, self._declared_names, judged)
+        entries = stages.before_release(self._stored, self._file, self._by_identity, judged)
         await self._send("apply", entries)
 
         # The deploy of another application may have taken a name since the check.
@@ -170,7 +177,7 @@ class DeployRegistry:
 
     async def withdraw(self, kept: Collection[str]) -> None:
         """Undo ``prepare``, except for the programs that are already new."""
-        programs = {name: full for name, full in self._declared_names.items() if name in kept}
+        programs = self._identities_of(kept)
         await self._remove_access(stages.with_programs(self._stored, self._file, programs))
 
     async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
@@ -189,12 +196,23 @@ class DeployRegistry:
 
         return Outcome(warnings, unenforced=await self._enforce(entries))
 
+    def _identities_of(self, names: Collection[str]) -> dict[str, str]:
+        """Return the declared names of some programs of the file, by their identities."""
+        services = [service for name, service in self._declared_names.items() if name in names]
+        return {identity_of(service): service for service in services}
+
+    def _apply_command(self) -> str:
+        """Return the command with which an admin applies the same entries."""
+        command = f"waypost apply {self._release.path / DEFAULT_FILE}"
+        environment = environment_of(self._release.source)
+        return f"{command} --namespace {environment}" if environment else command
+
     def _refuse_foreign_names(self, result: ConfigurationResult) -> None:
         """Raise ``Rejected`` if another source has a program's entry, even an equal one."""
         for change in result.changes:
             names = self._declared_names.values()
             is_of_program = change.name in names and change.kind in NAMED_KINDS
-            is_identity = change.name in self._declared_names and change.kind == "identities"
+            is_identity = change.name in self._by_identity and change.kind == "identities"
             if change.owner is None or not (is_of_program or is_identity):
                 continue
 
@@ -202,14 +220,20 @@ class DeployRegistry:
                 place = self._release.configuration.entries[change.key].place
                 raise Rejected(
                     f"{place}: The name belongs to {change.owner.name!r}, and two applications "
-                    "cannot share a program. Rename it, or first deploy that application without "
-                    "it. If that file is only applied, run 'waypost apply FILE --take-over' with "
-                    "this one."
+                    "cannot share a program. Rename it, give this file a namespace, or first "
+                    "deploy that application without its table, which a caller does not need. If "
+                    f"that file is only applied, run '{self._apply_command()} --take-over'."
                 )
 
-    async def _own_entries(self) -> Entries:
-        request = ConfigurationRequest("export", Apply(""))
-        exported = await request_configuration(self._server, request)
+    def _refuse_access_to_environments(self, exported: ConfigurationResult) -> None:
+        """Raise ``Invalid`` if production would get a grant for a deployed environment."""
+        sources = {change.owner.name for change in exported.changes if change.owner}
+        for source in sorted(sources):
+            environment = environment_of(source)
+            if source == source_in(self._release.source, environment):
+                in_environment(self._release.configuration, environment)
+
+    def _own_entries(self, exported: ConfigurationResult) -> Entries:
         stored = exported.stored.entries()
 
         entries: Entries = {}
@@ -254,7 +278,7 @@ class DeployRegistry:
                 abandoned.append(job.name)
 
         if abandoned:  # A job's records end with its declaration, which the next request restores.
-            entries = stages.with_programs(self._stored, self._file, self._declared_names)
+            entries = stages.with_programs(self._stored, self._file, self._by_identity)
             for name in abandoned:
                 del entries["jobs", name]
             await self._send("apply", entries)
@@ -301,11 +325,15 @@ class DeployRegistry:
         request = ConfigurationRequest(action, self._command(entries))
         try:
             return await request_configuration(self._server, request)
-        except (Denied, Invalid, Rejected) as error:
+        except Rejected as error:
+            refusal = without_options_of_apply(error, self._apply_command())
+            raise with_file(refusal, self._release.configuration.entries) from None
+        except (Denied, Invalid) as error:
             raise with_file(error, self._release.configuration.entries) from None
 
     def _command(self, entries: Entries) -> Apply:
-        return Apply(self._release.source, prunes=True).with_entries(entries)
+        header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
+        return header.with_entries(entries)
 
     def _connect(self) -> "waypost.Connector":
         return waypost.connect(self._server, namespace="", cache_dir=None)

@@ -11,19 +11,20 @@ import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
 from waypost._application import order, program_checks
+from waypost._application.environments import in_environment, refuse_production_upstreams
 from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram, variables_in
-from waypost._application.variables import ENV_FILE, Environment, expanded, read_env_file
+from waypost._application.variables import Environment, env_file_name, expanded, read_env_file
 from waypost._application.writable_paths import linked_volumes
-from waypost._deploy import systemd_host, units
+from waypost._deploy import env_files, systemd_host, units
 from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec
-from waypost._protocol.native.applications import short_name
+from waypost._protocol.native.applications import environment_of, identity_of, short_name
 from waypost.errors import Invalid, Rejected
 
 _SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -42,7 +43,7 @@ _BUILD_FOLDERS: Final = frozenset({".venv", "node_modules"})
 
 
 class ReleaseFolder(NamedTuple):
-    """A release on this machine. Programs have the names of their identities."""
+    """A release on this machine. Programs are named as in the record."""
 
     path: Path
     text: str
@@ -54,11 +55,20 @@ class ReleaseFolder(NamedTuple):
     programs: dict[str, LocalProgram]
     """The programs that the file places on this machine."""
     env_file: dict[str, str]
-    """All variables in ``.env``."""
+    """All variables in ``.env``, or in the file of the environment."""
 
     @property
     def source(self) -> str:
         return self.configuration.source
+
+    @property
+    def namespace(self) -> str:
+        return self.configuration.namespace
+
+    @property
+    def identities(self) -> dict[str, str]:
+        """The name of each program's identity."""
+        return {name: identity_of(full_name) for name, full_name in self.declared_names.items()}
 
     @property
     def unused_variables(self) -> tuple[str, ...]:
@@ -68,20 +78,26 @@ class ReleaseFolder(NamedTuple):
         return tuple(name for name in self.env_file if name not in used)
 
 
-def read_release(path: str, machine: str) -> ReleaseFolder:
-    """Read and check a release folder, or raise ``Invalid`` or ``Rejected``."""
+def read_release(path: str, machine: str, environment: str = "") -> ReleaseFolder:
+    """Read and check a release folder for an environment, or raise ``Invalid`` or ``Rejected``."""
     folder = Path(path).resolve()
-    _check_folder(folder)
+    env_path = folder / env_file_name(environment)
+    _check_folder(folder, env_path)
+    if environment:
+        env_files.require_own(folder, environment)
 
     file = folder / DEFAULT_FILE
     text = file.read_text("utf-8-sig", "replace")
-    env_file = read_env_file(folder / ENV_FILE, {})
+    env_file = read_env_file(env_path, {})
     configuration = read_configuration(file, "", env_file)
     if configuration.source == str(file.resolve()):
         raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
+    if environment_of(configuration.source):
+        raise Invalid(f"{file}: The source has a dot, which marks an environment. Use a hyphen.")
     if not configuration.programs:
         raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
 
+    configuration = in_environment(configuration, environment)
     names = {full: program.identity("")[0] for full, program in configuration.programs.items()}
     prerequisites = order.prerequisites(configuration.programs, {})
 
@@ -96,8 +112,8 @@ def read_release(path: str, machine: str) -> ReleaseFolder:
         specs[name] = _spec_of(written, full_name, earlier, env_file)
 
         if specs[name].is_placed_on(machine):
-            environment = variables_of(folder, account, written)
-            programs[name] = _checked(written, configuration, environment, port_owners)
+            variables = variables_of(folder, account, written)
+            programs[name] = _checked(written, configuration, variables, port_owners)
 
     declared_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(folder, text, configuration, specs, declared_names, programs, env_file)
@@ -148,10 +164,6 @@ def stops_first(program: LocalProgram) -> bool:
 def _spec_of(
     program: FileProgram, service: str, prerequisites: Collection[str], env_file: Environment
 ) -> ProgramSpec:
-    machines = program.table.machines or None
-    if isinstance(machines, tuple):
-        machines = tuple(map(short_name, machines))
-
     try:
         version = expanded(getattr(program.table, "version", "") or "", env_file)
     except Invalid:
@@ -161,12 +173,34 @@ def _spec_of(
         kind=program.kind,
         service=service,
         version=version,
-        machines=machines,
+        machines=_machines_of(program, env_file),
         has_data=program.table.data,
         is_scheduled=bool(program.schedule),
         prerequisites=tuple(sorted(prerequisites)),
         volumes=program.table.volumes,
     )
+
+
+def _machines_of(
+    program: FileProgram, env_file: Environment
+) -> tuple[str, ...] | Literal["all"] | None:
+    """Return the machines of a program. The value of a variable may name several."""
+    written = program.table.machines
+    if written is msgspec.UNSET:
+        return None
+
+    texts = [written] if isinstance(written, str) else written
+    try:
+        value = ",".join(expanded(text, env_file, program.env_file.name) for text in texts)
+    except Invalid as error:
+        raise program.invalid("machines", error.message) from None
+
+    names = value.replace(",", " ").split()
+    if not names:
+        raise program.invalid("machines", f"The value is empty. Set it in {program.env_file.name}.")
+    if names == ["all"] and written != ("all",):  # A list can name a host that is called so.
+        return "all"
+    return tuple(sorted(set(map(short_name, names))))
 
 
 def _digest_of(program: LocalProgram, release: ReleaseFolder) -> str:
@@ -212,7 +246,7 @@ def _scripts_of(program: LocalProgram, folder: Path) -> Iterator[bytes]:
                 yield contents
 
 
-def _check_folder(folder: Path) -> None:
+def _check_folder(folder: Path, env_path: Path) -> None:
     file = folder / DEFAULT_FILE
     if not file.is_file():
         raise Invalid(f"{file} does not exist. Copy the release to this machine first.")
@@ -228,12 +262,12 @@ def _check_folder(folder: Path) -> None:
     for path in folder, interpreter, Path(__file__):
         _require_readable(path)
 
-    for path in file, folder / ENV_FILE:
+    for path in file, env_path:
         is_plain = path.is_file() or path.is_dir() or not path.exists()
         if not (is_plain and path.resolve().is_relative_to(folder)):
             raise Invalid(f"{path} is not a file below {folder}. Replace the link with a copy.")
 
-    for path in *folder.parents, folder, file, folder / ENV_FILE:
+    for path in *folder.parents, folder, file, env_path:
         mode = path.stat().st_mode if path.exists() else 0
         is_sticky_parent = bool(mode & stat.S_ISVTX) and path in folder.parents
         if mode & stat.S_IWOTH and not is_sticky_parent:
@@ -256,7 +290,7 @@ def _check_table(program: FileProgram, account: str) -> None:
         raise program.invalid(
             "",
             f"The source and the name give the user {account!r}. Use up to 31 lowercase letters, "
-            "digits and hyphens in both together, and begin the source with a letter.",
+            "digits and hyphens in all, and begin the source with a letter.",
         )
 
     # The restart of a worker or a job loses no requests.
@@ -282,10 +316,13 @@ def _checked(
             raise written.invalid(
                 key,
                 f'The address leads to {service}, which has only = "up". Let a variable in '
-                f"{ENV_FILE} replace it with the address for production.",
+                f"{written.env_file.name} replace it with the address for production.",
             )
 
     program = program_checks.checked_program(written, environment, port_owners)
+    if program.environment:
+        refuse_production_upstreams(program)
+
     _require_readable(program.directory)
     if executable := program_checks.find_executable(program, environment):
         _require_readable(executable)

@@ -208,9 +208,9 @@ def timer_text(mark: Mark, schedule: str) -> str:
     return _text(mark, [f"PartOf={mark.account}.target"], "[Timer]", timer)
 
 
-def target_text(source: str, program: str, accepted: AcceptedVersion) -> str:
+def target_text(source: str, program: str, accepted: AcceptedVersion, namespace: str = "") -> str:
     """Return the target that records a version, and starts its units at boot."""
-    mark = Mark(source, program, accepted.version, accepted=accepted)
+    mark = Mark(source, program, accepted.version, accepted=accepted, namespace=namespace)
     wants = [f"Wants={unit}" for unit in booted_units(mark.account, accepted)]
     return _text(mark, wants, "[Install]", ["WantedBy=multi-user.target"])
 

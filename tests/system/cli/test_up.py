@@ -222,6 +222,15 @@ def test_name_selects_a_program_with_its_dependencies(up: Up, cli: Cli) -> None:
     assert "min_instances = 0" in cli.run("export", server=server).out
 
 
+def test_file_with_a_namespace_runs_and_only_warns_of_a_foreign_service(up: Up) -> None:
+    text = WEB_AND_ORDERS.replace("upstreams =", 'calls = ["billing/api"]\nupstreams =')
+    process = up(f'namespace = "shop"\n{text}', "web")
+
+    web = _replicas(process)["shop.web"]
+    assert _get(web, "http://$HOST:$ORDERS_PORT/").endswith(" 1 red")
+    assert "web calls billing/api, which this file does not start" in process.err
+
+
 def test_callers_wait_for_the_program_in_the_second_terminal(up: Up, cli: Cli) -> None:
     process = up(WEB_AND_ORDERS, "--without", "orders")
     process.wait_for_stderr("Waiting for orders (run it in a second terminal)")
@@ -456,7 +465,6 @@ MISTAKES = {
     "[services.a]": "has no program",
     '[services.a.run]\ncommand = "./missing"': "services.a.run.command: Cannot find the program",
     f'[services.a.run]\n{SERVE}\ndirectory = "b"': "services.a.run.directory: ",
-    f'[services.web.run]\n{SERVE}\ncalls = ["wbe"]': "run.calls: The file has no service 'wbe'",
     f"[services.a.run]\n{SERVE}\nport = 1\nreplicas = 2": "run.port: Several replicas cannot",
     f"[services.a.run]\n{SERVE}\nport = BUSY": "services.a.run.port: The port",
     f'[jobs.a]\n{SERVE}\ncalls = ["a"]': "jobs.a.calls: a is a job, which cannot be called.",

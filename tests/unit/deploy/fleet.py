@@ -285,6 +285,7 @@ class Fleet:
         name: str,
         hosts: str = "",
         *,
+        namespace: str = "",
         is_dry: bool = False,
         leaves: str = "",
         without: str = "",
@@ -303,6 +304,7 @@ class Fleet:
                 DeployOptions(
                     timeout_s=timeout_s,
                     holder=f"{name} by ann",
+                    environment=namespace,
                     is_dry=is_dry,
                     leaves_data=leaves.split(),
                     without=without.split(),

@@ -25,7 +25,7 @@ _ENDINGS = {
     "quit": ("inactive", "Result=success\nExecMainCode=0\nExecMainStatus=0"),
 }
 """The state and the properties of a unit in each mode that ends it at once."""
-_UNIT = re.compile(r"shop-(\w+)@(.+)-[0-9a-f]{6}-(\d+)\.")
+_UNIT = re.compile(r"shop(?:\.\w+)?-(\w+)@(.+)-[0-9a-f]{6}-(\d+)\.")
 
 
 def title_of(unit: str) -> str:
@@ -284,7 +284,7 @@ class Host:
         return "\n".join(lines)
 
     def _reload(self) -> None:
-        self.loaded = {path.name: path.read_text() for path in self.units.glob("shop-*")}
+        self.loaded = {path.name: path.read_text() for path in self.units.glob("shop[-.]*")}
 
     def _is_job(self, unit: str) -> bool:
         return "\nType=oneshot\n" in self.loaded[unit]

@@ -41,7 +41,7 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.routing.rollouts import VersionFigures
 from waypost._supervisor.records import Recorder
-from waypost.errors import Rejected, Unavailable
+from waypost.errors import Invalid, Rejected, Unavailable
 
 pytestmark = pytest.mark.virtual_time
 
@@ -180,7 +180,9 @@ async def test_check_describes_the_changes_without_making_them(shop: _Shop) -> N
 async def test_entry_of_another_source_is_not_taken_over(shop: _Shop) -> None:
     await shop.deploy('identities."eu.api".viewer = true', "other")
 
-    with pytest.raises(Rejected, match=r"services\.toml.*That is an option of 'waypost apply'\.$"):
+    with pytest.raises(
+        Rejected, match=r"services\.toml.*or run 'waypost apply \S+ --take-over'\.$"
+    ):
         await shop.registry().check({}, [])
 
 
@@ -197,6 +199,15 @@ async def test_equal_program_of_another_application_is_refused(shop: _Shop, text
     await shop.deploy(text, "blog")
 
     with pytest.raises(Rejected, match=r"services\.toml.*The name belongs to 'blog'"):
+        await shop.registry(text).check({}, [])
+
+
+async def test_production_gets_no_grant_for_its_deployed_staging(shop: _Shop) -> None:
+    text = 'jobs.backup.command = "a"\nidentities.backup.calls = ["*/*"]'
+    await shop.registry(text).check({}, [])
+    await shop.deploy('jobs."staging/backup".command = "a"', "shop.staging")
+
+    with pytest.raises(Invalid, match="would give production access to staging"):
         await shop.registry(text).check({}, [])
 
 

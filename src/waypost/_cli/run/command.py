@@ -147,9 +147,8 @@ def run(
         options = validated_flags(flags, has_name=bool(name))
         return _run(name, command, None, {**options, **connection})
 
-    from waypost._application.files import read_program
-
-    written = read_program(file, name or "")
+    written = _read_program(file, name or "", namespace)
+    connection["namespace"] = written.namespace or namespace
     options = given_flags(flags)
     if one_off:
         from waypost._cli.run.one_off import run_one_off
@@ -170,6 +169,18 @@ def run(
     except Exception:
         _record_error(written, {**options, **connection})
         raise
+
+
+def _read_program(file: Path, name: str, namespace: str | None) -> "FileProgram":
+    """Return a program of a file, in the environment that ``--namespace`` selects."""
+    from waypost._application import environments
+    from waypost._application.files import read_program
+    from waypost._client.settings.namespace import chosen_namespace
+
+    program = read_program(file, name)
+    if program.namespace and namespace is None:
+        environments.refuse_ambient(chosen_namespace()[0] or "", program.namespace)
+    return environments.program_in(program, namespace or "")
 
 
 def _run(

@@ -212,7 +212,11 @@ class _Application:
         return None
 
     def _start_replica(self, replica: Replica) -> None:
-        env = self._env | {"WAYPOST": self._registry.login_of(replica.program.identity("")[0])}
+        env = self._env | {
+            "WAYPOST": self._registry.login_of(
+                replica.program.identity(replica.program.namespace)[0]
+            )
+        }
         if replica.program.kind == "service":
             env["PORT"] = str(self._port_of(replica))
         say(self._prefix, f"Starting {replica.name}.")
@@ -231,7 +235,7 @@ class _Application:
 
     def _command_of(self, name: str) -> str:
         program = self._left_out[name]
-        values = {"WAYPOST": self._registry.login_of(program.identity("")[0])}
+        values = {"WAYPOST": self._registry.login_of(program.identity(program.namespace)[0])}
         if not outside_addresses(program, os.environ):  # The other shell, or .env, might have one.
             values |= dict.fromkeys(replaceable_variables(program), "")
         words = "waypost", "run", "--file", str(self._file), program.name

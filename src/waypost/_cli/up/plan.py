@@ -12,9 +12,7 @@ from waypost._application.order import called_by
 from waypost._application.programs import FileProgram
 from waypost._cli.up.selection import Selection
 from waypost._os.terminal import warn
-from waypost._protocol.native.declarations import key_text
 from waypost.errors import did_you_mean
-from waypost.model import qualified
 
 
 def check(configuration: Configuration, selection: Selection) -> dict[str, LocalProgram]:
@@ -31,15 +29,14 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
 
 def _check_dependencies(program: FileProgram, configuration: Configuration) -> None:
     declared = [name for kind, name in configuration.entries if kind == "services"]
-    for service, key in called_by(program, os.environ).items():
-        full = qualified(service, "")
-        if full in configuration.excluded:
+    for service in called_by(program, os.environ):
+        if service in configuration.excluded:
             warn(f"{program.name} calls {service}, which runs only in production.")
-        elif "*" not in service and full not in declared:
-            table = key_text(("services", service))
-            fix = f" If you start it yourself, add the empty table [{table}]."
-            problem = f"The file has no service {service!r}."
-            raise program.invalid(key, problem + (did_you_mean(service, declared) or fix))
+        elif "*" not in service and service not in declared:
+            warn(
+                f"{program.name} calls {service}, which this file does not start, so those calls "
+                f"fail until you start it.{did_you_mean(service, declared)}"
+            )
 
 
 def refuse_outside(program: FileProgram) -> None:

@@ -23,7 +23,7 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import Instance
+from waypost.model import Instance, qualified
 
 DEVELOPER: Final = "waypost-up"
 """The identity for a second terminal, which may call everything, and the job of ``up -- CMD``."""
@@ -61,13 +61,19 @@ class LocalRegistry:
             is_absent = key[1] in configuration.programs and key[1] not in expected
             if is_absent and isinstance(entry, DeclaredService | DeclaredWorker):
                 entries[key] = replace(entry, min_instances=0)
+        namespace = configuration.namespace
         # With the file's source, the admin would be pruned by the user's own 'waypost apply'.
-        grants = Grants(admin=True, calls=(EVERYTHING,))
-        jobs = {DEVELOPER: DeclaredJob()} if DEVELOPER in expected else {}
+        grants = Grants(admin=True, calls=(EVERYTHING,), namespace=namespace)
+        jobs = {qualified(DEVELOPER, namespace): DeclaredJob()} if DEVELOPER in expected else {}
         developer = Apply(DEVELOPER, identities={DEVELOPER: grants}, jobs=jobs)
+        application = Apply(configuration.source, namespace=namespace).with_entries(entries)
+        if ("identities", DEVELOPER) in entries:
+            place = configuration.entries["identities", DEVELOPER].place
+            raise Invalid(f"{place}: 'waypost up' uses this name itself. Choose another one.")
+
         try:
-            for each in developer, Apply(configuration.source).with_entries(entries):
-                await request_configuration(operator, ConfigurationRequest("apply", each))
+            for command in developer, application:
+                await request_configuration(operator, ConfigurationRequest("apply", command))
         except (Denied, Invalid, Rejected) as error:
             raise with_file(error, configuration.entries) from None
 
@@ -80,7 +86,8 @@ class LocalRegistry:
             directory_beside(file).mkdir(0o700)  # The cached keys go with the workspace.
             file.write_text(f"WAYPOST={self._connection_string(token)}\n")
 
-        names = DEVELOPER, *(each.identity("")[0] for each in configuration.programs.values())
+        programs = configuration.programs.values()
+        names = DEVELOPER, *(program.identity(namespace)[0] for program in programs)
         await asyncio.gather(*map(create_token, names))
 
     def find_instance(self, service: str, instance_id: str) -> Instance | str:

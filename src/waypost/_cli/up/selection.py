@@ -41,7 +41,7 @@ def select(
 
 
 def _full_name(file: Path, configuration: Configuration, name: str) -> str:
-    full = qualified(name, "").lower()
+    full = qualified(name, configuration.namespace).lower()
     if program := configuration.excluded.get(full):
         raise program.invalid(
             "only", f"'waypost up' never starts {name}. Remove the name or the key."

@@ -4,8 +4,8 @@
 A deployed program asks the nodes for its *standing*, and stops if a later deploy has replaced it.
 
 The structs are encoded by field name, because machines store them as JSON and a program can run an
-older build than the nodes. A record holds no secret. Programs have the names of their identities,
-and machines have their short host names.
+older build than the nodes. A record holds no secret. Programs have the names that their identities
+would have without the application's namespace, and machines have their short host names.
 """
 
 import re
@@ -106,6 +106,7 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     """A program that has left a machine, or whose machine was left out."""
 
     program: str
+    """The name of the program's identity."""
     service: ServiceName
     machine: str
     holder: str
@@ -176,3 +177,18 @@ def is_deployed_version(version: str) -> bool:
 def short_name(host: str) -> str:
     """Return the name by which a file and a record refer to a machine."""
     return host.partition(".")[0].lower()
+
+
+def source_in(source: str, environment: str) -> str:
+    """Return the name of an application in an environment, such as ``shop.staging``."""
+    return f"{source}.{environment}" if environment else source
+
+
+def environment_of(source: str) -> str:
+    """Return the ``--namespace`` with which an application is deployed, or "" for production."""
+    return source.partition(".")[2]
+
+
+def identity_of(service: str) -> str:
+    """Return the name of the identity of a program that is declared under a full name."""
+    return service.lower().replace("/", ".")

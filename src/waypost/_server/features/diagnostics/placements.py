@@ -16,6 +16,7 @@ from waypost._protocol.native.applications import (
     WRITE_INTERVAL_S,
     Placement,
     RecordedProgram,
+    environment_of,
     machine_of_instance,
     short_name,
 )
@@ -160,6 +161,9 @@ def _problems_of(application: str, faults: dict[_Fault, _Duration]) -> Iterator[
         if programs:
             places = [f"{machine} ({listed(names)})" for machine, names in programs.items()]
             message = template.format(application=application, places=listed(places))
+            if environment := environment_of(application):
+                message += f" Its deploys need --namespace {environment}."
+
             command = f"waypost ps {shlex.quote(application)}"
             yield NodeProblem(
                 kind, "warning", message, application, command=command, scope="clients"
