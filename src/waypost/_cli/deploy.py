@@ -80,6 +80,18 @@ class _Printer:
     help="Skip all canaries, even for a release that was rejected. The checks and the order stay.",
 )
 @click.option(
+    "--restart",
+    multiple=True,
+    metavar="NAME",
+    help="Replace the processes of a service or a worker, without a canary. FOLDER must be the "
+    "current release. Can be repeated.",
+)
+@click.option(
+    "--remove",
+    is_flag=True,
+    help="End the whole application, but keep its data. FOLDER must be the current release.",
+)
+@click.option(
     "--leave-data",
     multiple=True,
     metavar="NAME",
@@ -95,7 +107,8 @@ class _Printer:
 @click.option(
     "--anyway",
     is_flag=True,
-    help="Run a folder whose files have changed since it was deployed. Its jobs do not run again.",
+    help="Remove a service that another application calls, or run a folder whose files have "
+    "changed since it was deployed. Its jobs do not run again.",
 )
 @click.option(
     "--timeout",
@@ -113,6 +126,8 @@ def deploy(
     namespace: str | None,
     dry_run: bool,
     now: bool,
+    restart: tuple[str, ...],
+    remove: bool,
     leave_data: tuple[str, ...],
     without: tuple[str, ...],
     anyway: bool,
@@ -153,12 +168,18 @@ def deploy(
             without=[short_name(name) for name in without],
             anyway=anyway,
             skips_canaries=now,
+            restarted=restart,
+            is_removal=remove,
         )
 
         run = Deploy(machines, path, _Printer(), options)
         if dry_run:
             run.describe()
             return exits.OK
+
+        if remove and sys.stdin.isatty():
+            run.describe()
+            click.confirm("Remove the application?", abort=True, err=True)
 
         try:
             return exits.OK if run.run() else exits.NOT_AS_WANTED

@@ -58,6 +58,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--engine=etcd", "--etcd"),
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
     ),
+    "deploy": (Excludes("--remove", "--restart --now"),),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
     "logs": (Excludes("--follow", "--until"),),

@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from waypost._deploy import safeguards
 from waypost._deploy.fleet import survey_fleet
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Beginning
@@ -13,7 +14,13 @@ from waypost._deploy.plan import Step, listed, make_plan
 from waypost._deploy.record import machines_of, repaired
 from waypost._deploy.record_writer import RecordWriter
 from waypost._deploy.release import Clock, Failed, Releaser
-from waypost._deploy.reporting import Reporter, describe_withdrawal, report_intention, report_step
+from waypost._deploy.reporting import (
+    Reporter,
+    describe_removal,
+    describe_withdrawal,
+    report_intention,
+    report_step,
+)
 from waypost._deploy.schedule import Schedule
 from waypost._protocol.native.applications import ApplicationRecord
 from waypost.errors import Rejected, WaypostError
@@ -42,6 +49,10 @@ class DeployOptions(NamedTuple):
     anyway: bool = False
     skips_canaries: bool = False
     """Whether every new version only has to become healthy, even one that was rejected."""
+    restarted: Collection[str] = ()
+    """The programs whose processes are replaced even if nothing has changed."""
+    is_removal: bool = False
+    """Whether the whole application ends."""
 
 
 class Deploy:
@@ -57,10 +68,16 @@ class Deploy:
     ) -> None:
         self._reporter = reporter
         self._clock = clock
+        self._anyway = options.anyway
 
         holder = None if options.is_dry else options.holder
         self._fleet = survey_fleet(
-            machines, folder, options.leaves_data, holder, options.environment
+            machines,
+            folder,
+            options.leaves_data,
+            holder,
+            options.environment,
+            is_removal=options.is_removal,
         )
 
         source = self._fleet.lead_survey.source
@@ -68,13 +85,20 @@ class Deploy:
         copies = [self._fleet.surveys[name].copy for name in self._fleet.trusted]
         record = repaired(stored, filter(None, copies))
 
+        if options.is_removal:
+            safeguards.check_removal(self._fleet, record)
+        if options.restarted:
+            safeguards.check_restart(self._fleet, record, options.restarted)
+
         self._plan = make_plan(
             self._fleet,
             record,
             options.leaves_data,
             anyway=options.anyway,
             skips_canaries=options.skips_canaries,
+            restarted=options.restarted,
         )
+        self._check_callers()
         self._differences = self._check_registry(retries_rejected=options.skips_canaries)
 
         stopping = self._check_absent_machines(options.without)
@@ -104,6 +128,9 @@ class Deploy:
 
     def describe(self) -> None:
         """Show what ``run`` would change."""
+        if self._fleet.is_removal:
+            self._reporter.note(describe_removal(self._plan.record.source, self._plan.steps))
+
         for step in self._plan.steps:
             report_intention(self._reporter, step)
 
@@ -114,12 +141,20 @@ class Deploy:
         """Deploy the release, and return True if it runs as its file says."""
         self._writer.open()
         try:
-            return self._perform_steps() and self._finish()
+            if not self._perform_steps():
+                return False
+            return self._finish_removal() if self._fleet.is_removal else self._finish()
         finally:
             with suppress(WaypostError):  # The registry also notices the end of the writes.
                 self._writer.close()
 
     # Before the first change
+
+    def _check_callers(self) -> None:
+        """Raise ``Rejected`` if another application calls a service that this deploy removes."""
+        services = safeguards.removed_services(self._plan)
+        if services and not self._anyway:
+            safeguards.check_callers(self._fleet.lead.foreign_callers(services))
 
     def _check_registry(self, *, retries_rejected: bool) -> list[str]:
         """Raise the registry's objections, or return the lines that describe its changes."""
@@ -190,6 +225,8 @@ class Deploy:
 
         try:
             self._begin()
+            if self._fleet.is_removal:
+                self._await_unrecorded_runs()
             self._schedule.run(self._releaser.perform)
         except Failed as failure:
             step = self._schedule.current
@@ -222,6 +259,12 @@ class Deploy:
                 self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
 
         self._writer.adopt()
+
+    def _await_unrecorded_runs(self) -> None:
+        """Let the jobs of an interrupted deploy end. They may have no step in a removal."""
+        for survey in self._fleet.surveys.values():
+            for name in survey.unrecorded_runs:
+                self._schedule.wait_for(self._releaser.await_runs(name))
 
     def _report_failure(self, step: Step, failure: Failed) -> None:
         self._reporter.result(step.name, failure.version, failure.result, failure.why)
@@ -323,6 +366,25 @@ class Deploy:
                 f"The release runs, but its file is not applied. {error.message}"
             )
             return False
+
+    def _finish_removal(self) -> bool:
+        """Record the application's end, and return True if nothing of it remains in force."""
+        source = self._plan.record.source
+        try:
+            self._writer.complete()
+            self._end_absent_machines()
+            for machine in self._fleet.machines.values():
+                machine.remove_remains()
+            self._fleet.lead.clear_registry(self._anyway)
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The removal of {source} is not complete. {error.message} Then run the command "
+                "again."
+            )
+            return False
+
+        self._reporter.note(f"{source} is removed. Its data, users and release folders stay.")
+        return True
 
     def _end_absent_machines(self) -> None:
         """End the tokens on the machines that are left out, once their programs have drained."""

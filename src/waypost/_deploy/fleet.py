@@ -41,6 +41,11 @@ class Fleet(NamedTuple):
         return len(self.machines) > 1 or self.lead_survey.nodes > 1
 
     @property
+    def is_removal(self) -> bool:
+        """Whether the application ends. Any other release has at least one program."""
+        return not self.lead_survey.specs
+
+    @property
     def trusted(self) -> list[str]:
         """The machines that have proved that they have a node, and are therefore admins anyway."""
         proof = self.lead_survey.node_proof
@@ -53,6 +58,8 @@ def survey_fleet(
     leaves_data: Collection[str],
     holder: str | None,
     environment: str = "",
+    *,
+    is_removal: bool = False,
 ) -> Fleet:
     """Lock and check the machines, or raise an error.
 
@@ -62,10 +69,11 @@ def survey_fleet(
         leaves_data: The programs that may adopt a data folder.
         holder: The description of this deploy for its locks, or None to take no lock.
         environment: The value of ``--namespace``, or "" for production.
+        is_removal: Whether the machines treat the file as empty, apart from the application's name.
     """
     by_name = dict[str, Machine]()
     for machine in machines:
-        name = machine.open_release(folder, environment)
+        name = machine.open_release(folder, environment, is_removal)
         if name in by_name:
             raise Invalid(
                 f"{name}: Two machines have this host name. Name each machine once, and give each "

@@ -20,7 +20,7 @@ from waypost._application.excerpts import SEARCHED_LINES, excerpt_of
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.programs import INVALID_SCHEDULE
 from waypost._application.variables import env_file_text
-from waypost._deploy import env_files, units
+from waypost._deploy import env_files, restarts, units
 from waypost._deploy import systemd_host as host
 from waypost._deploy.locks import machine_lock
 from waypost._deploy.messages import (
@@ -407,6 +407,12 @@ class Installation:
             file.unlink(missing_ok=True)
         self._begin_stop(self._removable(name))
 
+    def remove_remains(self) -> None:
+        """Delete the units and the tokens of the programs that no deploy has accepted."""
+        self._delete(list(self._leftovers(None)))
+        self.state.keep_only(())
+        self.state.delete_tokens()
+
     def _confirm(self, name: str, accepted: AcceptedVersion) -> None:
         if accepted.has_data:  # A later deploy looks for the folder, even if a job has never run.
             folder = units.data_folder(self._account(name)).relative_to("/")
@@ -546,6 +552,16 @@ class Installation:
         if before is not None and before.version == version and not before.runs_once:
             # Only that folder's code has been judged, and a rejected folder may soon be deleted.
             return replace(before, replicas=replicas, prerequisites=spec.prerequisites)
+
+        if before is not None and restarts.is_restart(before.version, version):
+            # A program with a version stays in its folder, whose code may differ from this one's.
+            return replace(
+                before,
+                version=version,
+                replicas=replicas,
+                prerequisites=spec.prerequisites,
+                build=exact_version(),
+            )
 
         return AcceptedVersion(
             kind=spec.kind,

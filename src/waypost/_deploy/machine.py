@@ -60,10 +60,10 @@ class Machine:
 
     # Requests for any machine
 
-    def open_release(self, folder: str, environment: str = "") -> str:
+    def open_release(self, folder: str, environment: str = "", is_removal: bool = False) -> str:
         """Read and check this machine's copy of the release, and return the machine's name."""
         systemd_host.require_systemd()
-        self._release = read_release(folder, self._name, environment)
+        self._release = read_release(folder, self._name, environment, is_removal=is_removal)
         self._installation = Installation(self._release, self._name, self._root)
         return self._name
 
@@ -158,6 +158,9 @@ class Machine:
     def remove(self, name: str) -> None:
         self._installation.remove(name)
 
+    def remove_remains(self) -> None:
+        self._installation.remove_remains()
+
     def end_trials(self) -> list[str]:
         return self._installation.end_trials() if self._has_begun else []
 
@@ -207,6 +210,9 @@ class Machine:
     def check_registry(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
         return asyncio.run(self._registry.check(rejected, without_mtls))
 
+    def foreign_callers(self, services: list[str]) -> dict[str, list[str]]:
+        return asyncio.run(self._registry.foreign_callers(services))
+
     def forget_attempt(self, name: str, version: str, is_canary: bool) -> bool:
         return asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
 
@@ -230,6 +236,9 @@ class Machine:
 
     def finish_registry(self, versions: dict[str, list[str]]) -> Outcome:
         return asyncio.run(self._registry.finish(versions))
+
+    def clear_registry(self, anyway: bool) -> None:
+        asyncio.run(self._registry.clear(anyway=anyway))
 
     async def _provide_token(self, name: str) -> bool:
         """Store a valid token for a program, and return True if it is a new one."""

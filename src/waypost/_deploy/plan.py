@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from waypost._application.programs import ProgramKind
-from waypost._deploy import units
+from waypost._deploy import restarts, units
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
 from waypost._deploy.record import (
@@ -65,6 +65,16 @@ class Step(NamedTuple):
         return [machine for machine in self.versions if machine not in self.changing]
 
     @property
+    def is_restart(self) -> bool:
+        """Whether the step only replaces the processes of the versions that run."""
+        if not self.batches or not self.old.keys() >= set(self.changing):
+            return False
+        return all(
+            restarts.is_restart(self.old[name].version, self.versions[name])
+            for name in self.changing
+        )
+
+    @property
     def confirmed(self) -> list[str]:
         """The machines that keep running their old version, until it is replaced."""
         stopped = *self.superseded, *self.leaving
@@ -112,6 +122,7 @@ def make_plan(
     *,
     anyway: bool,
     skips_canaries: bool,
+    restarted: Collection[str] = (),
 ) -> Plan:
     """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
 
@@ -121,11 +132,13 @@ def make_plan(
         leaves_data: The programs with data that may move, end or start without their data.
         anyway: Whether an accepted folder may have changed.
         skips_canaries: Whether every new version only has to become healthy.
+        restarted: The programs whose processes are replaced even if nothing has changed.
     """
     _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet)
-    attempt = attempt_of(record, fleet.lead_survey.folder, fleet.surveys, anyway=anyway)
-    planner = _Planner(fleet, record, attempt, skips_canaries=skips_canaries)
+    folder = fleet.lead_survey.folder
+    attempt = attempt_of(record, folder, fleet.surveys, anyway=anyway, is_removal=fleet.is_removal)
+    planner = _Planner(fleet, record, attempt, restarted, skips_canaries=skips_canaries)
 
     names = list(fleet.lead_survey.specs)
     for survey in fleet.surveys.values():
@@ -180,10 +193,17 @@ class _Planner:
     """Makes the step of each program."""
 
     def __init__(
-        self, fleet: Fleet, record: ApplicationRecord, attempt: Attempt, *, skips_canaries: bool
+        self,
+        fleet: Fleet,
+        record: ApplicationRecord,
+        attempt: Attempt,
+        restarted: Collection[str],
+        *,
+        skips_canaries: bool,
     ) -> None:
         self._fleet = fleet
         self._attempt = attempt
+        self._restarted = restarted
         self._skips_canaries = skips_canaries
         self._is_rollback = attempt.is_rollback
         self.record = record
@@ -208,7 +228,13 @@ class _Planner:
                 f"{name} differs between its machines. Check their {self._fleet.env_file} and "
                 "scripts."
             )
-        return self._with_runs(step) if spec.runs_once else self._with_batches(step)
+        if spec.runs_once:
+            return self._with_runs(step)
+
+        step = self._with_batches(self._with_restarts(step))
+        if name in self._restarted:
+            self._warn_about_restart(step)
+        return step
 
     def _base_step(self, name: str, spec: ProgramSpec | None) -> Step:
         """Return a step that only removes a program from the machines that it leaves."""
@@ -246,7 +272,7 @@ class _Planner:
 
         damaged = set[str]()
         for machine, accepted in step.old.items():
-            would_stay = versions.get(machine) == accepted.version
+            would_stay = versions.get(machine) == restarts.original_of(accepted.version)
             if would_stay and step.name in self._fleet.surveys[machine].damaged:
                 damaged.add(accepted.folder)
 
@@ -273,7 +299,39 @@ class _Planner:
             # No hash covers the code, because each machine may have built its own.
             edition = relocations if local.is_pinned else self._attempt.release.revision
             digest = hmac.digest(key, f"{local.digest} {edition}".encode(), "sha256")
-            versions[machine] = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
+            version = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
+            versions[machine] = restarts.original_of(version)
+        return versions
+
+    def _with_restarts(self, step: Step) -> Step:
+        """Keep each version's latest restart, or name the next one if the user wants it."""
+        known = self._known_versions(step)
+        rejected = self.record.rejections.get(step.name, ())
+        installed = {restarts.original_of(accepted.version) for accepted in step.old.values()}
+
+        versions = dict[str, str]()
+        for machine, version in step.versions.items():
+            if step.name in self._restarted and version in installed:
+                versions[machine] = restarts.next_restart(version, (*known, *rejected))
+            else:
+                versions[machine] = restarts.latest_restart(version, known)
+        return step._replace(versions=versions)
+
+    def _warn_about_restart(self, step: Step) -> None:
+        if step.old and not step.is_restart:
+            self.warnings.append(
+                f"{step.name} has changed since it was deployed, so it is released as usual."
+            )
+        if step.stops_first:
+            self.warnings.append(
+                f"{step.name} has data or a fixed port, so it stops before it starts again."
+            )
+
+    def _known_versions(self, step: Step) -> set[str]:
+        """Return the versions of a program that any machine has accepted."""
+        versions = {accepted.version for accepted in step.old.values()}
+        if recorded := self.record.programs.get(step.name):
+            versions.update(recorded.history)
         return versions
 
     def _with_batches(self, step: Step) -> Step:
@@ -293,11 +351,8 @@ class _Planner:
             batches.setdefault(machine if is_alone else version, []).append(machine)
             stops_first |= local.stops_first and before is not None
 
-        known_versions = {accepted.version for accepted in step.old.values()}
-        if recorded := self.record.programs.get(step.name):
-            known_versions.update(recorded.history)
-
-        is_new = not known_versions.issuperset(step.versions.values())
+        judged = set(map(restarts.original_of, self._known_versions(step)))
+        is_new = not judged.issuperset(map(restarts.original_of, step.versions.values()))
         wants_canary = any(local.is_canary for local in local_specs.values())
         why_no_canary = self._why_no_canary(wants_canary=wants_canary, is_new=is_new)
         return step._replace(

@@ -120,7 +120,12 @@ def machines_of(record: ApplicationRecord) -> dict[str, list[str]]:
 
 
 def attempt_of(
-    record: ApplicationRecord, folder: str, surveys: Mapping[str, Survey], *, anyway: bool
+    record: ApplicationRecord,
+    folder: str,
+    surveys: Mapping[str, Survey],
+    *,
+    anyway: bool,
+    is_removal: bool = False,
 ) -> Attempt:
     """Find a folder's place among the releases.
 
@@ -134,6 +139,9 @@ def attempt_of(
         lead_comparison = next(iter(surveys.values())).comparison
         revision = lead_comparison.revision if lead_comparison else 0
         release = RecordedRelease(folder=folder, revision=revision)
+
+    if is_removal:  # It runs none of the folder's files.
+        return Attempt(release, is_rollback=False, is_changed=False)
 
     is_changed = False
     for machine, comparison in comparisons.items():
@@ -169,7 +177,8 @@ def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
         return False
 
     not_later = accepted[: accepted.index(folder) + 1]
-    return any(running not in not_later for running in (record.current, *record.unfinished))
+    running = filter(None, (record.current, *record.unfinished))
+    return any(other not in not_later for other in running)
 
 
 def bounded(record: ApplicationRecord) -> ApplicationRecord:

@@ -97,14 +97,15 @@ class RecordWriter:
 
         release = self._plan.attempt.release
         releases = self.record.releases
-        if not release.is_accepted:
+        is_removal = self._fleet.is_removal
+        if not (release.is_accepted or is_removal):
             others = [other for other in releases if other.folder != release.folder]
             releases = (*others, replace(release, is_accepted=True))
 
         self.record = replace(
             self.record,
             completed=self.number,
-            current=release.folder,
+            current="" if is_removal else release.folder,
             unfinished=(),
             releases=releases,
         )

@@ -39,12 +39,13 @@ from waypost._protocol.native.applications import (
 )
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._protocol.native.declarations import NAMED_KINDS
+from waypost._protocol.native.declarations import NAMED_KINDS, DeclaredService
 from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownRollout, UnknownService
 from waypost.model import Instance
+from waypost.model._names import qualified
 
 _LEASE_S: Final = 30.0
 """How long to wait for the instances of a lost machine to expire, which is three default leases."""
@@ -91,6 +92,24 @@ class DeployRegistry:
         await self._refuse_rejected(versions)
 
         return list(differences.as_lines(self._command(self._file), result, is_done=False))
+
+    async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
+        """Describe the programs of other applications that name any of some services as callees."""
+        request = ConfigurationRequest("export", Apply(""))
+        exported = await request_configuration(self._server, request)
+
+        callers = dict[str, list[str]]()
+        for change in exported.changes:
+            owner = change.owner
+            if change.kind != "identities" or owner is None or owner.name == self._release.source:
+                continue
+
+            # A pattern such as "*" permits calls, but does not show that a service is needed.
+            grants = exported.stored.identities[change.name]
+            callees = {qualified(name, grants.namespace) for name in grants.calls}
+            for service in sorted(callees.intersection(services)):
+                callers.setdefault(service, []).append(f"{change.name} of {owner.name}")
+        return {service: sorted(names) for service, names in callers.items()}
 
     async def count_nodes(self) -> int:
         status = (await read_status(self._server))[0]
@@ -196,6 +215,35 @@ class DeployRegistry:
 
         return Outcome(warnings, unenforced=await self._enforce(entries))
 
+    async def clear(self, *, anyway: bool) -> None:
+        """Remove all entries of the source. ``anyway`` also cuts off the clients that use them."""
+        await self._retire_services()
+
+        if anyway:
+            request = ConfigurationRequest("apply", self._command({}), anyway=True)
+            await request_configuration(self._server, request)
+        else:
+            await self._remove_access({})
+
+    async def _retire_services(self) -> None:
+        """End the mutual TLS, the rollouts and the splits, which would outlast a declaration."""
+        entries = stages.unenforced(await self._own_entries())
+
+        async with self._connect() as registry:
+            retired = list[str]()
+            for service in stages.services_with_identity(entries):
+                # A service that something else runs must stay protected.
+                if not await _instances_of(registry, service):
+                    retired.append(service)
+                    entries["services", service] = DeclaredService(min_instances=0, mtls="optional")
+            await self._send("apply", entries)
+
+            for service in retired:
+                with suppress(UnknownRollout, UnknownService):
+                    if (await registry.rollout(service)).is_active:
+                        await registry.abort_rollout(service)
+                await registry.remove_split(service)
+
     def _identities_of(self, names: Collection[str]) -> dict[str, str]:
         """Return the declared names of some programs of the file, by their identities."""
         services = [service for name, service in self._declared_names.items() if name in names]
@@ -220,9 +268,10 @@ class DeployRegistry:
                 place = self._release.configuration.entries[change.key].place
                 raise Rejected(
                     f"{place}: The name belongs to {change.owner.name!r}, and two applications "
-                    "cannot share a program. Rename it, give this file a namespace, or first "
-                    "deploy that application without its table, which a caller does not need. If "
-                    f"that file is only applied, run '{self._apply_command()} --take-over'."
+                    "cannot share a program. Rename it, or give this file a namespace. To move it "
+                    "here, first deploy that application without its table, or end it with "
+                    "'waypost deploy --remove FOLDER'. If that file is only applied, run "
+                    f"'{self._apply_command()} --take-over'."
                 )
 
     def _refuse_access_to_environments(self, exported: ConfigurationResult) -> None:

@@ -94,6 +94,8 @@ class Releaser:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
         if step.spec is None:
             self._remove_from_old_machines(step)
+            if step.kind == "job" and self._fleet.is_removal:
+                yield from self.await_runs(step.name)
         elif step.kind == "service":
             yield from self._release_service(step)
         elif step.kind == "worker":
@@ -178,6 +180,17 @@ class Releaser:
             yield
         return []
 
+    def await_runs(self, name: str) -> Waiting[None]:
+        """Return once a job runs nowhere, so that a removal can stop its callees."""
+        for host_name, machine in self._fleet.machines.items():
+            while runs := machine.ongoing_runs(name):
+                text = (
+                    f"Waiting for its run to end on {host_name}. To stop it, run "
+                    f"'systemctl stop {runs[0].unit}' there."
+                )
+                self._progress.show(f"{name} {runs[0].version}", text, "running")
+                yield
+
     def _still_running(self, names: Collection[str]) -> list[str]:
         """Return the machines that are left out, and still run any of some programs."""
         if not self._writer.stopping:
@@ -221,6 +234,8 @@ class Releaser:
 
         if passed := [verdict for verdict in verdicts if verdict.phase == "passed"]:
             report_step(self._reporter, step, "accepted", passed[0].why)
+        elif step.is_restart:
+            report_step(self._reporter, step, "restarted")
         elif verdicts:
             report_step(
                 self._reporter, step, "running, not judged", _why_unjudged(step, verdicts[0])
@@ -241,7 +256,8 @@ class Releaser:
 
         if step.batches:
             why = f"It has stayed up for {STEADY_S:g} s."
-            report_step(self._reporter, step, "running, not judged", why)
+            result = "restarted" if step.is_restart else "running, not judged"
+            report_step(self._reporter, step, result, why)
         yield from self._check_unchanged(step)
 
     def _release_scheduled_job(self, step: Step) -> Waiting[None]:

@@ -5,6 +5,7 @@ from typing import Protocol
 
 from waypost._deploy.messages import PROGRESS_S, OngoingRun
 from waypost._deploy.plan import Step, listed
+from waypost.model._names import namespace_of
 
 
 class Reporter(Protocol):
@@ -90,7 +91,7 @@ def report_intention(reporter: Reporter, step: Step) -> None:
             why += " It is a canary."
         if step.stops_first:
             why += " The old version stops first."
-        report_step(reporter, step, "would run" if step.runs_once else "would start", why)
+        report_step(reporter, step, _intention_of(step), why)
     elif not step.runs_once and set(step.superseded) & step.versions.keys():
         report_step(reporter, step, "would start", "An earlier deploy has stopped it.")
     elif step.spec is not None:
@@ -98,6 +99,19 @@ def report_intention(reporter: Reporter, step: Step) -> None:
 
     if step.leaving:
         reporter.result(step.name, "", "would be removed", f"From {', '.join(step.leaving)}.")
+
+
+def _intention_of(step: Step) -> str:
+    if step.runs_once:
+        return "would run"
+    return "would restart" if step.is_restart else "would start"
+
+
+def describe_removal(source: str, steps: Sequence[Step]) -> str:
+    """Name an application that ends, with its namespace."""
+    namespaces = listed(filter(None, (namespace_of(step.service) for step in steps)))
+    place = f"the namespace {namespaces}" if namespaces else "the default namespace"
+    return f"This ends the whole application {source}, in {place}."
 
 
 def describe_withdrawal(
@@ -120,7 +134,8 @@ def describe_withdrawal(
     begun = list(done)
     if failed is not None and failed not in done:
         begun.append(failed)
-        if is_complete and failed.old_versions and not failed.runs_once:
+        is_replacement = failed.spec is not None and not failed.runs_once
+        if is_complete and failed.old_versions and is_replacement:
             has_stopped = failed.stops_first or failed.name in suspended
             verb = "runs again" if has_stopped else "still runs"
             yield f"{failed.name} {listed(failed.old_versions)} {verb}."

@@ -81,6 +81,12 @@ def unenforced(entries: Entries) -> Entries:
     return changed
 
 
+def services_with_identity(entries: Entries) -> list[str]:
+    """Return the services that have an identity of their own, as each program has."""
+    services = [name for kind, name in entries if kind == "services"]
+    return [name for name in services if ("identities", name.replace("/", ".")) in entries]
+
+
 def _with_old_grants(old: Entry | None, new: Entry) -> Entry:
     if not (isinstance(old, Grants) and isinstance(new, Grants)):
         return new

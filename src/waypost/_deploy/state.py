@@ -56,6 +56,10 @@ class MachineState:
     def store_token(self, program: str, connection_string: str) -> None:
         systemd_host.write_file(self.token_file(program), f"WAYPOST={connection_string}\n", 0o600)
 
+    def delete_tokens(self) -> None:
+        for file in self._private.glob("*.token"):
+            file.unlink()
+
     def store_owner(self, mark: Mark) -> None:
         """Remember a program for good, because its log outlives its units."""
         owner = Mark(mark.source, mark.program, namespace=mark.namespace)

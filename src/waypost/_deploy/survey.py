@@ -78,8 +78,13 @@ class ReleaseFolder(NamedTuple):
         return tuple(name for name in self.env_file if name not in used)
 
 
-def read_release(path: str, machine: str, environment: str = "") -> ReleaseFolder:
-    """Read and check a release folder for an environment, or raise ``Invalid`` or ``Rejected``."""
+def read_release(
+    path: str, machine: str, environment: str = "", *, is_removal: bool = False
+) -> ReleaseFolder:
+    """Read and check a release folder for an environment, or raise ``Invalid`` or ``Rejected``.
+
+    A removal is the deploy of a release without any programs or entries.
+    """
     folder = Path(path).resolve()
     env_path = folder / env_file_name(environment)
     _check_folder(folder, env_path)
@@ -94,7 +99,10 @@ def read_release(path: str, machine: str, environment: str = "") -> ReleaseFolde
         raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
     if environment_of(configuration.source):
         raise Invalid(f"{file}: The source has a dot, which marks an environment. Use a hyphen.")
-    if not configuration.programs:
+
+    if is_removal:
+        configuration = configuration._replace(entries={}, programs={})
+    elif not configuration.programs:
         raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
 
     configuration = in_environment(configuration, environment)

@@ -65,6 +65,8 @@ class Registry:
         self.refuses_machines = False
         self.warnings: tuple[str, ...] = ()
         self.unenforced = ""
+        self.callers = dict[str, list[str]]()
+        """The programs of other applications that call each service."""
         self.tokens = dict[tuple[str, str], str]()
         self.record: ApplicationRecord | None = None
         self._issued = 0
@@ -74,6 +76,14 @@ class Registry:
         if any(rejected.values()) and not self.forgives:
             raise Rejected("It was rejected before.")
         return ["+ a difference"]
+
+    async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
+        self._receive("callers", list(services))
+        return {service: names for service, names in self.callers.items() if service in services}
+
+    async def clear(self, *, anyway: bool) -> None:
+        self._receive("clear", anyway)
+        self.tokens.clear()
 
     async def count_nodes(self) -> int:
         return self.nodes
@@ -291,6 +301,8 @@ class Fleet:
         without: str = "",
         anyway: bool = False,
         now: bool = False,
+        restart: str = "",
+        remove: bool = False,
         timeout_s: float = 3,
     ) -> bool:
         """Run the command. Afterward, each machine that has power sees the end of its input."""
@@ -310,6 +322,8 @@ class Fleet:
                     without=without.split(),
                     anyway=anyway,
                     skips_canaries=now,
+                    restarted=restart.split(),
+                    is_removal=remove,
                 ),
                 clock=Clock(lambda: self.now_s, self.sleep),
             )

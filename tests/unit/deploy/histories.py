@@ -1,4 +1,4 @@
-"""Seeded histories of deploys and accidents on three simulated machines.
+"""Seeded histories of deploys, restarts, removals and accidents on three simulated machines.
 
 ``oracle`` has the checks. Each history ends with a clean deploy, which must succeed and converge.
 
@@ -9,6 +9,7 @@
 import argparse
 import itertools
 import random
+import re
 import sys
 import tempfile
 import time
@@ -33,6 +34,8 @@ _ACCEPTANCE_OPERATIONS = 12
 """About the number of operations, and of requests, from a program's start to the next program."""
 _TIMEOUT_S = 20.0
 """The value of --timeout, in which a restarted worker can show that it stays up."""
+_WRONG_FOLDER = re.compile("not the current release|without --restart|never been deployed")
+"""Matches the refusal of a restart or a removal, as after an interruption or a restore."""
 
 
 class _Release(NamedTuple):
@@ -68,6 +71,8 @@ class History:
             homes |= {"web": "all", "ads": self._random.choice(MACHINES)}
         self._releases = {"r1": _Release(homes, db_version=1)}
         self._folder = "r1"
+        self._current = ""
+        """The folder of the latest successful deploy."""
         self._secret = 0
         self._backups = list[_Backup]()
 
@@ -78,6 +83,8 @@ class History:
         """Raise ``Violation`` if a check fails. The exception has the log as a note."""
         weights = {
             self._deploy_at_random: 10,
+            self._restart: 2,
+            self._remove: 1,
             self._lose_machine: 2,
             self._return_machine: 3,
             self._lose_quorum: 0.5,
@@ -153,9 +160,6 @@ class History:
     # Deploys
 
     def _deploy_at_random(self) -> None:
-        if not any(host.has_node for host in self._fleet.connected):
-            self._bring_back(self._random.choice(NODES))
-
         if self._chance(0.2):
             self._secret += 1
 
@@ -186,7 +190,23 @@ class History:
         self._folder = f"r{len(self._releases) + 1}"
         self._releases[self._folder] = _Release(dict(latest.homes), db_version)
 
+    def _restart(self) -> None:
+        self._folder = self._current
+        command = self._command_for(self._choose_machines(), move_chance=0)
+
+        programs = [name for name in command.homes if name not in ("migrate", "report", "seed")]
+        command = command._replace(restart=self._random.choice(programs))
+        self._deploy(command, {}, self._choose_fault(command))
+
+    def _remove(self) -> None:
+        self._folder = self._current
+        command = Command(self._folder, self._choose_machines(), homes={})
+        self._deploy(command, {}, self._choose_fault(command))
+
     def _choose_machines(self) -> list[str]:
+        if not any(host.has_node for host in self._fleet.connected):
+            self._bring_back(self._random.choice(NODES))
+
         names = [host.name for host in self._fleet.connected]
         lead = self._random.choice([name for name in names if name in NODES])
 
@@ -199,7 +219,7 @@ class History:
         if not fault:
             return ""
 
-        if self._chance(0.5):
+        if self._chance(0.5) or command.is_removal or command.restart:
             distance = self._random.randint(1, _MACHINE_OPERATIONS * len(command.machines))
             self._interrupt(fault, distance)
             return f"{fault} at {distance}"
@@ -250,6 +270,7 @@ class History:
         )
 
         has_succeeded = False
+        is_refused = False
         self._oracle.before_deploy(command)
         try:
             has_succeeded = fleet.deploy(
@@ -258,10 +279,13 @@ class History:
                 leaves="db",
                 without=" ".join(without),
                 now=is_urgent,
+                restart=command.restart,
+                remove=command.is_removal,
                 timeout_s=_TIMEOUT_S,
             )
         except WaypostError as error:
             fleet.note(f"Error: {error.message}")
+            is_refused = bool(_WRONG_FOLDER.search(error.message))
         finally:
             self.log += [f"    {line}" for line in (", ".join(fleet.events), *fleet.output)]
 
@@ -279,7 +303,11 @@ class History:
             has_succeeded=has_succeeded,
             is_interrupted=is_interrupted and not has_succeeded,
         )
-        if not (has_succeeded or is_interrupted or is_forgetful or modes):
+        if has_succeeded:
+            self._current = command.folder
+
+        has_cause = is_interrupted or is_forgetful or is_refused or bool(modes)
+        if not (has_succeeded or has_cause):
             raise Violation("A deploy has failed without a cause.")
 
     def _file_text(self) -> str:
@@ -316,7 +344,8 @@ class History:
         command = self._deploy_cleanly()
         for name, host in self._fleet.machines.items():
             expected = self._titles_on(name, command)
-            if not host.running == host.booted == expected:
+            running = [re.sub(r"\.restart\d+", "", title) for title in host.running]
+            if host.running != host.booted or running != expected:
                 raise Violation(f"{name} runs {host.running}, and not {expected}.")
 
     def _titles_on(self, machine: str, command: Command) -> list[str]:

@@ -7,6 +7,9 @@
 3. No one-time job runs again after a deploy has reported its success.
 4. Except in a rollback, api has been replaced before a new version of its caller web starts.
 5. A deploy that is not interrupted leaves only accepted versions running.
+6. A successful restart replaces every replica of its program, and needs no canary unless the
+   program has changed. A successful removal leaves no unit and no token on its machines, and stops
+   the programs of all others.
 
 The oracle never reads the record, a copy or a confirmation.
 """
@@ -34,7 +37,17 @@ class Command(NamedTuple):
     machines: list[str]
     """The machines in --ssh, with the lead first."""
     homes: dict[str, str]
-    """The machine of each program, or "all"."""
+    """The machine of each program, or "all". A removal has none."""
+    restart: str = ""
+    """The program in --restart."""
+
+    @property
+    def is_removal(self) -> bool:
+        return not self.homes
+
+    @property
+    def data_homes(self) -> set[str]:
+        return set() if self.is_removal else {self.homes["db"]}
 
     def places(self, replica: Replica) -> bool:
         is_home = self.homes.get(replica.program) in (replica.machine, "all")
@@ -71,7 +84,7 @@ class Oracle:
         """The successes that the registry and each machine with a node must know."""
 
     def before_deploy(self, command: Command) -> None:
-        self._data_homes.add(command.homes["db"])
+        self._data_homes |= command.data_homes
         self._installed = self._replicas_on(command.machines)
 
     def after_deploy(self, command: Command, *, has_succeeded: bool, is_interrupted: bool) -> None:
@@ -80,8 +93,10 @@ class Oracle:
         connected = {host.name for host in self._fleet.connected}
         self._absences.append(set(MACHINES) - connected.intersection(command.machines))
         if has_succeeded:
-            self._data_homes = {command.homes["db"]}
+            self._data_homes = command.data_homes
             self._excused.clear()
+            self._check_restart(command)
+            self._check_removal(command)
 
         self._check_runs(command, is_interrupted=is_interrupted)
         if not is_interrupted:
@@ -181,6 +196,28 @@ class Oracle:
             host = self._fleet.machines[name]
             if leftovers := set(host.running) - set(host.booted):
                 raise Violation(f"{name} still runs {min(leftovers)}, which is not accepted.")
+
+    # A restart and a removal are complete.
+
+    def _check_restart(self, command: Command) -> None:
+        for replica in self._installed & self._replicas_on(command.machines):
+            if replica.program == command.restart:
+                raise Violation(f"A restart has kept {replica}.")
+
+        is_changed = any("released as usual" in line for line in self._fleet.output)
+        is_running = any(replica.program == command.restart for replica in self._installed)
+        (canaries,) = self._fleet.registry.requests["prepare"]
+        if command.restart in canaries and is_running and not is_changed:
+            raise Violation(f"The restart of {command.restart} had a canary.")
+
+    def _check_removal(self, command: Command) -> None:
+        if not command.is_removal:
+            return
+
+        for host in self._fleet.connected:
+            remains = set(host.files) - {"key", "manifests", "record.json"}
+            if host.working or (remains and host.name in command.machines):
+                raise Violation(f"A removal has left {host.working or remains} on {host.name}.")
 
     # No job runs again after a known success.
 

@@ -21,7 +21,7 @@ MACHINES = (*NODES, "m3")
 _PROGRAMS = "ads", "api", "db", "mail", "migrate", "report", "seed", "web"
 _QUORUM_OPERATIONS = (
     *("check", "read record", "write record", "prepare", "forget", "verdict", "abort"),
-    *("cancel", "withdraw", "apply", "whoami", "obtain", "renew"),
+    *("cancel", "withdraw", "apply", "whoami", "obtain", "renew", "callers", "clear"),
 )
 
 

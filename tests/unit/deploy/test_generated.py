@@ -27,6 +27,8 @@ pytestmark = [
 
 SEEDS = range(12)
 """A history takes about a second."""
+SEARCHED_SEEDS = range(60)
+"""Only some histories show a given fault. The search ends at the first one."""
 
 
 def run_history(seed: int, folder: Path) -> None:
@@ -36,7 +38,7 @@ def run_history(seed: int, folder: Path) -> None:
 
 def assert_found(violation: str, folder: Path) -> None:
     """Run the histories until one fails with a certain message. A fault can also cause others."""
-    for seed in SEEDS:
+    for seed in SEARCHED_SEEDS:
         try:
             run_history(seed, folder)
         except Violation as error:

@@ -810,3 +810,43 @@ async def test_interrupted_rollout_restarts_when_its_instances_are_gone(
 
     assert await forgetting
     assert time.monotonic() - began_s == pytest.approx(3, abs=0.5)
+
+
+async def test_callers_are_the_programs_of_other_applications(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    blog = """
+    workers.feed = { command = "a", calls = ["eu/api"] }
+    identities.monitor.calls = ["*"]
+    identities.local = { namespace = "eu", calls = ["api"] }
+    """
+    await shop.deploy(blog, "blog")
+
+    callers = await shop.registry().foreign_callers(["eu/api", "eu/db"])
+
+    assert callers == {"eu/api": ["feed of blog", "local of blog"]}
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+async def test_removal_leaves_no_entry_and_no_rollout(
+    shop: _Shop, client: waypost.Registry, is_rejected: bool
+) -> None:
+    await shop.deploy(FIRST)
+    await shop.deploy("services.mail = {}", "blog")
+    await shop.run("old", "1")
+    await client.start_rollout("eu/api", "2")
+    if is_rejected:
+        await client.abort_rollout("eu/api")
+    await client.deregister("eu/api", "old")
+
+    await shop.registry().clear(anyway=False)
+
+    assert list((await shop.stored()).entries()) == [("services", "mail")]
+    assert not shop.server.registry.node.catalog.routing_rules
+
+
+async def test_removal_ends_the_enforcement_of_mutual_tls(secured_shop: _Shop) -> None:
+    assert await secured_shop.deploy(ENFORCED) == Outcome()
+
+    await secured_shop.registry().clear(anyway=False)
+
+    assert not secured_shop.server.registry.node.catalog.enforced

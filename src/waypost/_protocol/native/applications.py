@@ -90,7 +90,7 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     completed: int = 0
     """The number of the latest deploy that has succeeded."""
     current: str = ""
-    """The folder of that deploy."""
+    """The folder of that deploy, or "" if it has removed the application."""
     unfinished: tuple[str, ...] = ()
     """The folders of the deploys since then that have replaced some programs, but not all."""
     releases: tuple[RecordedRelease, ...] = ()

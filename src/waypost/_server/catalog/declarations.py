@@ -167,7 +167,10 @@ def _refusal_of_deployed(catalog: Catalog, key: EntryKey) -> Refused | None:
 
     for program in stored.record.programs.values():
         if program.service == name and program.machines:
-            message = f"{source!r} still runs this program. First deploy {source!r} without it."
+            message = (
+                f"{source!r} still runs this program. First deploy {source!r} without it, or end "
+                "that application with 'waypost deploy --remove FOLDER'."
+            )
             return _refused(key, Refused(Rejected.code, message))
     return None
 
