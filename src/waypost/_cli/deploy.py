@@ -10,10 +10,9 @@ from typing import Final
 
 import click
 
-from waypost._application.environments import refuse_ambient
 from waypost._cli import exits, output
+from waypost._cli.machine_options import chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
-from waypost._client.settings.namespace import chosen_namespace
 from waypost._deploy import connection
 from waypost._deploy.coordinator import Deploy, DeployOptions
 from waypost._os.terminal import visible, warn
@@ -154,7 +153,7 @@ def deploy(
     if targets and not folder.startswith("/"):
         raise click.UsageError("With --ssh, FOLDER is on the machines. Give its absolute path.")
 
-    environment = _environment_of(namespace)
+    environment = chosen_environment(namespace)
     with ExitStack() as stack:
         machines = [stack.enter_context(connection.connect(name)) for name in names or [""]]
         path = folder if names else str(Path(folder).absolute())
@@ -186,17 +185,6 @@ def deploy(
         except KeyboardInterrupt:
             warn("The machines remove the versions that are not accepted. Run the command again.")
             raise
-
-
-def _environment_of(option: str | None) -> str:
-    """Return the environment, or "" for production. ``$WAYPOST_NAMESPACE`` never selects one."""
-    if option == "":  # An unset shell variable must not select production.
-        raise click.UsageError("--namespace is empty. Pass a name, or '/' for production.")
-
-    namespace = chosen_namespace(option)[0] or ""
-    if option is None:
-        refuse_ambient(namespace, "")
-    return namespace
 
 
 def _user_name() -> str:

@@ -12,7 +12,12 @@ from typing import Final
 import click
 
 from waypost._cli import exits
-from waypost._cli.machine_options import as_machine_option, program_namespace_option, targets_in
+from waypost._cli.machine_options import (
+    as_machine_option,
+    chosen_programs,
+    program_namespace_option,
+    targets_in,
+)
 from waypost._deploy import one_off_unit
 from waypost._deploy.channel import (
     CHUNK_BYTES,
@@ -32,7 +37,7 @@ from waypost._deploy.channel import (
     write_all,
 )
 from waypost._deploy.connection import Lost
-from waypost._deploy.inventory import DeployedProgram, Selection, not_found, selection_of
+from waypost._deploy.inventory import DeployedProgram, Selection, not_found
 from waypost._os.terminal import warn
 from waypost.errors import WaypostError
 
@@ -69,7 +74,7 @@ class _ExecCommand(click.Command):
 @program_namespace_option
 @as_machine_option
 def exec_command(
-    program: str, command: Sequence[str], targets: str, namespace: str, is_machine: bool
+    program: str, command: Sequence[str], targets: str, namespace: str | None, is_machine: bool
 ) -> int:
     """Run COMMAND with the user, folder, variables, token and upstreams of a deployed program.
 
@@ -85,7 +90,7 @@ def exec_command(
         serve_standard_streams(one_off_unit.serve)
         return exits.OK
 
-    selection = selection_of(program, namespace)
+    selection = chosen_programs(program, namespace)
     if not selection.name:
         raise click.UsageError(f"Name one program, as in {program}api.")
 
@@ -120,7 +125,7 @@ def _entered(selection: Selection, targets: Sequence[str]) -> Generator[Channel]
                 continue
 
             accepted = [program for program in inventory.programs if program.version]
-            if program := next(filter(selection.includes, accepted), None):
+            if program := selection.only_one_of(accepted):
                 if len(targets) > 1:
                     warn(f"Using {program.title} {program.version} on {target}.")
                 _enter(channel, program)

@@ -14,7 +14,12 @@ from typing import Final, NamedTuple
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.machine_options import as_machine_option, program_namespace_option, targets_in
+from waypost._cli.machine_options import (
+    as_machine_option,
+    chosen_programs,
+    program_namespace_option,
+    targets_in,
+)
 from waypost._cli.options import is_json_chosen, json_option, parse_local_time
 from waypost._deploy import journal
 from waypost._deploy.channel import (
@@ -26,7 +31,7 @@ from waypost._deploy.channel import (
     open_channel,
     serve_standard_streams,
 )
-from waypost._deploy.inventory import not_found, selection_of
+from waypost._deploy.inventory import not_found
 from waypost._os.terminal import visible, warn
 from waypost.errors import WaypostError
 
@@ -133,7 +138,7 @@ def logs(
     since_ms: int | None,
     until_ms: int | None,
     pattern: str | None,
-    namespace: str,
+    namespace: str | None,
     is_machine: bool,
 ) -> int:
     """Show the log of a deployed program, or of all programs of a namespace, merged by time.
@@ -150,7 +155,7 @@ def logs(
 
     if lines is None and since_ms is None:
         lines = _DEFAULT_LINES
-    selection = selection_of(program, namespace)
+    selection = chosen_programs(program, namespace)
     query = LogQuery(selection, lines, since_ms, until_ms, pattern or "", follow)
     journals = [_Journal(target) for target in targets_in(targets)]
 

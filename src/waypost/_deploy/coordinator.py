@@ -129,7 +129,8 @@ class Deploy:
     def describe(self) -> None:
         """Show what ``run`` would change."""
         if self._fleet.is_removal:
-            self._reporter.note(describe_removal(self._plan.record.source, self._plan.steps))
+            survey = self._fleet.lead_survey
+            self._reporter.note(describe_removal(survey.source, survey.namespace))
 
         for step in self._plan.steps:
             report_intention(self._reporter, step)
@@ -383,7 +384,7 @@ class Deploy:
             )
             return False
 
-        self._reporter.note(f"{source} is removed. Its data, users and release folders stay.")
+        self._reporter.note(f"{source} is removed. Its data, volumes, users and releases stay.")
         return True
 
     def _end_absent_machines(self) -> None:

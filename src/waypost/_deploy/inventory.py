@@ -9,6 +9,7 @@ import msgspec
 from waypost._deploy import units
 from waypost._deploy.state import stored_owners
 from waypost._deploy.units import Mark
+from waypost._protocol.native.applications import environment_of
 from waypost.errors import Invalid, UnknownService
 
 
@@ -35,9 +36,23 @@ class Selection(msgspec.Struct, frozen=True):
 
     namespace: str
     name: str
+    environment: str = ""
+    """Also selects the namespaces of an environment, such as ``shop-staging`` for ``staging``."""
 
     def includes(self, program: DeployedProgram) -> bool:
-        return program.namespace == self.namespace and self.name in ("", program.name)
+        if self.name not in ("", program.name):
+            return False
+        if self.environment and self.environment == environment_of(program.source):
+            return True
+        return program.namespace == self.namespace
+
+    def only_one_of(self, programs: Iterable[DeployedProgram]) -> DeployedProgram | None:
+        """Return the selected program, if any, or raise ``Invalid`` if there are several."""
+        selected = list(filter(self.includes, programs))
+        if len(selected) > 1:
+            titles = " or ".join(sorted(program.title for program in selected))
+            raise Invalid(f"Several applications have a program {self.name}. Write {titles}.")
+        return selected[0] if selected else None
 
 
 def title_of(namespace: str, name: str) -> str:
@@ -45,13 +60,18 @@ def title_of(namespace: str, name: str) -> str:
     return f"{namespace}/{name}" if namespace else name
 
 
-def selection_of(title: str, namespace: str) -> Selection:
+def selection_of(title: str, namespace: str | None) -> Selection:
     """Combine the argument PROGRAM with ``--namespace``, or raise ``Invalid`` if they disagree."""
     prefix, slash, name = title.rpartition("/")
-    chosen = "" if namespace == "/" else namespace
-    if slash and namespace and prefix != chosen:
-        raise Invalid(f"{title} is not in the namespace {namespace}. Remove --namespace.")
-    return Selection(prefix or chosen, name)
+    if namespace is None:
+        return Selection(prefix, name)
+    if not slash:
+        return Selection(namespace, name, environment=namespace)
+
+    is_counterpart = prefix.endswith(f"-{namespace}")
+    if prefix != namespace and not is_counterpart:
+        raise Invalid(f"{title} is not in the namespace {namespace or '/'}. Remove --namespace.")
+    return Selection(prefix, name)
 
 
 def not_found(

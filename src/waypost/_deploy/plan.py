@@ -163,7 +163,7 @@ def listed(names: Iterable[str]) -> str:
 
 def _check_namespace(record: ApplicationRecord, namespace: str) -> None:
     for name, program in record.programs.items():
-        is_deployed = bool(program.machines or program.data)
+        is_deployed = bool(program.machines or program.data or program.volumes)
         if is_deployed and identity_of(program.service) != identity_of(qualified(name, namespace)):
             raise namespace_change(record.source, namespace_of(program.service), namespace)
 

@@ -82,9 +82,7 @@ class DeployRegistry:
         """
         result = await self._send("diff", self._file)
         self._refuse_foreign_names(result)
-        exported = await request_configuration(
-            self._server, ConfigurationRequest("export", Apply(""))
-        )
+        exported = await self._export()
         self._refuse_access_to_environments(exported)
         self._stored = self._own_entries(exported)
         for name in without_mtls:
@@ -95,8 +93,7 @@ class DeployRegistry:
 
     async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
         """Describe the programs of other applications that name any of some services as callees."""
-        request = ConfigurationRequest("export", Apply(""))
-        exported = await request_configuration(self._server, request)
+        exported = await self._export()
 
         callers = dict[str, list[str]]()
         for change in exported.changes:
@@ -227,7 +224,7 @@ class DeployRegistry:
 
     async def _retire_services(self) -> None:
         """End the mutual TLS, the rollouts and the splits, which would outlast a declaration."""
-        entries = stages.unenforced(await self._own_entries())
+        entries = stages.unenforced(self._own_entries(await self._export()))
 
         async with self._connect() as registry:
             retired = list[str]()
@@ -281,6 +278,10 @@ class DeployRegistry:
             environment = environment_of(source)
             if source == source_in(self._release.source, environment):
                 in_environment(self._release.configuration, environment)
+
+    async def _export(self) -> ConfigurationResult:
+        """Return the entries of all sources, in all namespaces."""
+        return await request_configuration(self._server, ConfigurationRequest("export", Apply("")))
 
     def _own_entries(self, exported: ConfigurationResult) -> Entries:
         stored = exported.stored.entries()

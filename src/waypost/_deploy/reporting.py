@@ -5,7 +5,6 @@ from typing import Protocol
 
 from waypost._deploy.messages import PROGRESS_S, OngoingRun
 from waypost._deploy.plan import Step, listed
-from waypost.model._names import namespace_of
 
 
 class Reporter(Protocol):
@@ -107,10 +106,9 @@ def _intention_of(step: Step) -> str:
     return "would restart" if step.is_restart else "would start"
 
 
-def describe_removal(source: str, steps: Sequence[Step]) -> str:
+def describe_removal(source: str, namespace: str) -> str:
     """Name an application that ends, with its namespace."""
-    namespaces = listed(filter(None, (namespace_of(step.service) for step in steps)))
-    place = f"the namespace {namespaces}" if namespaces else "the default namespace"
+    place = f"the namespace {namespace}" if namespace else "the default namespace"
     return f"This ends the whole application {source}, in {place}."
 
 

@@ -3,10 +3,12 @@
 import io
 import shutil
 
+import click
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import job, service, timer, worker
+from waypost._cli.machine_options import chosen_programs
 from waypost._deploy.channel import Channel, Heartbeat, LogLine, LogQuery, Output
 from waypost._deploy.connection import Lost
 from waypost._deploy.inventory import (
@@ -14,36 +16,77 @@ from waypost._deploy.inventory import (
     Selection,
     not_found,
     programs_on,
-    selection_of,
 )
 from waypost._deploy.journal import LineFilter
 from waypost._deploy.one_off_unit import start_command
 from waypost.errors import Invalid, Rejected
 
 PRODUCTION = DeployedProgram("shop", "", "api")
-STAGING = DeployedProgram("shop-staging", "staging", "api")
+STAGING = DeployedProgram("shop.staging", "staging", "api")
+BLOG = DeployedProgram("blog", "blog", "web")
+BLOG_STAGING = DeployedProgram("blog.staging", "blog-staging", "web")
 
 
 @pytest.mark.parametrize(
     ("title", "namespace", "selected"),
     [
-        ("api", "", PRODUCTION),
+        ("api", None, PRODUCTION),
         ("api", "/", PRODUCTION),
-        ("", "", PRODUCTION),
-        ("staging/api", "", STAGING),
+        ("", None, PRODUCTION),
+        ("staging/api", None, STAGING),
         ("api", "staging", STAGING),
         ("", "staging", STAGING),
     ],
 )
-def test_name_selects_one_namespace(title: str, namespace: str, selected: DeployedProgram) -> None:
-    selection = selection_of(title, namespace)
+def test_name_selects_one_namespace(
+    title: str, namespace: str | None, selected: DeployedProgram
+) -> None:
+    selection = chosen_programs(title, namespace)
 
     assert list(filter(selection.includes, [STAGING, PRODUCTION])) == [selected]
 
 
+@pytest.mark.parametrize(
+    ("title", "namespace", "selected"),
+    [
+        ("blog/web", None, BLOG),
+        ("web", "blog", BLOG),
+        ("web", "staging", BLOG_STAGING),
+        ("web", "blog-staging", BLOG_STAGING),
+        ("blog-staging/web", "staging", BLOG_STAGING),
+        ("staging/web", None, None),
+    ],
+)
+def test_environment_selects_the_counterpart_of_a_namespace(
+    title: str, namespace: str | None, selected: DeployedProgram | None
+) -> None:
+    assert chosen_programs(title, namespace).only_one_of([BLOG, BLOG_STAGING]) == selected
+
+
+def test_command_does_not_choose_between_applications() -> None:
+    other = DeployedProgram("blog.staging", "blog-staging", "api")
+
+    with pytest.raises(Invalid, match="Write blog-staging/api or staging/api"):
+        chosen_programs("api", "staging").only_one_of([STAGING, other])
+
+
+def test_default_namespace_of_the_shell_selects_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WAYPOST_NAMESPACE", "staging")
+
+    with pytest.raises(Invalid, match="only --namespace selects an environment"):
+        chosen_programs("api", None)
+    assert chosen_programs("api", "/").includes(PRODUCTION)
+    assert chosen_programs("staging/api", None).includes(STAGING)
+
+
+def test_empty_namespace_does_not_select_production() -> None:
+    with pytest.raises(click.UsageError, match="is empty"):
+        chosen_programs("api", "")
+
+
 def test_two_namespaces_are_refused() -> None:
     with pytest.raises(Invalid):
-        selection_of("staging/api", "/")
+        chosen_programs("staging/api", "/")
 
 
 def test_unknown_name_lists_the_choices() -> None:
@@ -70,6 +113,15 @@ def test_command_gets_the_sandbox_of_the_accepted_version(fleet: Fleet, table: s
     } <= set(command)
     assert [word for word in command if "Restart=" in word] == ["--property=Restart=no"]
     assert command[-2:] == ["api", "--one-off"]
+
+
+@pytest.mark.parametrize("table", [service("api"), job("api")])
+def test_command_runs_in_the_environment_of_its_program(fleet: Fleet, table: str) -> None:
+    folder = fleet.release("r1", f'namespace = "shop"\n{table}')
+    (folder / ".env.staging").touch()
+    assert fleet.deploy("r1", namespace="staging")
+
+    assert " --namespace staging " in " ".join(one_off_command(fleet))
 
 
 def test_command_needs_the_release_folder(fleet: Fleet) -> None:
