@@ -27,7 +27,8 @@ def test_host_drain_is_limited_by_the_token_and_the_namespace(cli: Cli, admin: s
         return [drain["namespace"] or drain["service"] for drain in listed["hosts"]]
 
     host = "--host", "127.1.9.7"
-    tenant = cli.run("allow", "cart", "--namespace", "eu", "--json", server=admin).json["waypost"]
+    grants = "--namespace", "eu", "--register", "cart", "--operate", "cart"
+    tenant = cli.run("allow", "cart", *grants, "--json", server=admin).json["waypost"]
     registered = cli.spawn("register", "cart", *host, "--port", "1", "--ttl", "0", server=tenant)
     assert registered.code == 0
 
