@@ -408,9 +408,8 @@ class Installation:
         self._begin_stop(self._removable(name))
 
     def remove_remains(self) -> None:
-        """Delete the units, tokens and temporary folders of programs that were never accepted."""
+        """Delete the units and the tokens of the programs that no deploy has accepted."""
         self._delete(list(self._leftovers(None)))
-        self._volumes.keep_temporary_of(())
         self.state.keep_only(())
         self.state.delete_tokens()
 

@@ -107,6 +107,12 @@ class Host:
         paths = [*self.units.rglob("shop-*"), *self.private.glob("*")]
         return sorted(self.fleet.plain(path.name) for path in paths)
 
+    @property
+    def remains(self) -> set[str]:
+        """The files that a removal must delete. ``waypost logs`` still needs the owners."""
+        files = {name for name in self.files if not name.endswith(".owner")}
+        return files - {"key", "manifests", "record.json"}
+
     def text(self, pattern: str) -> str:
         """Return the text of the only unit that matches a pattern."""
         (path,) = self.units.glob(pattern)

@@ -215,7 +215,7 @@ class Oracle:
             return
 
         for host in self._fleet.connected:
-            remains = set(host.files) - {"key", "manifests", "record.json"}
+            remains = host.remains
             if host.working or (remains and host.name in command.machines):
                 raise Violation(f"A removal has left {host.working or remains} on {host.name}.")
 

@@ -90,13 +90,16 @@ def _deploy_releases(fleet: Fleet) -> None:
         database(command="true $PASSWORD"),
         job("migrate", version="1"),
         service("api", after=["migrate"], calls=["db"], replicas=2),
-        worker("mail"),
+        worker("mail", volumes=["spool"], temporary=["tmp"]),
         timer("report", "all"),
     )
     for name in _RELEASES:
         mode = "faulty" if name == "r3" else ""
         folder = fleet.release(name, "".join(tables), "PASSWORD=sample\n", api=mode)
         (folder / "code.txt").write_text(f"The code of {name}\n")
+        for path in "spool", "tmp":  # A sample cannot have an empty folder.
+            (folder / path).mkdir()
+            (folder / path / ".keep").touch()
     time.sleep(manifests._SETTLED_NS / 1e9)  # A manifest omits the times of newer files.
 
     assert fleet.deploy("r1"), fleet.output

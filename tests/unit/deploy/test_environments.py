@@ -145,3 +145,18 @@ def test_empty_placement_is_refused(fleet: Fleet) -> None:
 
     with pytest.raises(Invalid, match="machines: The value is empty"):
         fleet.deploy("r1", namespace="staging")
+
+
+def test_restart_and_removal_of_staging_leave_production_alone(fleet: Fleet) -> None:
+    release(fleet, 'namespace = "shop"\n' + API)
+    assert fleet.deploy("r1")
+    production = fleet.m1.text("shop-api@*")
+    fleet.registry.record = None  # The simulated registry has only one.
+    assert fleet.deploy("r1", namespace="staging")
+
+    assert fleet.deploy("r1", namespace="staging", restart="api")
+    assert ".restart1-" in fleet.m1.text("shop.staging-api@*")
+    assert fleet.deploy("r1", namespace="staging", remove=True)
+
+    assert fleet.m1.running == ["api r1"]
+    assert fleet.m1.text("shop-api@*") == production

@@ -21,7 +21,7 @@ SHOP = (
 def assert_removed(fleet: Fleet) -> None:
     for host in fleet.hosts.values():
         assert not host.states
-        assert set(host.files) <= {"key", "manifests", "record.json"}
+        assert not host.remains
     assert not fleet.registry.tokens
     assert not record_of(fleet).programs
 

@@ -12,9 +12,12 @@ from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
 from waypost._deploy import units
 from waypost._deploy.installation import Installation
+from waypost._deploy.inventory import programs_on
 from waypost._deploy.manifests import Comparison
-from waypost._deploy.state import MachineState
+from waypost._deploy.one_off_unit import start_command
+from waypost._deploy.state import MachineState, stored_owners
 from waypost._deploy.survey import read_release
+from waypost._deploy.volumes import Volumes
 from waypost._protocol.native.applications import ApplicationRecord, supersession_of
 from waypost._supervisor import standing
 
@@ -93,6 +96,23 @@ def test_confirmations_stop_only_the_machine_that_was_left_out(frozen: Fleet) ->
     assert confirmed == dict.fromkeys(("api", "db", "mail", "report"), record.deploy)
     assert left_out is not None
     assert supersession_of(record, left_out) == "left out"
+
+
+def test_volume_is_found_with_its_user(frozen: Fleet) -> None:
+    volumes = Volumes(read_release(str(frozen.folder / "srv/r2"), "m1"), frozen.m1.root)
+
+    assert record_of(frozen).programs["mail"].volumes == {"m1": ("spool",)}
+    assert not volumes.missing("mail")
+    assert [volumes.user_of("mail")] == list(frozen.m1.values("shop-mail@*", "User"))
+
+
+def test_every_program_has_a_log_and_can_run_a_command(frozen: Fleet) -> None:
+    owners = [mark.program for mark in stored_owners(frozen.m1.root)]
+    assert owners == ["api", "db", "mail", "migrate", "report"]
+
+    for program in programs_on(frozen.m1.root):
+        command = start_command(frozen.m1.root, program, "exec.service", "/run/socket")
+        assert command[-2:] == [program.name, "--one-off"]
 
 
 def test_manifest_notices_a_changed_file(frozen: Fleet) -> None:

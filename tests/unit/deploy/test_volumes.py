@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
-from tests.unit.deploy.tables import service, worker
+from tests.unit.deploy.tables import job, service, worker
 from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow
@@ -267,3 +267,40 @@ def test_failure_on_the_read_only_release_names_the_keys(fleet: Fleet) -> None:
     assert not fleet.deploy("r1")
 
     assert any('volumes = ["storage"] or temporary' in line for line in fleet.output)
+
+
+def temporary_folders(fleet: Fleet) -> list[Path]:
+    return list(fleet.m1.root.glob("var/lib/waypost-deploy/shop/temporary/*"))
+
+
+def test_restart_keeps_the_volume_and_replaces_the_temporary_folder(fleet: Fleet) -> None:
+    fleet.install("r1", service("web", volumes=["storage"], temporary=["tmp"]))
+    (volume(fleet) / "upload").touch()
+
+    assert fleet.deploy("r1", restart="web")
+
+    [folder] = temporary_folders(fleet)
+    assert ".restart1-" in folder.name
+    assert (volume(fleet) / "upload").exists()
+
+
+def test_removal_needs_consent_and_keeps_only_the_volume(fleet: Fleet) -> None:
+    fleet.install("r1", service("web", volumes=["storage"], temporary=["tmp"]))
+    with pytest.raises(Invalid, match="add --leave-data web"):
+        fleet.deploy("r1", remove=True)
+
+    assert fleet.deploy("r1", remove=True, leaves="web")
+
+    assert volume(fleet).is_dir()
+    assert not temporary_folders(fleet)
+
+
+def test_removal_deletes_the_temporary_folder_of_an_interrupted_job(fleet: Fleet) -> None:
+    fleet.release("r1", job("migrate", temporary=["tmp"]))
+    fleet.after["start migrate r1 m1"] = fleet.kill
+    assert not fleet.deploy("r1")
+    assert temporary_folders(fleet)
+
+    assert fleet.deploy("r1", remove=True)
+
+    assert not temporary_folders(fleet)

@@ -23,6 +23,27 @@ command = "{PYTHON} -I {PROGRAM} gateway"
 port = "$LISTEN"
 upstreams.NEXT = "${{SHOP:-http://api.service.shop.ns.waypost}}"
 """
+UPLOADS = f"""
+source = "shop"
+namespace = "shop"
+[services.api]
+mtls = "enforced"
+[services.api.run]
+command = "{PYTHON} -I {PROGRAM} api"
+env.PASSWORD = "$PASSWORD"
+volumes = ["storage"]
+temporary = ["tmp"]
+[jobs.migrate]
+command = "true"
+env.PASSWORD = "$PASSWORD"
+calls = ["api"]
+volumes = ["storage"]
+temporary = ["tmp"]
+"""
+CALLER = """
+source = "blog"
+workers.feed = { command = "sleep 1000", calls = ["shop/api"] }
+"""
 
 
 def test_environments_and_applications_stay_apart(tmp_path: Path) -> None:
@@ -61,3 +82,60 @@ def test_environments_and_applications_stay_apart(tmp_path: Path) -> None:
             as_user = f"nsenter --target={pid} --mount -S $(id -u {user}) -G $(id -g {user})"
             seen = m1.run(f"{as_user} cat /srv/shop/r1/.env /srv/shop/r1/.env.staging")
             assert seen.count("PASSWORD") == seen.count(own) == 2
+
+
+def test_daily_work_on_staging_leaves_production_alone(tmp_path: Path) -> None:
+    with booted(tmp_path, ["m1"]) as (m1,):
+
+        def deploy(options: str, code: int = 0) -> str:
+            with m1.start(f"waypost deploy {options} /srv/shop/r1 2>&1") as command:
+                result = command.wait(120)
+            assert result.code == code, result.out
+            return result.out
+
+        def in_staging(program: str, script: str) -> str:
+            return m1.run(f"waypost exec --namespace staging {program} -- sh -ec '{script}'")
+
+        m1.write(PROGRAM, Path(__file__).with_name("program.py").read_text())
+        m1.run(f"waypost serve --install --host {m1.address}")
+        m1.write("/srv/shop/r1/services.toml", UPLOADS)
+        m1.write("/srv/shop/r1/.env", "PASSWORD=of-production")
+        m1.write("/srv/shop/r1/.env.staging", "PASSWORD=of-staging")
+        m1.write("/srv/blog/services.toml", CALLER)
+
+        deploy("")
+        m1.write("/srv/blog/alone.toml", CALLER.replace('"shop/api"', ""))
+        m1.run("waypost apply /srv/blog/services.toml")
+        m1.run("waypost apply --namespace staging /srv/blog/alone.toml")
+        m1.run("waypost exec shop/api -- sh -c 'echo $PASSWORD >storage/upload'")
+        process_of_production = "systemctl show --property=MainPID --value 'shop-api@r1*'"
+        pid = m1.run(process_of_production)
+        entries = m1.run("waypost export")
+
+        deploy("--namespace staging")
+        in_staging("migrate", "umask 077; echo $PASSWORD >>storage/upload; touch tmp/of-job")
+        assert in_staging("api", "touch tmp/old; cat storage/upload") == "of-staging"
+        assert in_staging("api", "ls tmp") == "old"
+        assert "shop-staging/api" in in_staging("migrate", "waypost resolve api --json")
+        assert " shop-staging/api " in m1.run("waypost logs --namespace staging")
+        assert "staging" not in m1.run("waypost logs --namespace shop")
+
+        assert ": restarted" in deploy("--namespace staging --restart api")
+        assert in_staging("api", "ls tmp; cat storage/upload") == "of-staging"
+
+        # The caller in production does not need staging.
+        removal = "--namespace staging --remove --leave-data api --leave-data migrate"
+        assert "--leave-data" in deploy("--namespace staging --remove", code=64)
+        assert "shop.staging, in the namespace shop-staging" in deploy(f"{removal} --dry-run")
+        m1.run("waypost apply --namespace staging /srv/blog/services.toml")
+        assert "staging.feed of blog.staging" in deploy(removal, code=4)
+
+        m1.run("waypost apply --namespace staging /srv/blog/alone.toml")
+        deploy(removal)
+
+        assert not m1.run("find /etc/systemd/system -name 'shop.staging*'")
+        assert not m1.run("ls /var/lib/waypost-deploy/shop.staging/temporary")
+        assert m1.run("cat /var/lib/waypost-volumes/shop.staging/storage/upload") == "of-staging"
+        assert m1.run("waypost exec shop/api -- cat storage/upload") == "of-production"
+        assert m1.run(process_of_production) == pid
+        assert m1.run("waypost export") == entries
