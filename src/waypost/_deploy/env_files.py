@@ -2,17 +2,25 @@
 
 A deploy cannot know which ``.env.NAME`` belongs to an environment, so it protects all of them. In
 place of each, a program sees only its own variables, and a library such as dotenv keeps working.
+
+The exception is the files in which frameworks keep committed settings, such as ``.env.production``.
+Production sees those as they are. No other environment does, because they may name its database.
 """
 
 import re
+import stat
 from pathlib import Path
 from typing import Final
 
 from waypost._application.variables import ENV_FILE, env_file_name
 from waypost.errors import Invalid
 
-_PLAIN_NAME: Final = re.compile(r"[\w.-]+", re.ASCII)
-"""Matches a name that a unit can contain. A file with another name is only unreadable."""
+_REPLACEABLE: Final = re.compile(r"[\w.-]+(?<!\.php)", re.ASCII)
+"""Matches a name that a unit can contain. PHP would print variables in place of its code."""
+_OF_FRAMEWORK: Final = re.compile(
+    r"\.env\.(production|prod|local|defaults|example|sample|dist|schema)(\.local)?(\.php)?"
+)
+"""Matches the files that Rails, Next.js, Symfony and the dotenv libraries read in production."""
 
 
 def require_own(folder: Path, environment: str) -> None:
@@ -29,15 +37,23 @@ def require_own(folder: Path, environment: str) -> None:
         raise Invalid(f"{own} is the same file as {ENV_FILE}. Give {environment} its own values.")
 
 
-def make_private(folder: Path) -> None:
+def make_private(folder: Path, environment: str) -> None:
     """Let only their owner read the files of all environments."""
     for file in _files_in(folder):
-        file.chmod(file.stat().st_mode & 0o700)
+        if file.name == env_file_name(environment) or not _has_public_settings(file):
+            file.chmod(file.stat().st_mode & 0o700)
 
 
-def replaced_in(folder: Path) -> list[Path]:
-    """Return the files in whose place a program sees its own variables."""
-    return [file for file in _files_in(folder) if _PLAIN_NAME.fullmatch(file.name)]
+def replaced_in(folder: Path, environment: str) -> list[Path]:
+    """Return the files in whose place a program of an environment sees its own variables."""
+    files = [file for file in _files_in(folder) if _REPLACEABLE.fullmatch(file.name)]
+    if environment:
+        return files
+    return [file for file in files if not _has_public_settings(file)]
+
+
+def _has_public_settings(file: Path) -> bool:
+    return bool(_OF_FRAMEWORK.fullmatch(file.name) and file.stat().st_mode & stat.S_IROTH)
 
 
 def _files_in(folder: Path) -> list[Path]:

@@ -41,7 +41,7 @@ from waypost._deploy.units import Mark, UnitSpec
 from waypost._deploy.volumes import Volumes
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.applications import Confirmation, instance_id_of
+from waypost._protocol.native.applications import Confirmation, environment_of, instance_id_of
 from waypost._protocol.native.programs import KILLED_AT_STOP
 from waypost.errors import Rejected
 
@@ -247,7 +247,7 @@ class Installation:
         known_folders = *beginning.folders, *self.folders(), str(self._release.path)
         self.state.manifests.prune(list(dict.fromkeys(map(Path, known_folders))))
 
-        env_files.make_private(self._release.path)
+        env_files.make_private(self._release.path, environment_of(self._source))
 
         for name in self._release.programs:
             account = self._account(name)
@@ -614,7 +614,7 @@ class Installation:
         saved_files = {
             str(folder / DEFAULT_FILE): str(self.state.saved_file(name, record.version, "toml"))
         }
-        for file in env_files.replaced_in(folder):
+        for file in env_files.replaced_in(folder, program.environment):
             saved_files[str(file)] = str(self.state.saved_file(name, record.version, "env"))
 
         unit = units.replica_names(self._account(name), record.version, number)[-1]

@@ -51,6 +51,21 @@ def test_program_sees_its_own_variables_in_every_file(
         assert not (folder / name).stat().st_mode & 0o077
 
 
+@pytest.mark.parametrize("namespace", ["", "staging"])
+def test_only_production_sees_committed_settings(fleet: Fleet, namespace: str) -> None:
+    folder = release(fleet, API)
+    for name in ".env.production", ".env.local.php":
+        (folder / name).touch()
+        (folder / name).chmod(0o644)
+
+    assert fleet.deploy("r1", namespace=namespace)
+
+    mounts = " ".join(fleet.m1.values("shop*-api@*", "BindReadOnlyPaths"))
+    assert (".env.production" in mounts) == bool(namespace)
+    assert ".env.local.php" not in mounts
+    assert (folder / ".env.production").stat().st_mode & 0o004
+
+
 def test_link_does_not_make_root_change_another_file(fleet: Fleet) -> None:
     outside = fleet.folder / "passwd"
     outside.touch()
