@@ -92,20 +92,22 @@ class DeployRegistry:
         return list(differences.as_lines(self._command(self._file), result, is_done=False))
 
     async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
-        """Describe the programs of other applications that name any of some services as callees."""
+        """Describe the identities outside this application that may call some services by name."""
         exported = await self._export()
 
         callers = dict[str, list[str]]()
         for change in exported.changes:
             owner = change.owner
-            if change.kind != "identities" or owner is None or owner.name == self._release.source:
+            is_own = owner is not None and owner.name == self._release.source
+            if change.kind != "identities" or is_own:
                 continue
 
             # A pattern such as "*" permits calls, but does not show that a service is needed.
             grants = exported.stored.identities[change.name]
             callees = {qualified(name, grants.namespace) for name in grants.calls}
+            caller = f"{change.name} of {owner.name}" if owner else f"the identity {change.name}"
             for service in sorted(callees.intersection(services)):
-                callers.setdefault(service, []).append(f"{change.name} of {owner.name}")
+                callers.setdefault(service, []).append(caller)
         return {service: sorted(names) for service, names in callers.items()}
 
     async def count_nodes(self) -> int:

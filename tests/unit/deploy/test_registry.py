@@ -27,6 +27,7 @@ from waypost._deploy import registry as registry_module
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.registry import DeployRegistry
 from waypost._deploy.survey import ReleaseFolder
+from waypost._protocol.access.identities import Grants
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import (
     Apply,
@@ -35,6 +36,7 @@ from waypost._protocol.native.commands import (
     OperatorValues,
     Override,
     PutCheck,
+    PutIdentity,
     RecordRun,
     ReportCheck,
 )
@@ -812,7 +814,7 @@ async def test_interrupted_rollout_restarts_when_its_instances_are_gone(
     assert time.monotonic() - began_s == pytest.approx(3, abs=0.5)
 
 
-async def test_callers_are_the_programs_of_other_applications(shop: _Shop) -> None:
+async def test_callers_are_the_other_identities_that_name_a_service(shop: _Shop) -> None:
     await shop.deploy(FIRST)
     blog = """
     workers.feed = { command = "a", calls = ["eu/api"] }
@@ -820,10 +822,11 @@ async def test_callers_are_the_programs_of_other_applications(shop: _Shop) -> No
     identities.local = { namespace = "eu", calls = ["api"] }
     """
     await shop.deploy(blog, "blog")
+    await shop.server.registry.write([PutIdentity("gateway", Grants(calls=("eu/api",)), b"x" * 32)])
 
     callers = await shop.registry().foreign_callers(["eu/api", "eu/db"])
 
-    assert callers == {"eu/api": ["feed of blog", "local of blog"]}
+    assert callers == {"eu/api": ["feed of blog", "local of blog", "the identity gateway"]}
 
 
 @pytest.mark.parametrize("is_rejected", [False, True])
