@@ -60,7 +60,7 @@ async def ps(registry: "waypost.Registry", application: str) -> None:
     if found.is_cut_off:
         output.print_warning("This node is cut off from its cluster, so its view may be outdated.")
     if not found.applications:
-        output.echo("The registry has no record of an application. Run 'waypost deploy'.")
+        output.echo("No application is deployed. Run 'waypost deploy'.")
     for number, health in enumerate(found.applications):
         if number:
             output.echo("")
@@ -70,10 +70,7 @@ async def ps(registry: "waypost.Registry", application: str) -> None:
 def _only(name: str, found: ApplicationList) -> ApplicationList:
     chosen = [health for health in found.applications if health.name == name]
     if not chosen:
-        raise Invalid(
-            f"The registry has no record of the application {name!r}. Run 'waypost ps' to see all "
-            "applications."
-        )
+        raise Invalid(f"No application {name!r} is deployed. Run 'waypost ps' to see all.")
     return ApplicationList(chosen, found.is_cut_off)
 
 

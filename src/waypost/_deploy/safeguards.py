@@ -68,8 +68,7 @@ def _current_folders(record: ApplicationRecord, installed: Collection[str]) -> l
     if record.unfinished:  # The first deploy has never completed.
         return [record.unfinished[-1], record.releases[-1].folder]
 
-    is_removed = record.completed > 0
-    return [] if is_removed else sorted(installed)
+    return [] if record.is_removed else sorted(installed)
 
 
 def removed_services(plan: Plan) -> list[str]:

@@ -33,6 +33,8 @@ def address() -> Iterator[str]:
         node.submit(node.server.registry.write([DECLARATIONS, *replicas])).result()
         node.submit(store_record(node.server, record)).result()
         node.submit(store_record(node.server, replace(shop(), source="blog"))).result()
+        removed = replace(shop(completed=1), source="wiki")
+        node.submit(store_record(node.server, removed)).result()
         yield node.server.native_address
 
 
@@ -54,6 +56,12 @@ def test_ordinary_rows_fit_120_columns(cli: Cli, address: str) -> None:
     ]
 
 
+def test_removed_application_is_not_listed(cli: Cli, address: str) -> None:
+    applications = cli.run("ps", server=address).json["applications"]
+
+    assert [application["name"] for application in applications] == ["blog", "shop"]
+
+
 def test_argument_selects_one_application(cli: Cli, address: str) -> None:
     [application] = cli.run("ps", "shop", server=address).json["applications"]
 
@@ -65,4 +73,4 @@ def test_unknown_application_is_an_error(cli: Cli, address: str) -> None:
     result = cli.run("ps", "shpo", server=address)
 
     assert result.code != 0
-    assert "no record of the application 'shpo'" in result.err
+    assert "No application 'shpo' is deployed" in result.err

@@ -101,6 +101,11 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     rejections: dict[str, tuple[str, ...]] = {}
     """The latest versions of each service whose rejection a deploy has seen."""
 
+    @property
+    def is_removed(self) -> bool:
+        """Whether the latest deploy that has changed any program was a complete removal."""
+        return self.completed > 0 and not self.current and not self.unfinished
+
 
 class Departure(msgspec.Struct, frozen=True, kw_only=True):
     """A program that has left a machine, or whose machine was left out."""

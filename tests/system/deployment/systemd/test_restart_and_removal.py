@@ -42,7 +42,7 @@ def test_restart_loses_no_request_and_removal_leaves_only_data(tmp_path: Path) -
             assert not machine.run("find /etc/systemd/system -name 'shop-*'")
             assert not machine.run("find /var/lib/waypost-deploy -name '*.token'")
         assert m1.run("ls /var/lib/shop-db")
-        assert not json.loads(m1.run("waypost ps shop --json"))["applications"][0]["placements"]
+        assert not json.loads(m1.run("waypost ps --json"))["applications"]
 
         m1.write("/srv/blog/services.toml", 'source = "blog"\n[services]')
         m1.run("waypost apply /srv/blog/services.toml --prune")

@@ -92,7 +92,7 @@ class PlacementStates:
         node.problems.add(self._problems, is_private=True)
 
     def listed(self) -> Steps[ApplicationList]:
-        """Return the states of all applications."""
+        """Return the states of all applications, but of a removed one only while it still runs."""
         catalog = self._node.catalog
         applications = list[ApplicationHealth]()
 
@@ -101,7 +101,10 @@ class PlacementStates:
             application = yield from _Comparison(
                 catalog, self._losses, stored, now_ms
             ).application()
-            applications.append(application)
+
+            is_active = bool(application.placements) or application.is_deploying
+            if is_active or not stored.record.is_removed:
+                applications.append(application)
 
         return ApplicationList(applications, self._node.is_cut_off)
 
