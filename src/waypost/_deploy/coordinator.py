@@ -86,7 +86,7 @@ class Deploy:
         record = repaired(stored, filter(None, copies))
 
         if options.is_removal:
-            safeguards.check_removal(self._fleet, record)
+            safeguards.check_removal(self._fleet, record, options.leaves_data)
         if options.restarted:
             safeguards.check_restart(self._fleet, record, options.restarted)
 

@@ -40,9 +40,9 @@ def test_callers_stop_first_and_only_data_and_users_stay(fleet: Fleet) -> None:
 
 
 def test_program_with_data_needs_consent(fleet: Fleet) -> None:
-    fleet.install("r1", SHOP)
+    fleet.install("r1", SHOP + worker("mail", volumes=["storage"]))
 
-    with pytest.raises(Invalid, match="add --leave-data db"):
+    with pytest.raises(Invalid, match="add --leave-data db --leave-data mail"):
         fleet.deploy("r1", remove=True)
 
 
