@@ -41,7 +41,7 @@ def page() -> Iterator[str]:
         'A line `source = "NAME"` above the first table names the '
         "[source](../how-to/gitops.md#name-the-source) of all files that are applied together. "
         'A line `namespace = "NAME"` there names their '
-        "[namespace](../how-to/operate.md#run-staging-beside-production)."
+        "[namespace](../how-to/operate.md#call-another-application)."
     )
     yield (
         "Every value of a program, except `calls`, `after`, `only` and `data`, may "
