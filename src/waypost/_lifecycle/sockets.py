@@ -19,6 +19,7 @@ from waypost.errors import Invalid
 
 _PROC: Final = Path("/proc")
 _LOCAL, _STATE, _QUEUES, _INODE = 1, 3, 4, 9
+_USER: Final = 7
 _TCP: Final = ("tcp", "tcp6")
 _UDP: Final = ("udp", "udp6")
 _LISTEN: Final = "0A"
@@ -86,13 +87,18 @@ def listeners_of(pids: Iterable[int]) -> set[Listening]:
     files = {file for pid in pids for file in _open_files(_PROC / str(pid))}
     for fields in _rows(_TCP, _PROC):
         if fields[_STATE] == _LISTEN and f"socket:[{fields[_INODE]}]" in files:
-            digits, _, port = fields[_LOCAL].partition(":")
-            # The kernel prints an address as 32-bit numbers in the machine's byte order.
-            words = struct.iter_unpack("!I", bytes.fromhex(digits))
-            raw = b"".join(struct.pack("=I", *word) for word in words)
-            host = socket.inet_ntop(socket.AF_INET if len(raw) == 4 else socket.AF_INET6, raw)
-            addresses.add(Listening.at((host.removeprefix("::ffff:"), int(port, 16))))
+            addresses.add(_address_in(fields))
     return addresses
+
+
+def loopback_users(port: int) -> set[int]:
+    """Return the ids of the Linux users whose sockets accept a port's connections on loopback."""
+    users = set[int]()
+    for fields in _listening(port, _PROC):
+        address = _address_in(fields)
+        if not address.host or address.is_private:
+            users.add(int(fields[_USER]))
+    return users
 
 
 def own_listener(port: int) -> Listening | None:
@@ -118,6 +124,15 @@ def count_waiting(port: int) -> int:
 def takes_datagrams(port: int) -> bool:
     """Return True if a UDP socket is bound to ``port``."""
     return bool(_sockets(port, _UDP, _PROC))
+
+
+def _address_in(fields: list[str]) -> Listening:
+    digits, _, port = fields[_LOCAL].partition(":")
+    # The kernel prints an address as 32-bit numbers in the machine's byte order.
+    words = struct.iter_unpack("!I", bytes.fromhex(digits))
+    raw = b"".join(struct.pack("=I", *word) for word in words)
+    host = socket.inet_ntop(socket.AF_INET if len(raw) == 4 else socket.AF_INET6, raw)
+    return Listening.at((host.removeprefix("::ffff:"), int(port, 16)))
 
 
 def _listening(port: int, proc: Path) -> list[list[str]]:

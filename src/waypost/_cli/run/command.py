@@ -252,17 +252,15 @@ def _surroundings_of(
     written: "FileProgram", flags: OptionValues, connection: Mapping[str, Any]
 ) -> "Surroundings":
     """Prepare the variables and the upstreams of a program for a command of ``waypost exec``."""
-    from waypost._application.program_checks import is_in_use
-    from waypost._cli.run.one_off import Surroundings
+    from waypost._cli.run.one_off import Surroundings, is_offered_by_replica
 
     program = replace(_on_this_machine(written, flags), command=())
     options = {**program.options, **connection}
     env = _environment(options) | _variables_of(program) | {"WAYPOST_SERVICE": program.name}
 
     # A replica that runs already offers its fixed ports, and the command uses those.
-    taken = tuple(
-        f":{key}" for key in program.table.upstreams if key.isdecimal() and is_in_use(int(key))
-    )
+    ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
+    taken = tuple(f":{port}" for port in ports if is_offered_by_replica(port))
     texts = [text for text in value_of(options, "upstream") if not text.endswith(taken)]
 
     upstreams = _open_upstreams(texts, env)

@@ -2,6 +2,7 @@
 
 import io
 import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,9 +13,10 @@ from waypost._cli.client_log import log_warnings
 from waypost._cli.proxy import serving
 from waypost._deploy.channel import Channel, Exit, Failure, Output, Ready, Start
 from waypost._deploy.one_off_process import OneOffProcess
+from waypost._lifecycle.sockets import loopback_users
 from waypost._proxy.outbound.upstreams import Upstream
 from waypost._supervisor.child import NOT_EXECUTABLE, NOT_FOUND
-from waypost.errors import WaypostError
+from waypost.errors import Rejected, WaypostError
 
 
 class Surroundings(NamedTuple):
@@ -24,6 +26,22 @@ class Surroundings(NamedTuple):
     directory: Path | None
     upstreams: Sequence[Upstream]
     options: Mapping[str, Any]
+
+
+def is_offered_by_replica(port: int) -> bool:
+    """Return True if the program listens on an upstream's fixed port, or False if nobody does.
+
+    Raises:
+        Rejected: Another user listens there, and would receive the command's calls and passwords.
+    """
+    assert sys.platform != "win32"
+    users = loopback_users(port)
+    if users - {os.geteuid()}:
+        raise Rejected(
+            f"Another program listens on the port {port}, which this one needs for an upstream. "
+            f"Find it with 'ss -ltnp sport {port}', and stop it."
+        )
+    return bool(users)
 
 
 def run_one_off(caller: str, prepare: Callable[[], Surroundings]) -> int:

@@ -15,9 +15,11 @@ source = "shop"
 [services.api.run]
 command = "{PYTHON} -m http.server --bind 127.0.0.1 $PORT"
 env.KEY = "$KEY"
+upstreams.9001 = "http://api.waypost"
 [jobs.migrate]
 command = "echo migrated"
 upstreams.API = "http://api.waypost"
+upstreams.9000 = "http://api.waypost"
 """
 BROKEN = "[workers.mail]\ncommand = \"sh -c 'echo no-luck; exit 7'\""
 TERMINAL = """
@@ -56,6 +58,7 @@ def test_exec_and_logs(tmp_path: Path) -> None:
         m1.run("waypost deploy /srv/r1")
 
         _check_surroundings(m2)
+        _check_foreign_port(m1)
         _check_streams(m2)
         _check_lifetime(m1, m2)
         _check_logs(m2)
@@ -68,6 +71,17 @@ def _check_surroundings(laptop: Machine) -> None:
 
     call = 'import os, urllib.request as u; print(u.urlopen(os.environ["API"]).status)'
     assert laptop.run(f"waypost exec --ssh m1 migrate -- {PYTHON} -c '{call}' </dev/null") == "200"
+
+
+def _check_foreign_port(m1: Machine) -> None:
+    """A command must not take another user's port for the upstream of its program."""
+    stranger = f"{PYTHON} -u -m http.server --bind 127.0.0.1 9000"
+    with m1.start(f"echo $$ >/run/pid; exec {stranger}") as process:
+        process.read_line()
+        refused = m1.attempt("waypost exec migrate -- true </dev/null")
+        m1.run("kill $(cat /run/pid)")
+
+    assert "Another program listens on the port 9000" in refused.err
 
 
 def _check_streams(laptop: Machine) -> None:
