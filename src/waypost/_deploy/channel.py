@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final, TypeVar
+from typing import IO, Annotated, Final, TypeVar
 
 import msgspec
 
@@ -29,6 +29,8 @@ CHUNK_BYTES: Final = 65_536
 _LENGTH_BYTES: Final = 4
 _MESSAGE_BYTES_MAX: Final = 16 * 2**20
 """More than any command line. It limits what a compromised program can make the command store."""
+_TIME_US_MAX: Final = 2**57
+"""A time in the year 6536. One that cannot be printed would end the log of all machines."""
 _HEARTBEAT_S: Final = 5.0
 """Many heartbeats fit into ``connection.SILENCE_S``, so a late one does no harm."""
 _CONNECT_TIMEOUT: Final = "-o", "ConnectTimeout=10"
@@ -104,7 +106,7 @@ class LogQuery(Message, frozen=True):
 
 
 class LogLine(Message, frozen=True):
-    time_us: int
+    time_us: Annotated[int, msgspec.Meta(ge=0, le=_TIME_US_MAX)]
     program: str
     version: str
     replica: str

@@ -15,7 +15,7 @@ import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 from waypost._deploy import connection, systemd_host
 from waypost._deploy.channel import (
@@ -34,6 +34,8 @@ _UNIT: Final = re.compile(r"(?P<account>[^@]+)@(?P<version>.+)-(?P<replica>\w+)\
 _FIELDS: Final = "MESSAGE,UNIT,_PID,_SYSTEMD_UNIT"
 _NO_MATCH: Final = "No data available"
 """The error of journalctl if no unit in the journal matches a pattern."""
+_ENTRY_BYTES_MAX: Final = 2**20
+"""Holds any line of a program's output, which journald cuts at 48 KiB, even as JSON numbers."""
 
 _Entry = Mapping[str, Any]
 
@@ -162,12 +164,24 @@ def _journal(*options: str) -> Generator[Iterator[_Entry]]:
         process.wait()
 
 
+def entries_in(output: IO[bytes]) -> Iterator[_Entry]:
+    """Yield the entries in journalctl's output, except for huge ones and one that a kill has cut.
+
+    Through journald's socket, a program can log hundreds of megabytes at once. That must neither
+    fill root's memory nor end the log of the other programs.
+    """
+    is_at_start = True
+    while part := output.readline(_ENTRY_BYTES_MAX):
+        is_at_end = part.endswith(b"\n")
+        if is_at_start and is_at_end:
+            yield json.loads(part.decode(errors="replace"))
+        is_at_start = is_at_end
+
+
 def _entries_of(process: "subprocess.Popen[bytes]") -> Iterator[_Entry]:
     assert process.stdout is not None
     assert process.stderr is not None
-    for line in process.stdout:
-        if line.endswith(b"\n"):  # A kill may cut the last one.
-            yield json.loads(line.decode(errors="replace"))
+    yield from entries_in(process.stdout)
 
     reason = " ".join(process.stderr.read().decode(errors="replace").split())
     if process.wait() and _NO_MATCH not in reason:

@@ -17,7 +17,7 @@ from waypost._deploy.inventory import (
     not_found,
     programs_on,
 )
-from waypost._deploy.journal import LineFilter
+from waypost._deploy.journal import LineFilter, entries_in
 from waypost._deploy.one_off_unit import start_command
 from waypost.errors import Invalid, Rejected
 
@@ -165,6 +165,24 @@ def test_pattern_finds_a_line_with_control_characters(fleet: Fleet) -> None:
     [line] = lines_of(fleet, plain, {**plain, "MESSAGE": list(b"\x1b[31mError")}, pattern="Err")
 
     assert line.text == "\x1b[31mError"
+
+
+def test_huge_entry_hides_no_other() -> None:
+    texts = b"before", b"x" * 3 * 2**20, b"after"
+    output = b"".join(b'{"MESSAGE": "%b"}\n' % text for text in texts)
+
+    entries = entries_in(io.BytesIO(output + b'{"MESS'))
+
+    assert [entry["MESSAGE"][:10] for entry in entries] == ["before", "after"]
+
+
+def test_impossible_time_is_an_error_of_its_machine() -> None:
+    wire = io.BytesIO()
+    Channel(wire, wire).send(LogLine(2**62, "api", "r1", "1", is_from_systemd=False, text=""))
+    wire.seek(0)
+
+    with pytest.raises(Rejected, match="m2: A message is invalid"):
+        Channel(wire, wire, "m2").receive()
 
 
 def test_cut_message_is_a_lost_connection() -> None:
