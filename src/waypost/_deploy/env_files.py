@@ -56,6 +56,11 @@ def _has_public_settings(file: Path) -> bool:
     return bool(_OF_FRAMEWORK.fullmatch(file.name) and file.stat().st_mode & stat.S_IROTH)
 
 
+def stored_below(folder: Path, path: str) -> list[Path]:
+    """Return the files that are links to a place below one of the release's paths."""
+    return [file for file in _files_in(folder) if file.resolve().is_relative_to(folder / path)]
+
+
 def _files_in(folder: Path) -> list[Path]:
     candidates = folder / ENV_FILE, *sorted(folder.glob(f"{ENV_FILE}.*"))
     # A link must not make root change a file outside the release.

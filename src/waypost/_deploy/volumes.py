@@ -19,8 +19,8 @@ from typing import Final
 
 from waypost._application.programs import FileProgram
 from waypost._application.writable_paths import keys_and_paths, linked_volumes, overlap
+from waypost._deploy import env_files, units
 from waypost._deploy import systemd_host as host
-from waypost._deploy import units
 from waypost._deploy.state import STATE_NAME
 from waypost._deploy.survey import ReleaseFolder
 from waypost._os.terminal import visible
@@ -51,6 +51,7 @@ class Volumes:
         for name, program in self._release.programs.items():
             for key, path in keys_and_paths(program.table):
                 _check_mount_point(program, key, self._release.path, path)
+                _refuse_env_files(program, key, self._release.path, path)
             self._check_nesting(program)
             self.user_of(name)
 
@@ -202,6 +203,16 @@ def _check_mount_point(program: FileProgram, key: str, release: Path, path: str)
             return
         if not stat.S_ISDIR(folder.lstat().st_mode):
             raise program.invalid(key, f"{folder} is a link or a file. Replace it with a folder.")
+
+
+def _refuse_env_files(program: FileProgram, key: str, release: Path, path: str) -> None:
+    """Raise ``Invalid`` if the program's copy of a path would have the secrets of all programs."""
+    if links := env_files.stored_below(release, path):
+        raise program.invalid(
+            key,
+            f"{links[0]} is a link into {path}, so the program would get all its secrets. Move "
+            "the file to the place of the link.",
+        )
 
 
 def _create_mount_point(release: Path, path: str) -> None:

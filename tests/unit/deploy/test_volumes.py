@@ -304,3 +304,13 @@ def test_removal_deletes_the_temporary_folder_of_an_interrupted_job(fleet: Fleet
     assert fleet.deploy("r1", remove=True)
 
     assert not temporary_folders(fleet)
+
+
+@pytest.mark.parametrize("key", ["volumes", "temporary"])
+def test_secrets_are_not_copied_into_a_writable_path(fleet: Fleet, key: str) -> None:
+    folder = fleet.release("r1", f'services.web.run.{key} = ["shared"]\n' + service("web"))
+    ship(folder, "shared/secrets")
+    (folder / ".env.staging").symlink_to("shared/secrets")
+
+    with pytest.raises(Invalid, match=r"\.env\.staging is a link into shared"):
+        fleet.deploy("r1")
