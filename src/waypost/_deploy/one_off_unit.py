@@ -71,6 +71,9 @@ def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: 
 
     options = ["--quiet", "--collect", f"--unit={unit}"]
     options.append(f"--description=waypost exec {program.title}")
+    # The removal of the program stops its target, and must leave no process with its secrets.
+    options.append(f"--property=PartOf={program.account}.target")
+
     command = list[str]()
     for line in text.partition("\n[Service]\n")[2].splitlines():
         key, _, value = line.partition("=")

@@ -108,6 +108,7 @@ def test_command_gets_the_sandbox_of_the_accepted_version(fleet: Fleet, table: s
 
     assert {
         "--property=User=shop-api",
+        "--property=PartOf=shop-api.target",
         "--property=ProtectSystem=strict",
         "--property=Environment=WAYPOST=@/run/credentials/shop-api@exec-1.service/waypost",
     } <= set(command)

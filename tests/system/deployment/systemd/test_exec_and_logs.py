@@ -62,6 +62,7 @@ def test_exec_and_logs(tmp_path: Path) -> None:
         _check_streams(m2)
         _check_lifetime(m1, m2)
         _check_logs(m2)
+        _check_removal(m1)
 
 
 def _check_surroundings(laptop: Machine) -> None:
@@ -124,3 +125,12 @@ def _check_logs(laptop: Machine) -> None:
 
         laptop.run("waypost exec --ssh m1 migrate -- true </dev/null")
         logs.expect(lambda: logs.out.count("waypost exec migrate") > 1, "a line of a new unit")
+
+
+def _check_removal(m1: Machine) -> None:
+    """A command does not outlive its program."""
+    with m1.start("waypost exec migrate -- sh -c 'echo up; exec sleep 600' </dev/null") as process:
+        process.read_line()
+        m1.run("waypost deploy --remove /srv/r1 </dev/null")
+
+        assert process.wait().code == 143
