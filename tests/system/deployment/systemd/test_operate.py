@@ -202,7 +202,7 @@ def clean_up_after_compromise(shop: Shop) -> None:
     m2.run(inline("systemctl stop 'shop-api@*' &&"))
     m1.run(inline("waypost revoke"))
     set_variable(shop, "GREETING", "clean")
-    shop.deploy(shop.accepted, options="--now")
+    shop.deploy(shop.accepted, options="--now --restart api")
 
     assert m2.attempt(theft).code == 4
     assert not (m2.disk / "var/cache/shop-api/planted").exists()
