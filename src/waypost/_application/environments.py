@@ -14,7 +14,7 @@ from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram
 from waypost._protocol.access.identities import ANY_NAMESPACE, Grants, validate_identity
 from waypost._protocol.native.applications import source_in
-from waypost._protocol.native.declarations import NAMED_KINDS, EntryKey
+from waypost._protocol.native.declarations import NAMED_KINDS, DeclaredService, EntryKey
 from waypost.errors import Invalid
 from waypost.model import namespace_of, validate_namespace
 from waypost.model._names import dotted_name
@@ -36,17 +36,21 @@ def in_environment(production: Configuration, environment: str) -> Configuration
         return production
 
     programs = _moved_programs(production.programs, environment)
+    identities = dict[str, str]()
+    for program in production.programs.values():
+        moved = program_in(program, environment)
+        identities[program.identity(program.namespace)[0]] = moved.identity(moved.namespace)[0]
+
     entries = dict[EntryKey, Written]()
     for (kind, name), written in production.entries.items():
         if kind in NAMED_KINDS:
-            entries[kind, _moved_name(name, environment, written.place)] = written
+            moved_name = _moved_name(name, environment, written.place)
+            entries[kind, moved_name] = _with_moved_witnesses(written, identities)
 
-    for program in production.programs.values():
-        written = production.entries["identities", program.identity(program.namespace)[0]]
-        moved = program_in(program, environment)
-        name = moved.identity(moved.namespace)[0]
-        grants = validate_identity(name, _moved_grants(written, environment))
-        entries["identities", name] = Written(grants, written.place)
+    for name, moved_name in identities.items():
+        written = production.entries["identities", name]
+        grants = validate_identity(moved_name, _moved_grants(written, environment))
+        entries["identities", moved_name] = Written(grants, written.place)
 
     return production._replace(
         source=source_in(production.source, environment),
@@ -123,6 +127,17 @@ def _moved_name(name: str, environment: str, place: str) -> str:
 
     plain_name = name.removeprefix(f"{namespace}/")
     return f"{_counterpart(namespace, environment)}/{plain_name}"
+
+
+def _with_moved_witnesses(written: Written, identities: dict[str, str]) -> Written:
+    """Let the environment's programs judge its canaries, where the file names production's."""
+    service = written.entry
+    if not isinstance(service, DeclaredService) or service.rollout is None:
+        return written
+
+    witnesses = tuple(identities.get(name, name) for name in service.rollout.witnesses)
+    rollout = replace(service.rollout, witnesses=witnesses)
+    return Written(replace(service, rollout=rollout), written.place)
 
 
 def _moved_grants(written: Written, environment: str) -> Grants:

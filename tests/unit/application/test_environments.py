@@ -8,6 +8,7 @@ from waypost._application import order
 from waypost._application.environments import in_environment
 from waypost._application.files import Configuration, read_configuration
 from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.declarations import DeclaredService
 from waypost.errors import Invalid
 
 API = 'services.api.run.command = "a"\n'
@@ -33,6 +34,16 @@ def test_every_grant_moves_to_the_environment(tmp_path: Path) -> None:
         calls=("billing-staging/api", "shop-staging/db", "staging/mail"),
         namespace="shop-staging",
     )
+
+
+def test_canary_has_the_witnesses_of_its_environment(tmp_path: Path) -> None:
+    text = f'{API}services.api.rollout.witnesses = ["web", "@ci"]\nworkers.web.command = "w"'
+
+    service = read(tmp_path, text).entries["services", "staging/api"].entry
+
+    assert isinstance(service, DeclaredService)
+    assert service.rollout is not None
+    assert set(service.rollout.witnesses) == {"staging.web", "@ci"}
 
 
 def test_environment_has_only_the_identities_of_its_programs(tmp_path: Path) -> None:
