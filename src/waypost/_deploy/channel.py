@@ -224,7 +224,8 @@ def open_channel(target: str, subcommand: str) -> Generator[Channel]:
             channel.send(Heartbeat())
 
     try:
-        connection.await_greeting(target, process.stdout)
+        with connection.explaining_ssh_failure(target, process):
+            connection.await_greeting(target, process.stdout)
         in_background(keep_alive)
         yield channel
     finally:

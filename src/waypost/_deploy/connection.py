@@ -34,6 +34,14 @@ GREETING: Final = f"waypost deploy {waypost.__version__}\n".encode()
 """The first line of a machine. A shell's startup file may print other lines before it."""
 _SSH: Final = "ssh", "-T", "-o", "ServerAliveInterval=10"
 """With the default of three missed replies, ssh notices a lost machine after 30 s."""
+_SSH_FAILURE: Final = 255
+"""The exit code of ssh for its own errors. Any other code comes from the remote command."""
+_SSH_EXIT_S: Final = 5.0
+"""How long ssh may take to exit after it has closed its output, even on a busy machine."""
+_WITHOUT_MACHINE: Final = (
+    "To deploy without the machine, remove it from --ssh and from each program's 'machines'. Add "
+    "--leave-data NAME for each program that had data or a volume there."
+)
 
 
 class _Response(msgspec.Struct, frozen=True):
@@ -67,11 +75,28 @@ def await_greeting(target: str, responses: IO[bytes]) -> None:
 
     if line is None:
         raise Lost(
-            f"{prefix}Cannot run 'waypost' as root. Check that ssh reaches the machine "
+            f"{prefix}Cannot run 'waypost' as root. Check that ssh logs in "
             "as root or as a user with sudo, and that /usr/local/bin/waypost exists there."
         )
     if line != GREETING:
         raise Rejected(f"{prefix}It has another version of Waypost. Install {waypost.__version__}.")
+
+
+@contextmanager
+def explaining_ssh_failure(
+    target: str, process: subprocess.Popen[bytes], advice: str = ""
+) -> Generator[None]:
+    """Replace a block's ``Lost`` with one that ends with the advice, if ``ssh`` itself failed."""
+    try:
+        yield
+    except Lost:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(_SSH_EXIT_S)
+
+        if target and process.returncode == _SSH_FAILURE:
+            problem = f"{target}: ssh cannot connect or log in. Check that 'ssh {target}' works."
+            raise Lost(f"{problem} {advice}".rstrip()) from None
+        raise
 
 
 @contextmanager
@@ -83,7 +108,8 @@ def connect(target: str) -> Generator[Machine]:
         assert process.stdout is not None
         remote = _Remote(target, process.stdin, process.stdout)
         try:
-            remote.greet()
+            with explaining_ssh_failure(target, process, _WITHOUT_MACHINE):
+                remote.greet()
             yield cast("Machine", remote)
         finally:
             remote.close()

@@ -74,7 +74,6 @@ class Deploy:
         self._fleet = survey_fleet(
             machines,
             folder,
-            options.leaves_data,
             holder,
             options.environment,
             is_removal=options.is_removal,
@@ -86,7 +85,7 @@ class Deploy:
         record = repaired(stored, filter(None, copies))
 
         if options.is_removal:
-            safeguards.check_removal(self._fleet, record, options.leaves_data)
+            safeguards.check_removal(self._fleet, record)
         if options.restarted:
             safeguards.check_restart(self._fleet, record, options.restarted)
 

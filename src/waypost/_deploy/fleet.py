@@ -4,7 +4,7 @@ The first machine is the *lead*. It alone reads the file for all, and talks to t
 machine may be compromised, so its survey must not decide how the programs of others are deployed.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -55,7 +55,6 @@ class Fleet(NamedTuple):
 def survey_fleet(
     machines: Sequence[Machine],
     folder: str,
-    leaves_data: Collection[str],
     holder: str | None,
     environment: str = "",
     *,
@@ -66,7 +65,6 @@ def survey_fleet(
     Args:
         machines: The machines, with the lead first.
         folder: The path of the release on each of them.
-        leaves_data: The programs that may adopt a data folder.
         holder: The description of this deploy for its locks, or None to take no lock.
         environment: The value of ``--namespace``, or "" for production.
         is_removal: Whether the machines treat the file as empty, apart from the application's name.
@@ -85,7 +83,7 @@ def survey_fleet(
         for name in sorted(by_name):  # In another order, two deploys could refuse each other.
             by_name[name].lock(holder)
 
-    surveys = {name: machine.survey(list(leaves_data)) for name, machine in by_name.items()}
+    surveys = {name: machine.survey() for name, machine in by_name.items()}
     lead_name = next(iter(surveys))
     lead = surveys[lead_name]
     if not lead.key:

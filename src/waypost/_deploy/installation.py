@@ -155,9 +155,11 @@ class Installation:
     def local_spec(self, name: str) -> LocalSpec:
         has_data_folder = self._exists(units.data_folder(self._account(name)))
         spec = local_spec_of(self._release, name, has_data_folder=has_data_folder)
-        return replace(spec, missing_volumes=self._volumes.missing(name))
+        return replace(
+            spec, has_user=self._has_user(name), missing_volumes=self._volumes.missing(name)
+        )
 
-    def check(self, leaves_data: Collection[str]) -> None:
+    def check(self) -> None:
         """Raise an error if a program would take a name or a port that is not its own."""
         for mark in self._marks().values():
             if mark.namespace != self._namespace:
@@ -166,13 +168,12 @@ class Installation:
         own_ports = {port for mark in self._marks().values() for port in mark.ports}
 
         for name, program in self._release.programs.items():
-            has_user = host.comment_of(self._account(name)) == self._comment(name)
-            if not has_user:
-                self._require_unused(name, adopts_data=name in leaves_data)
+            if not self._has_user(name):
+                self._require_unused(name)
 
             for key, port in program_checks.fixed_ports(program):
                 if port not in own_ports:
-                    program_checks.require_free(program, key, port)
+                    self._require_free(name, key, port)
 
             if program.times and not _is_calendar_event(program.times):
                 raise program.invalid("schedule", INVALID_SCHEDULE)
@@ -666,7 +667,20 @@ class Installation:
                 return port
         raise Rejected(f"The ports {_PORTS[0]} to {_PORTS[-1]} are all in use. Stop some programs.")
 
-    def _require_unused(self, name: str, *, adopts_data: bool) -> None:
+    def _require_free(self, name: str, key: str, port: int) -> None:
+        program = self._release.programs[name]
+        owner = next((mark for _, mark in self._all_marks() if port in mark.ports), None)
+        if owner is not None and program_checks.is_in_use(port):
+            raise program.invalid(
+                key,
+                f"The port {port} belongs to {owner.program} of the application {owner.source}. "
+                f"Give {name} other machines or another port. A variable lets either differ "
+                "between environments.",
+            )
+
+        program_checks.require_free(program, key, port)
+
+    def _require_unused(self, name: str) -> None:
         program = self._release.programs[name]
         account = self._account(name)
         target = self._target(name)
@@ -681,11 +695,8 @@ class Installation:
             problem = f"A user, a folder or a unit named {account} has another purpose."
             raise program.invalid("", f"{problem} Rename the program or the source.")
 
-        # systemd would give the folder to the program.
-        data = units.data_folder(account)
-        if self._exists(data) and not adopts_data:
-            fix = f"If it has this program's data, add --leave-data {name}."
-            raise program.invalid("", f"{data} exists. {fix} Otherwise, rename the program.")
+    def _has_user(self, name: str) -> bool:
+        return host.comment_of(self._account(name)) == self._comment(name)
 
     # Files and names
 

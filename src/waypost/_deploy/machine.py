@@ -72,11 +72,11 @@ class Machine:
         self._lock = ApplicationLock(self._root, self._release.source)
         self._lock.acquire(holder, self._name)
 
-    def survey(self, leaves_data: list[str]) -> Survey:
+    def survey(self) -> Survey:
         """Check the machine, without changing anything."""
         release = self._release
         installation = self._installation
-        installation.check(leaves_data)
+        installation.check()
         access = self._check_access()
 
         survey = Survey(

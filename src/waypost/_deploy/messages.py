@@ -89,6 +89,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     has_host: bool
     has_data_folder: bool
     """Whether the folder for ``data = true`` exists."""
+    has_user: bool = False
+    """Whether a deploy has created the program's user here. If not, no folder is its own yet."""
     missing_volumes: tuple[str, ...] = ()
     """The program's volumes that have no folder here."""
 

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from waypost._application.programs import ProgramKind
-from waypost._deploy import restarts, units
+from waypost._deploy import data_checks, restarts
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
 from waypost._deploy.record import (
@@ -15,7 +15,6 @@ from waypost._deploy.record import (
     namespace_change,
     with_success,
 )
-from waypost._deploy.volume_checks import check_volumes, volume_warnings
 from waypost._protocol.native.applications import (
     VERSION_DIGITS,
     ApplicationRecord,
@@ -129,7 +128,7 @@ def make_plan(
     Args:
         fleet: The machines, of which only the surveys are used.
         record: The application's record.
-        leaves_data: The programs with data that may move, end or start without their data.
+        leaves_data: The programs with data that may move, end, or start with another folder.
         anyway: Whether an accepted folder may have changed.
         skips_canaries: Whether every new version only has to become healthy.
         restarted: The programs whose processes are replaced even if nothing has changed.
@@ -146,11 +145,9 @@ def make_plan(
     names += record.programs
     steps = {name: planner.step_of(name) for name in dict.fromkeys(names)}
 
-    for step in steps.values():
-        if step.name not in leaves_data:
-            _check_data(step, fleet, record)
-    check_volumes(fleet, record, leaves_data)
-    planner.warnings += volume_warnings(fleet, record)
+    problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
+    data_checks.require_consent(problems, leaves_data)
+    planner.warnings += data_checks.volume_warnings(fleet, record)
 
     order = _rollback_order(steps) if attempt.is_rollback else _release_order(steps)
     return Plan(planner.record, attempt, [steps[name] for name in order], planner.warnings)
@@ -185,7 +182,7 @@ def _check_placement(fleet: Fleet) -> None:
                 raise Invalid(
                     f"{name} is placed on {machine!r}, but the host names in this deploy are "
                     f"{', '.join(machines)}.{did_you_mean(machine, machines)} Correct the name, or "
-                    "add the machine to --ssh."
+                    "add the machine to --ssh. If the machine is lost, remove it from 'machines'."
                 )
 
 
@@ -417,8 +414,8 @@ class _Planner:
         return {machine: survey.local[name] for machine, survey in surveys if name in survey.local}
 
 
-def _check_data(step: Step, fleet: Fleet, record: ApplicationRecord) -> None:
-    """Raise ``Invalid`` if a step would separate a program from its data."""
+def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[str]:
+    """Return the reasons why a step needs ``--leave-data``."""
     before = set[str]()
     if step.name in record.programs:
         before.update(record.programs[step.name].data)
@@ -427,27 +424,10 @@ def _check_data(step: Step, fleet: Fleet, record: ApplicationRecord) -> None:
             before.add(machine)
 
     after = set(step.versions) if step.has_data else set[str]()
-    if before and before < after:
-        raise Invalid(
-            f"{step.name} has data on {listed(before)}, and would also run on "
-            f"{listed(after - before)}. Each machine would have its own data. If you want that, "
-            f"add --leave-data {step.name}."
-        )
-    if before and before != after:
-        change = f"run on {listed(after)}" if after else "no longer have it"
-        raise Invalid(
-            f"{step.name} has data on {listed(before)}, and would {change}. Waypost neither "
-            "copies nor deletes data. If you have moved it or no longer need it, add "
-            f"--leave-data {step.name}."
-        )
-
-    for machine in sorted(before):
-        if not fleet.surveys[machine].local[step.name].has_data_folder:
-            folder = units.data_folder(units.account_of(record.source, step.name))
-            raise Invalid(
-                f"{machine}: {step.name} had its data in {folder}, which does not exist. Restore "
-                f"that folder. To start without the data, add --leave-data {step.name}."
-            )
+    return [
+        *data_checks.data_problems(fleet, step.name, before, after, is_removed=step.spec is None),
+        *data_checks.volume_problems(fleet, record, step.name),
+    ]
 
 
 def _release_order(steps: Mapping[str, Step]) -> list[str]:

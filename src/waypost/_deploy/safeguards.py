@@ -38,8 +38,8 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
         )
 
 
-def check_removal(fleet: Fleet, record: ApplicationRecord, leaves_data: Collection[str]) -> None:
-    """Raise an error unless the folder stands for the whole application, and its data may stay."""
+def check_removal(fleet: Fleet, record: ApplicationRecord) -> None:
+    """Raise an error unless the folder stands for the whole application."""
     installed = set[str]()
     for survey in fleet.surveys.values():
         installed.update(accepted.folder for accepted in survey.accepted.values())
@@ -57,17 +57,6 @@ def check_removal(fleet: Fleet, record: ApplicationRecord, leaves_data: Collecti
             f"{folder} is not the current release of {record.source}, and --remove ends the whole "
             f"application. If you want that, name {folders[0]}. To get rid of an old release, "
             "delete its folder."
-        )
-
-    # The plan would refuse these programs one by one, and several often share a volume.
-    with_data = [
-        name for name, program in record.programs.items() if program.data or program.volumes
-    ]
-    if not set(with_data) <= set(leaves_data):
-        options = " ".join(f"--leave-data {name}" for name in sorted(with_data))
-        raise Invalid(
-            f"{record.source} has data, which stays on its machines. To remove its programs, "
-            f"add {options}."
         )
 
 

@@ -17,7 +17,7 @@ import pytest
 
 import waypost
 from tests.support.waiting import TIMEOUT_S
-from waypost._deploy import connection
+from waypost._deploy import channel, connection
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Beginning, Trial
 from waypost.errors import Denied, Invalid, Rejected
@@ -85,7 +85,7 @@ def _replace_process(
     @contextmanager
     def start(command: list[str], **_: Any) -> Generator[SimpleNamespace]:
         words.extend(command)
-        yield SimpleNamespace(stdin=stdin, stdout=stdout)
+        yield SimpleNamespace(stdin=stdin, stdout=stdout, wait=lambda _: 1, returncode=1)
 
     monkeypatch.setattr(subprocess, "Popen", start)
     return words
@@ -299,3 +299,23 @@ def test_process_of_a_machine_outlives_its_terminal(monkeypatch: pytest.MonkeyPa
         "streams": (0, 1),
         "closes_streams": False,
     }
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "deploy_message", "logs_message"),
+    [
+        (255, "m3: ssh cannot connect.*--ssh.*'machines'.*--leave-data", r"'ssh m3' works\.$"),
+        (1, "m3: Cannot run 'waypost' as root", "m3: Cannot run 'waypost' as root"),
+    ],
+    ids=["ssh", "sudo"],
+)
+def test_failure_of_ssh_differs_from_that_of_its_command(
+    monkeypatch: pytest.MonkeyPatch, exit_code: int, deploy_message: str, logs_message: str
+) -> None:
+    monkeypatch.setattr(connection, "_SSH", (sys.executable, "-c", f"exit({exit_code})"))
+
+    with pytest.raises(connection.Lost, match=deploy_message), connection.connect("m3"):
+        pass
+
+    with pytest.raises(connection.Lost, match=logs_message), channel.open_channel("m3", "logs"):
+        pass

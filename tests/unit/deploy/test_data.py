@@ -25,8 +25,8 @@ def test_program_with_data_stops_first_and_is_restored(fleet: Fleet, mode: str) 
     ("text", "change"),
     [
         (database("m2"), "run on m2"),
-        (service("db"), "no longer have it"),
-        (service("api"), "no longer have it"),
+        (service("db"), "stop using that folder"),
+        (service("api"), "be removed while its folder stays"),
     ],
     ids=["moved", "dropped", "removed"],
 )
@@ -111,6 +111,24 @@ def test_copied_data_is_adopted_only_with_the_option(fleet: Fleet) -> None:
 
     assert fleet.deploy("r1", leaves="db")
     assert fleet.deploy("r1")
+
+
+def test_one_refusal_names_every_program_that_needs_the_option(fleet: Fleet) -> None:
+    missing = service("cache", data=True, version="1")
+    removed = service("queue", data=True, version="1")
+    fleet.install("r1", database() + missing + removed + service("web", volumes=["storage"]))
+    (fleet.m1.root / "var/lib/shop-cache").rmdir()
+    (fleet.m1.root / "var/lib/shop-search").mkdir()
+    adopted = service("search", data=True, version="1")
+    moved = database("m2") + service("web", "m2", volumes=["storage"])
+    fleet.release("r2", moved + missing + adopted)
+    names = "cache db queue search web"
+    options = " ".join(f"--leave-data {name}" for name in names.split())
+
+    with pytest.raises(Invalid, match=f"add {options}"):
+        fleet.deploy("r2")
+
+    assert fleet.deploy("r2", leaves=names)
 
 
 def test_missing_data_folder_is_refused_but_an_empty_one_is_not(fleet: Fleet) -> None:

@@ -175,3 +175,14 @@ def test_restart_and_removal_of_staging_leave_production_alone(fleet: Fleet) -> 
 
     assert fleet.m1.running == ["api r1"]
     assert fleet.m1.text("shop-api@*") == production
+
+
+def test_port_of_production_is_refused_with_its_owner(fleet: Fleet) -> None:
+    release(fleet, service("gateway", port=443))
+    assert fleet.deploy("r1")
+    fleet.m1.busy_ports = {443}
+
+    with pytest.raises(Invalid, match="443 belongs to gateway of the application shop") as refusal:
+        fleet.deploy("r1", namespace="staging")
+
+    assert "Stop" not in refusal.value.message

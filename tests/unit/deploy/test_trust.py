@@ -131,8 +131,8 @@ def _lie(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, **fields: object) -> Non
     honest_survey = Machine.survey
     honest_begin = Machine.begin
 
-    def survey(machine: Machine, leaves_data: list[str]) -> Survey:
-        truth = honest_survey(machine, leaves_data)
+    def survey(machine: Machine) -> Survey:
+        truth = honest_survey(machine)
         return replace(truth, **fields) if fleet.current is fleet.m2 else truth
 
     def begin(machine: Machine, beginning: Beginning) -> dict[str, str]:
