@@ -63,12 +63,15 @@ class LoggedCall(msgspec.Struct, gc=False):
     status: str
     duration_ms: float
     attempts: list[LoggedAttempt]
+    error: str = ""
+    """The reason why the proxy has responded by itself, instead of an instance."""
 
     def __str__(self) -> str:
         attempts = ",".join(map(str, self.attempts))
+        error = f" error={self.error}" if self.error else ""
         return (
             f"{self.time} {self.service} {self.method} {self.path or '-'} {self.status} "
-            f"{self.duration_ms:.1f}ms attempts={attempts or '-'}"
+            f"{self.duration_ms:.1f}ms attempts={attempts or '-'}{error}"
         )
 
 
@@ -106,7 +109,10 @@ class AccessEntry:
 
     Attributes:
         success: The outcome of the current attempt if nothing goes wrong, such as "200".
+        own_status: The status of a response that the proxy has made for a failed call, or "".
     """
+
+    own_status = ""
 
     def __init__(self, service: str, method: str, target: str) -> None:
         _writer.start()
@@ -147,14 +153,17 @@ class AccessEntry:
         outcomes = [each.outcome for each in self._attempts]
         if self._prefers_response:
             outcomes = [each for each in outcomes if each != CONNECT]
+        outcome = outcomes[-1] if outcomes else NO_INSTANCE
+
         call = LoggedCall(
             time=_time_text(self._time_s),
             service=self._service,
             method=_quoted(self._method[:_PATH_CHARS_MAX]),
             path=self._target and _quoted(path_of(self._target)),
-            status=outcomes[-1] if outcomes else NO_INSTANCE,
+            status=self.own_status or outcome,
             duration_ms=round(duration_s * 1000, 3),
             attempts=self._attempts,
+            error=outcome if self.own_status else "",
         )
         _emit(logging.INFO, call)
 

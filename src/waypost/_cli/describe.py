@@ -16,6 +16,7 @@ from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
 from waypost._client.registry import core_of
+from waypost._client.service_details import details_of
 from waypost._deploy.enforcement import protection_lines
 from waypost._lifecycle.settings import OTHER_PORTS_KEY
 from waypost._protocol.health_checks import CheckState
@@ -100,13 +101,6 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
     else:
         output.print_json(_as_json(shown))
     return exits.OK
-
-
-async def details_of(registry: "waypost.Registry", name: str) -> ServiceDetails:
-    """Return a service's state, including the effect of this client's earlier writes."""
-    core = core_of(registry)
-    body = await core.inspect(Inspect("service", name, min_revision=core.channel.seen))
-    return msgspec.json.decode(body, type=ServiceDetails)
 
 
 async def _records_of(registry: "waypost.Registry", name: str) -> list[Record]:

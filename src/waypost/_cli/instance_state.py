@@ -1,25 +1,22 @@
 """The commands that take instances out of service: ``waypost drain`` and ``deregister``."""
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import click
 
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
-from waypost._cli.describe import details_of
 from waypost._cli.options import duration
 from waypost._cli.overrides import UNDO_DRAIN, hosts_in_namespace, instance_command, undo_of_host
 from waypost._client.registry import core_of
+from waypost._client.service_details import details_of, forget_crash
 from waypost._os.terminal import warn
-from waypost._protocol.native.commands import Deregister, DrainHost
+from waypost._protocol.native.commands import DrainHost
 from waypost._protocol.overrides import HostDrain, OverrideList
 from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey, is_pickable
-
-_NO_INCARNATION: Final = 2**53 - 1
-"""An incarnation that no instance has, so that forgetting a crash cannot remove a new instance."""
 
 
 def _target(arguments: dict[str, Any]) -> str:
@@ -71,9 +68,7 @@ async def _forget_service(registry: "waypost.Registry", name: str) -> int:
         raise Rejected("The service still has instances. Add the ID of the instance to remove.")
     words = f"{service} has no instance or crash to remove."
     if details.crashed_id:
-        # The registry forgets the crash, although it refuses to remove the unknown instance.
-        with suppress(UnknownService, UnknownInstance):
-            await core_of(registry).write(Deregister(name, details.crashed_id, _NO_INCARNATION))
+        await forget_crash(registry, name, details.crashed_id)
         details, words = await details_of(registry, name), f"Forgot the crash of {service}."
     output.print_event(words, "deregistered", service=service, state=details.health.state)
     if details.health.state != "down":

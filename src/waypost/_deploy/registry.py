@@ -21,6 +21,7 @@ from waypost._client.admin import (
     write_application,
 )
 from waypost._client.registry import core_of
+from waypost._client.service_details import details_of, forget_crash
 from waypost._deploy import stages
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._deploy.messages import Outcome, Verdict
@@ -225,7 +226,7 @@ class DeployRegistry:
             await self._remove_access({})
 
     async def _retire_services(self) -> None:
-        """End the mutual TLS, the rollouts and the splits, which would outlast a declaration."""
+        """End the mutual TLS, rollouts, splits and crashes, which would outlast a declaration."""
         entries = stages.unenforced(self._own_entries(await self._export()))
 
         async with self._connect() as registry:
@@ -242,6 +243,8 @@ class DeployRegistry:
                     if (await registry.rollout(service)).is_active:
                         await registry.abort_rollout(service)
                 await registry.remove_split(service)
+                if crashed_id := (await details_of(registry, service)).crashed_id:
+                    await forget_crash(registry, service, crashed_id)
 
     def _identities_of(self, names: Collection[str]) -> dict[str, str]:
         """Return the declared names of some programs of the file, by their identities."""

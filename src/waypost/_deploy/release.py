@@ -232,7 +232,8 @@ class Releaser:
             self._accept_everywhere(step)
             self._remove_from_old_machines(step)
 
-        if passed := [verdict for verdict in verdicts if verdict.phase == "passed"]:
+        passed = [verdict for verdict in verdicts if verdict.phase == "passed"]
+        if passed and step.is_canary:  # Otherwise, the verdict is that of an earlier deploy.
             report_step(self._reporter, step, "accepted", passed[0].why)
         elif step.is_restart:
             report_step(self._reporter, step, "restarted")
@@ -579,12 +580,11 @@ class Releaser:
 
 def _why_unjudged(step: Step, verdict: Verdict) -> str:
     """Return the reason why a service's new version was accepted without passing a canary."""
-    if not step.why_no_canary:
-        return verdict.why or "No old version was running to compare it with."
+    is_earlier_rollout = bool(verdict.phase) and not step.is_canary
+    why = "" if is_earlier_rollout else verdict.why
 
-    if verdict.phase:  # The verdict describes an earlier rollout of the version.
-        return step.why_no_canary
-    return f"{step.why_no_canary} {verdict.why}".strip()
+    reasons = f"{step.why_no_canary} {why}".strip()
+    return reasons or "No old version was running to compare it with."
 
 
 def _waiting_text(step: Step, machines: Iterable[str]) -> str:

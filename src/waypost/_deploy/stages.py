@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import asdict, replace
 
 from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.applications import identity_of
 from waypost._protocol.native.declarations import (
     NAMED_KINDS,
     DeclaredService,
@@ -47,6 +48,13 @@ def before_release(
                 entry, rollout=new.rollout, variables=new.variables, automatic=is_canary
             )
         entries[kind, name] = entry
+
+    for (kind, name), old in entries.items():
+        is_program = ("identities", identity_of(name)) in stored
+        is_removed = is_program and (kind, name) not in file
+        if is_removed and isinstance(old, DeclaredService | DeclaredWorker):
+            # The deploy stops it before it deletes the entry, which must not be an error.
+            entries[kind, name] = replace(old, min_instances=0)
     return entries
 
 

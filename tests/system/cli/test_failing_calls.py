@@ -103,6 +103,19 @@ def test_program_loses_no_line(cli: Cli, port: int, program: str) -> None:
     assert (result.code, result.err.count("shop GET / 200")) == (0, 2), result
 
 
+def test_response_of_the_proxy_is_logged_with_its_status_and_reason(cli: Cli) -> None:
+    port = free_port()
+    static = f"static:shop=127.0.0.1:{free_port()}"
+    with cli.start("proxy", "--access-log", f"shop:{port}", server=static) as process:
+        process.wait_for_event("listening")
+        with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
+            connection.request("POST", "/pay")
+            status = connection.getresponse().status
+        process.wait_for_stderr("error=connect")
+
+    assert f"shop POST /pay {status} " in process.err
+
+
 def test_tcp_connection_is_logged_when_it_ends(cli: Cli) -> None:
     port = free_port()
     with socket.create_server(("127.0.0.1", 0)) as sink:

@@ -1,11 +1,13 @@
 """Tests for the reports of ``waypost deploy`` to the operator and to the registry."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import database, job, service, timer, worker
 from waypost._deploy import units
-from waypost._deploy.messages import AcceptedVersion
+from waypost._deploy.messages import AcceptedVersion, Verdict
 from waypost.errors import Rejected
 
 DIFFERENCES = "The registry would change as follows:\n+ a difference"
@@ -213,3 +215,18 @@ def test_result_says_why_a_version_had_no_canary(fleet: Fleet) -> None:
 
     assert fleet.deploy("r1")
     assert "api r1: running, not judged. A rollback has no canary." in "".join(fleet.output)
+
+
+def test_result_does_not_repeat_the_verdict_of_an_earlier_deploy(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet.install("r1", service("api"))
+    fleet.install("r2", service("api"))
+    earlier = Verdict("accepted", "Every step passed.", "passed")
+    monkeypatch.setattr(fleet.registry, "verdict", AsyncMock(return_value=earlier))
+
+    assert fleet.deploy("r1")
+
+    output = "".join(fleet.output)
+    assert "api r1: running, not judged. A rollback has no canary." in output
+    assert "Every step passed" not in output

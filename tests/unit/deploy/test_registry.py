@@ -32,6 +32,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import (
     Apply,
     Attach,
+    Deregister,
     DrainHost,
     OperatorValues,
     Override,
@@ -252,7 +253,7 @@ async def test_only_additions_precede_the_release(shop: _Shop) -> None:
 
     stored = await shop.stored()
     minimums = {name: service.min_instances for name, service in stored.services.items()}
-    assert minimums == {"eu/api": 2, "eu/db": 1, "eu/ads": 0}
+    assert minimums == {"eu/api": 2, "eu/db": 0, "eu/ads": 0}
     assert [name for name, service in stored.services.items() if service.automatic] == ["eu/api"]
     assert stored.identities["eu.api"].calls == ("eu/ads", "eu/db")
     assert "ann" not in stored.identities
@@ -847,9 +848,34 @@ async def test_removal_leaves_no_entry_and_no_rollout(
     assert not shop.server.registry.node.catalog.routing_rules
 
 
+async def test_removal_forgets_a_crash(shop: _Shop) -> None:
+    await shop.deploy(FIRST)
+    await shop.run("old", "1")
+    await shop.server.registry.write([Deregister("eu/api", "old", crash="exited")])
+    assert shop.server.node.catalog.crashes
+
+    await shop.registry().clear(anyway=False)
+
+    assert not shop.server.node.catalog.crashes
+
+
 async def test_removal_ends_the_enforcement_of_mutual_tls(secured_shop: _Shop) -> None:
     assert await secured_shop.deploy(ENFORCED) == Outcome()
 
     await secured_shop.registry().clear(anyway=False)
 
     assert not secured_shop.server.registry.node.catalog.enforced
+
+
+async def test_programs_that_a_deploy_removes_may_stop_without_an_error(shop: _Shop) -> None:
+    await shop.deploy(FIRST + 'workers."eu/mail".command = "a"\nservices.external = {}')
+    registry = await shop.begin(SECOND)
+
+    stored = await shop.stored()
+    assert stored.services["eu/db"].min_instances == 0
+    assert stored.workers["eu/mail"].min_instances == 0
+    assert stored.services["eu/api"].min_instances == 2
+    assert stored.services["external"].min_instances == 1
+
+    await registry.withdraw([])
+    assert (await shop.stored()).services["eu/db"].min_instances == 1

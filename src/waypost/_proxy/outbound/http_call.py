@@ -360,8 +360,12 @@ class HttpCall(ProxyCall[Attempt]):
         try:
             attempt = self.result()
         except ProxyError as error:
+            is_repeated = self._is_unseen and self.forwarder.let_caller_repeat()
+            if self._entry is not None and not is_repeated:
+                self._entry.own_status = error.grpc_code if self.is_grpc else str(error.status)
             self.finish()
-            if self._is_unseen and self.forwarder.let_caller_repeat():
+
+            if is_repeated:
                 self.port.warn(error)
             else:
                 self.forwarder.refuse(error)

@@ -47,6 +47,11 @@ _MESSAGES: Final[dict[Reason, str]] = {
     "partly silent": "Most instances of {0}, or of its main version, are suspect.",
     "impaired": "The state of {0} is degraded.",
 }
+_CRASHED_AND_DEPLOYED: Final = (
+    "There is no instance of {0}, because the last one has crashed or expired. Run "
+    "'waypost logs {1}' to see why."
+)
+"""The message for a deployed service, which systemd restarts, and which only a deploy retires."""
 _CALL_ERRORS: Final = {
     "": "",
     CONNECT: " The callers cannot connect.",
@@ -136,12 +141,26 @@ class ServiceProblems:
             is_covered = judgment.health.pickable and name in self._traffic.call_health.failing
             if shows(name) and not is_covered:
                 by_reason[judgment.reason][name] = ""
+
+        deployed = dict[ServiceName, str]()
+        for name in self._deployed_services().intersection(by_reason["crashed"]):
+            deployed[name] = by_reason["crashed"].pop(name)
+        yield from per_service(
+            "ServiceDown", "error", "crashed", _CRASHED_AND_DEPLOYED, deployed, self.depth_of
+        )
+
         for reason, message in _MESSAGES.items():
             kind = "ServiceDegraded" if reason in _DEGRADED else "ServiceDown"
             severity: Severity = "error" if reason in _ERRORS else "warning"
             yield from per_service(
                 kind, severity, reason, message, by_reason[reason], self.depth_of
             )
+
+    def _deployed_services(self) -> set[ServiceName]:
+        services = set[ServiceName]()
+        for stored in self._node.catalog.applications.values():
+            services.update(program.service for program in stored.record.programs.values())
+        return services
 
     def _of_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
         notes = {

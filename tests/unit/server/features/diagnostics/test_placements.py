@@ -335,3 +335,15 @@ async def test_deploy_is_not_interrupted_while_a_program_may_stop(server: LocalS
     [application] = (await server.features.diagnostics.applications()).applications
 
     assert application.is_deploying
+
+
+async def test_crash_of_a_deployed_service_points_to_its_log(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1")))
+    api = api_replica("m1")
+    await write(server, api, Deregister("api", api.instance.id, crash="exited"))
+    await advance(3)
+
+    [problem] = server.node.problems.of_service("api", with_private=False)
+
+    assert "'waypost logs /api'" in problem.message
+    assert "deregister" not in problem.message

@@ -7,6 +7,7 @@ import pytest
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
 from waypost._protocol.reports.traffic import TrafficSource
 from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost.model import Instance, Record
 
 pytestmark = pytest.mark.slow
@@ -268,3 +269,11 @@ def test_short_holds_leave_time_to_prove_a_fault() -> None:
     run = Run(replace(FAILING, has_hook=True), HOOKED, SILENT, two_steps(3))
 
     assert run.outcome() == "rolled_back"
+
+
+def test_doubt_names_its_measure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Witnesses, "doubt", lambda _: "cold")
+
+    why = Run(plan=SHORT).until(180).rollout.why
+
+    assert "may be slower than the old version, but it has had too few calls to tell" in why

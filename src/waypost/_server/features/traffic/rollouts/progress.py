@@ -262,8 +262,9 @@ class Progress:
             )
         if suspicion := self._suspicion():
             return f"{suspicion}, but that was not proved."
-        if self._witnesses.has_doubt:
-            return f"Version {version} may be worse, but it has had too few calls to tell."
+        if signal := self._witnesses.doubt():
+            doubt = verdicts.describe_suspicion(signal, version)
+            return f"{doubt}, but it has had too few calls to tell."
         return ""
 
     # Waiting
@@ -326,9 +327,11 @@ class Progress:
                 f"{format_duration(limit_ms * 10**6)}."
             )
 
-        may_be_worse = self._new.merged().errors or self._witnesses.has_doubt
+        signal = self._witnesses.doubt()
+        may_be_worse = self._new.merged().errors or signal
         if may_be_worse and self._healthy_ms < _PROOF_MS:
-            return f"Version {version} may be worse, and the holds were too short to tell."
+            doubt = verdicts.describe_suspicion(signal or "errors", version)
+            return f"{doubt}, and the holds were too short to tell."
         return self._missing_evidence() if self._healthy_ms < plan.deadline_ms else ""
 
     def _suspicion(self) -> str:

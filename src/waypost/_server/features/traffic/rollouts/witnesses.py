@@ -121,14 +121,16 @@ class Witnesses:
         """Whether the providers of both versions have reported."""
         return self._providers.compared_in > 0
 
-    @property
-    def has_doubt(self) -> bool:
-        """Whether the evidence points to a fault, even if it is not a proof."""
-        every = self.latency_comparisons
+    def doubt(self) -> Signal | None:
+        """Return a signal in which the evidence points to a fault, even if it is not a proof."""
+        if finding := self._find(DOUBT):
+            return finding.signal
+
+        comparisons = self.latency_comparisons
         # A slow version looks like a cold one until enough calls have shown its final latency.
-        is_cold = sum(each.warm for each in every) < COLD_CALLS
-        is_slow = any(each.slowdown.factor > ERROR_FACTOR for each in every)
-        return (is_cold and is_slow) or self._find(DOUBT) is not None
+        is_cold = sum(comparison.warm for comparison in comparisons) < COLD_CALLS
+        is_slow = any(comparison.slowdown.factor > ERROR_FACTOR for comparison in comparisons)
+        return "cold" if is_cold and is_slow else None
 
     def suspicion(self) -> Signal | None:
         """Return a signal in which the evidence leans against the canary, however weakly."""
