@@ -430,7 +430,8 @@ class ServiceProvider:
 
     def stop(self) -> None:
         """Deregister the provider. Stopping twice has no effect."""
-        registry, self._registry = self._registry, None
+        registry = self._registry
+        self._registry = None
         if registry is not None:
             try:
                 registry.deregister(self.name, self.url)
@@ -485,7 +486,8 @@ class _Http:
                     )
                 return super().handle_request(request)
 
-        cookies, key = self._made().keep_alive.cookies.jar, (context.server_name, keep_alive)
+        cookies = self._made().keep_alive.cookies.jar
+        key = (context.server_name, keep_alive)
         with self._lock:
             if key not in self._secured or self._secured[key][0] is not context:
                 limits = httpx2.Limits(max_keepalive_connections=20 if keep_alive else 0)
@@ -518,8 +520,10 @@ class _Http:
     def close(self) -> None:
         """Close all connections. Closing twice has no effect."""
         with self._lock:
-            clients, self._clients = self._clients, None
-            secured_clients, self._secured = self._secured.values(), {}
+            clients = self._clients
+            self._clients = None
+            secured_clients = self._secured.values()
+            self._secured = {}
         for client in (*(clients or ()), *(client for _, client in secured_clients)):
             client.close()
 
@@ -580,16 +584,21 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
     ) -> None:
         import httpx2
 
-        self._library, self._http = httpx2, http
-        self._url, self._options, self.key = url, options, choice.key
+        self._library = httpx2
+        self._http = http
+        self._url = url
+        self._options = options
+        self.key = choice.key
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
-        self.needs_tls, self._tls_name = url.startswith("https:"), choice.tls_name
+        self.needs_tls = url.startswith("https:")
+        self._tls_name = choice.tls_name
         # An open connection may have been verified for the name of the other service.
         self._may_reuse = not (self.needs_tls and choice.is_ambiguous)
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
-        self._chosen, self._headers = choice.endpoint, httpx2.Headers(options.get("headers"))
+        self._chosen = choice.endpoint
+        self._headers = httpx2.Headers(options.get("headers"))
         self._timeouts = timeouts = http.timeouts_of(options)
         self.read_timeout_s = timeouts["read"]
         timeout_s = timeout_of_call(timeouts["connect"], timeouts["read"])
@@ -611,7 +620,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             base = url_of(endpoint.instance)
             url = base.rstrip("/") + self._suffix if self._suffix else base
         keep_alive = self._may_reuse and self.is_idempotent and len(self.tried) == 1
-        options, instance = self._options.copy(), endpoint.instance
+        options = self._options.copy()
+        instance = endpoint.instance
         if context := context_for(instance, self.route.service):
             client = self._http.secured_client(context, keep_alive=keep_alive)
         else:

@@ -114,7 +114,8 @@ class Ranking:
 
     def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
         """Yield all instances, beginning with the key's first choice."""
-        column, offset = int.from_bytes(digest[:4]) % _COLUMNS, digest[4]
+        column = int.from_bytes(digest[:4]) % _COLUMNS
+        offset = digest[4]
         levels = self._table[column::_COLUMNS].translate(_LEVELS[offset:] + _LEVELS[:offset])
         nearest: list[tuple[float, int]] = []
         for level in _LEVELS if len(levels) > len(_LEVELS) // 4 else sorted(set(levels)):

@@ -80,7 +80,8 @@ class RetryBudget:
     """The limit on one process's retries to one service. Times are in seconds."""
 
     def __init__(self, now_s: float) -> None:
-        self._tokens, self._aged_s = 1.0, now_s
+        self._tokens = 1.0
+        self._aged_s = now_s
         self._histories = WeakKeyDictionary[TrackedEndpoint, _History]()
         self._retried: TrackedEndpoint | None = None
         """The target of the latest retry, whose response returns the spare token."""
@@ -97,7 +98,8 @@ class RetryBudget:
         history.responses_owed -= 1
         self._tokens += 1 / _RESPONSES_PER_FAILURE
         if endpoint is self._retried:
-            self._tokens, self._retried = max(self._tokens, 1), None
+            self._tokens = max(self._tokens, 1)
+            self._retried = None
 
     def note_failure(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
         """Record the failure of a request that has reached its instance."""
@@ -105,7 +107,8 @@ class RetryBudget:
         if kind in ("timeout", "attempt_timeout"):
             history.timeout_s = now_s
         else:
-            history.responses_owed, history.error_s = _RESPONSES_PER_FAILURE, now_s
+            history.responses_owed = _RESPONSES_PER_FAILURE
+            history.error_s = now_s
         if endpoint is self._retried:
             self._retried = None
 
@@ -143,10 +146,12 @@ class RetryBudget:
     def note_retry(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
         """Record a retry. It uses a token even if it needed none, as it may be the first probe."""
         self._age(now_s)
-        self._tokens, self._retried = max(self._tokens - _cost(kind), 0), endpoint
+        self._tokens = max(self._tokens - _cost(kind), 0)
+        self._retried = endpoint
 
     def _age(self, now_s: float) -> None:
-        elapsed_s, self._aged_s = max(now_s - self._aged_s, 0), now_s
+        elapsed_s = max(now_s - self._aged_s, 0)
+        self._aged_s = now_s
         if self._tokens > 1:
             self._tokens = 1 + (self._tokens - 1) * 0.5 ** (elapsed_s / _HALF_LIFE_S)
         else:

@@ -90,7 +90,8 @@ class TrackedEndpoint:
         self.known_until_s = self.ended_s = self.keep_alive_s = 0.0
         self.used_ns = -inf
         self.skips = 0
-        self.ejection, self.overload = Ejection(), Overload()
+        self.ejection = Ejection()
+        self.overload = Overload()
 
     @property
     def instance(self) -> Instance:

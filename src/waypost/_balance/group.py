@@ -34,7 +34,8 @@ class Group:
     """Some instances of a service, and the state of the policy that picks among them."""
 
     def __init__(self, policy: Policy, random: Rng) -> None:
-        self.policy, self._random = policy, random
+        self.policy = policy
+        self._random = random
         self.next_policy = policy
         """The policy that the next ``share_out`` publishes."""
         self._ranked: tuple[object, Ranking] = (), Ranking(())

@@ -154,7 +154,8 @@ class Latency:
     def penalize(self, endpoint: TrackedEndpoint) -> None:
         """Give a broken instance a high estimate, which its next response resets."""
         endpoint.cost_unit = unit = self.unit()
-        endpoint.cost, endpoint.is_out = PENALTY * unit, True
+        endpoint.cost = PENALTY * unit
+        endpoint.is_out = True
 
     def _blend(self, endpoint: TrackedEndpoint, ratio: float) -> None:
         endpoint.cost_unit = unit = self.unit()

@@ -78,7 +78,8 @@ class LeastResponseTime:
             share * (min(each.load_weight, usual) if each.is_unmeasured else each.load_weight)
             for each, share in shares.items()
         ]
-        members, is_even = tuple(shares), min(weights) == max(weights)
+        members = tuple(shares)
+        is_even = min(weights) == max(weights)
         self._tickets = members if is_even else lottery(members, weights, self._random())
 
     def note_call(

@@ -78,7 +78,8 @@ class _Sums:
 
     def __init__(self) -> None:
         self.completed = self.failed = self.open_s = self.open = 0.0
-        self.round, self.weight = 0, 1.0
+        self.round = 0
+        self.weight = 1.0
         self.by_process: dict[int, tuple[int, float]] = {}
         """A map from each process id to the process's latest report.
 
@@ -103,7 +104,8 @@ class LoadWeights:
         sums.completed += load.completed
         sums.failed += load.failed
         sums.open_s += load.open_s
-        sums.round, sums.weight = self._round, weight
+        sums.round = self._round
+        sums.weight = weight
         if len(sums.by_process) > _PROCESSES_MAX:
             sums.by_process.clear()
         sums.by_process[load.process] = self._round, load.open

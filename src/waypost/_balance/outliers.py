@@ -145,7 +145,9 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         mean = self.log_sum / RESPONSES_JUDGED
         self.typical_ns = exp(mean)
         self.spread = sqrt(max(self.log_squares / RESPONSES_JUDGED - mean * mean, 0))
-        self.responses, self.log_sum, self.log_squares = 0, 0.0, 0.0
+        self.responses = 0
+        self.log_sum = 0.0
+        self.log_squares = 0.0
         return True
 
     def note_served(self) -> None:
@@ -200,7 +202,8 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         The instance must be slow in two consecutive samples. If the whole service has slowed down,
         the other instances will also have recorded slow responses by the second sample.
         """
-        own_ns, was_slow = self.typical_ns, self.is_slow
+        own_ns = self.typical_ns
+        was_slow = self.is_slow
         self.is_slow = False
         if own_ns < _SLOWER_NS:
             return ""

@@ -73,7 +73,8 @@ class Overload(msgspec.Struct, gc=False, eq=False):
         self.until_ns = now_ns + min((self.rejections + 1) * _HOLD_NS, _HOLD_NS_MAX)
 
     def note_acceptance(self, now_ns: int) -> None:
-        self.rejections, self.accepted_ns = 0, now_ns
+        self.rejections = 0
+        self.accepted_ns = now_ns
         self.rate = min(self.rate, _RECOVERING_RATE) * (1 - _STEP)
 
     def why_broken(self, peers: Sequence[Self], now_ns: int) -> str:

@@ -110,7 +110,8 @@ class ServicePool:
         self._random = random
         self.service = service
         self.policy: PolicyName | PolicyFunction = policy
-        self._panics, self._zone = panic, zone
+        self._panics = panic
+        self._zone = zone
         self._peers = Counter[tuple[str, str, bool]]()
         """The healthy instances by ``_kind_of``, less those that postponed changes have taken."""
         self._clock = clock
@@ -140,7 +141,9 @@ class ServicePool:
     def set_policy(self, policy: PolicyName | PolicyFunction) -> None:
         """Set the policy, which takes effect with the next ``replace``."""
         if policy != self.policy:
-            self.policy, self._has_keys, self._callers_instance = policy, False, None
+            self.policy = policy
+            self._has_keys = False
+            self._callers_instance = None
             self._routing.set_policy(policy)
 
     def replace(
@@ -342,7 +345,8 @@ class ServicePool:
         Raises:
             NoInstance: No untried instance is available.
         """
-        digest, now_ns = _digest(key), self._clock()
+        digest = _digest(key)
+        now_ns = self._clock()
         if tried and self.serving:
             tiers = self._routing.for_retry(filter(None, map(self.find, tried)), digest)
         else:
@@ -495,7 +499,8 @@ class ServicePool:
             The state of every instance, and the instances that the policy compared.
         """
         pickable = {each for each in self.endpoints if not each.is_withdrawn}
-        unit, routing = self._latency.unit(), self._routing
+        unit = self._latency.unit()
+        routing = self._routing
         # Another thread may change the dict. A postponed arrival is not a candidate yet.
         known = [
             e for e in list(self._known.values()) if e in pickable or not is_pickable(e.record)

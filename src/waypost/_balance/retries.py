@@ -135,7 +135,8 @@ def _count_sent(call: CallState) -> int:
 
 def _why_final(call: CallState, now_s: float) -> str:
     """Return the reason why the call must end in any state of the service, or ""."""
-    failures, sent = call.failures, _count_sent(call)
+    failures = call.failures
+    sent = _count_sent(call)
     unreached = {each.instance_id for each in failures if each.kind in UNSENT_KINDS}
     latest_retry_s = call.ends_s if call.ends_s < inf else now_s + _PUSHBACK_S_MAX
     if now_s + SHORTEST_S >= call.ends_s or any(each.kind == "timeout" for each in failures):

@@ -99,7 +99,8 @@ class Routing:
 
     def __init__(self, policy: PolicyName | PolicyFunction, zone: str, random: Rng) -> None:
         self._policy: PolicyName | PolicyFunction = policy
-        self._zone, self._random = zone, random
+        self._zone = zone
+        self._random = random
         self._rule: RoutingRule | None = None
         self._canary: str | None = None
         """The new version of the active rollout, if there is one."""
@@ -142,7 +143,9 @@ class Routing:
         if rule != self._rule:
             self._patience = FAILING_SECONDS_MAX
         self._canary = None if rule is None or rule.is_remote else rule.canary
-        self._rule, self._next_groups, self._can_report = rule, {}, can_report
+        self._rule = rule
+        self._next_groups = {}
+        self._can_report = can_report
         if rule is not None and usable:
             members: dict[str, list[TrackedEndpoint]] = {}
             for endpoint in expected:
@@ -153,19 +156,25 @@ class Routing:
                 reserves = tuple(e for e in some if e not in used and _may_be_reserve(e.record))
                 # Retries can still reach such a version, unless its group would get a share.
                 if not (endpoints or (rule.canary and version not in rule.rejected)):
-                    endpoints, reserves = reserves, ()
+                    endpoints = reserves
+                    reserves = ()
                 if endpoints:
                     group = self.groups.get(version) or self._new_group()
-                    group.endpoints, group.reserves, group.expected = endpoints, reserves, some
+                    group.endpoints = endpoints
+                    group.reserves = reserves
+                    group.expected = some
                     self._next_groups[version] = group
             best = set(tiers_of(rule, self._next_groups)[0])
             usable = tuple(each for each in usable if each.instance.version in best)
             expected = [each for each in expected if each.instance.version in best]
-        self._whole.endpoints, self._whole.expected = usable, expected
+        self._whole.endpoints = usable
+        self._whole.expected = expected
 
     def share_out(self, now_ns: int) -> int:
         """Update the shares, publish the groups, and return the time of the next update."""
-        groups, rule, whole = self._next_groups, self._rule, self._whole
+        groups = self._next_groups
+        rule = self._rule
+        whole = self._whole
         dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
         serving = whole.endpoints
         if rule and (shares := shares_among(rule, _sizes(groups))):
@@ -187,7 +196,9 @@ class Routing:
             lower = sorted((groups[v] for v in tier), key=lambda g: g.endpoints[0].record.suspect)
             lower_tiers.append(lower)
             serving += tuple(each for group in lower for each in group.endpoints + group.reserves)
-        self.groups, self._lower_tiers, self.serving = groups, lower_tiers, serving
+        self.groups = groups
+        self._lower_tiers = lower_tiers
+        self.serving = serving
         return min(dues_ns)
 
     def note_failure(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
@@ -261,7 +272,9 @@ class Routing:
 
     def why_unused(self, endpoint: TrackedEndpoint) -> str:
         """Return the reason why a usable instance's version receives no calls, or ""."""
-        rule, versions, version = self._rule, self.versions, endpoint.instance.version
+        rule = self._rule
+        versions = self.versions
+        version = endpoint.instance.version
         if versions and version in versions.ejected:
             return endpoint.why
         if rule is None or version in tiers_of(rule, [version, *self.groups])[0]:

@@ -53,7 +53,8 @@ def assign_shares(
     # Unhealthy instances do not count, or each of them would keep a broken candidate in use.
     room = len(candidates) // 2
     for endpoint in candidates:
-        endpoint.share, endpoint.why = 1.0, ""
+        endpoint.share = 1.0
+        endpoint.why = ""
         if endpoint.joined_ns is None:
             continue
         if endpoint.ejection.returns_ns > now_ns:
@@ -66,7 +67,8 @@ def assign_shares(
             continue
         step = 1 + (now_ns - endpoint.joined_ns) * _SLOW_START_STEPS // SLOW_START_NS
         if step < _SLOW_START_STEPS:
-            endpoint.share, endpoint.why = step / _SLOW_START_STEPS, "slow start"
+            endpoint.share = step / _SLOW_START_STEPS
+            endpoint.why = "slow start"
             due_ns = min(due_ns, now_ns + SLOW_START_NS // _SLOW_START_STEPS)
         else:
             endpoint.joined_ns = None
@@ -75,12 +77,14 @@ def assign_shares(
         # Most instances are still in slow start, and the few others could not handle all of the
         # traffic. Give every instance its full share.
         for endpoint in usable:
-            endpoint.share, endpoint.why = 1.0, ""
+            endpoint.share = 1.0
+            endpoint.why = ""
     reductions = overload.reductions([each.overload for each in usable], now_ns)
     for endpoint in candidates:
         endpoint.is_ejected = not endpoint.share
         if factor := reductions.get(endpoint.overload):
-            endpoint.share, endpoint.why = endpoint.share * factor, "overloaded"
+            endpoint.share = endpoint.share * factor
+            endpoint.why = "overloaded"
             due_ns = min(due_ns, endpoint.overload.until_ns)
     if zone:
         _prefer_zone(usable, reductions, expected, zone, uses_weights=uses_weights)

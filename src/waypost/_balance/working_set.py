@@ -74,7 +74,8 @@ class WorkingSet:
 
     def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:
         """Set the instances. Known ones keep their order, and new ones get a random place."""
-        known, current = set(self._order), set(endpoints)
+        known = set(self._order)
+        current = set(endpoints)
         self._order = order = [each for each in self._order if each in current]
         for endpoint in endpoints:
             if endpoint not in known:
@@ -100,7 +101,9 @@ class WorkingSet:
         return other if self._random() < other.load_weight else member
 
     def _classify(self) -> None:
-        new_until_ns, self._new_until_ns, self._classes = self._new_until_ns, {}, {}
+        new_until_ns = self._new_until_ns
+        self._new_until_ns = {}
+        self._classes = {}
         for endpoint in self._order:
             if is_new := endpoint in new_until_ns and new_until_ns[endpoint] > self._rotated_ns:
                 self._new_until_ns[endpoint] = new_until_ns[endpoint]
@@ -128,9 +131,11 @@ class WorkingSet:
     ) -> bool:
         """Learn from a call that has ended. Return True if the members may have changed."""
         if len(self._order) <= SIZE_MIN:
-            self._reviewed_ns, self._size = None, inf
+            self._reviewed_ns = None
+            self._size = inf
             return False
-        idle_ns, called.used_ns = now_ns - elapsed_ns - called.used_ns, now_ns
+        idle_ns = now_ns - elapsed_ns - called.used_ns
+        called.used_ns = now_ns
         if not called.is_unmeasured:
             if idle_ns < _KEEP_ALIVE_NS:
                 self._connected_ns = _blend(self._connected_ns or elapsed_ns, elapsed_ns)
@@ -139,7 +144,9 @@ class WorkingSet:
         if self._reviewed_ns is None:
             self._order.sort(key=lambda each: each is not called)  # Its connection is open.
             self._classify()
-            self._reviewed_ns, self._rotated_ns, self.calls = now_ns, now_ns, 0
+            self._reviewed_ns = now_ns
+            self._rotated_ns = now_ns
+            self.calls = 0
             self._size = SIZE_MIN
             return True
         return self.calls >= _REVIEW_CALLS and self._review(self._reviewed_ns, usual_ns, now_ns)
@@ -149,11 +156,14 @@ class WorkingSet:
         interval_ns = max((now_ns - since_ns) / self.calls, 1)
         self._interval_ns = _blend(self._interval_ns or interval_ns, interval_ns)
         self._calls_since_rotation += self.calls
-        self._reviewed_ns, self.calls = now_ns, 0
-        before, self._size = self._size, self._needed_size(usual_ns)
+        self._reviewed_ns = now_ns
+        self.calls = 0
+        before = self._size
+        self._size = self._needed_size(usual_ns)
         if self._calls_since_rotation < _ROTATION_CALLS or now_ns < self._rotated_ns + _ROTATION_NS:
             return self._size != before
-        self._rotated_ns, self._calls_since_rotation = now_ns, 0
+        self._rotated_ns = now_ns
+        self._calls_since_rotation = 0
         self._order.append(self._order.pop(0))
         self._order[-1].sampled_at_ns = None  # Its next response time will include a handshake.
         self._classify()

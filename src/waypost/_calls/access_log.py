@@ -116,11 +116,14 @@ class AccessEntry:
 
     def __init__(self, service: str, method: str, target: str) -> None:
         _writer.start()
-        self._service, self._method = service, method
+        self._service = service
+        self._method = method
         self._target = target[:_PATH_CHARS_MAX]
-        self._time_s, self._began_s = time(), monotonic()
+        self._time_s = time()
+        self._began_s = monotonic()
         self._attempts: list[LoggedAttempt] = []
-        self._holders, self._prefers_response = 1, False
+        self._holders = 1
+        self._prefers_response = False
         self.success = "OK"
 
     def begin(self, instance: Instance) -> None:
@@ -145,7 +148,8 @@ class AccessEntry:
     def finish(self, *, prefers_response: bool) -> None:
         """End the call. It may have returned an earlier response after a failed connection."""
         with counter_lock:
-            self._holders, self._prefers_response = self._holders - 1, prefers_response
+            self._holders = self._holders - 1
+            self._prefers_response = prefers_response
             if not self._holders:
                 _writer.put(partial(self._log, monotonic() - self._began_s))
 
@@ -191,7 +195,8 @@ class _Writer:
             if self._pid == os.getpid():
                 return
             self._queue = SimpleQueue()
-            self._pid, self._dropped = os.getpid(), 0
+            self._pid = os.getpid()
+            self._dropped = 0
         start_thread(self._run, "waypost access log")
         if multiprocessing := sys.modules.get("multiprocessing.util"):  # Its children skip atexit.
             multiprocessing.Finalize(None, self.flush, exitpriority=0)
@@ -214,7 +219,8 @@ class _Writer:
             work = self._queue.get()
             if self._dropped and self._queue.qsize() < QUEUED_MAX // 2:
                 with counter_lock:
-                    dropped, self._dropped = self._dropped, 0
+                    dropped = self._dropped
+                    self._dropped = 0
                 text = f"The access log dropped {dropped} lines, because its reader is slow."
                 _emit(logging.WARNING, text)
             never_raises(work)()

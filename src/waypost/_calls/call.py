@@ -122,7 +122,9 @@ class BalancedCall(ABC, Generic[_R]):
         ``timeout_s`` is the caller's own timeout, or infinity.
         """
         service = route.service
-        self.route, self.method, self.can_resend = route, method, can_resend
+        self.route = route
+        self.method = method
+        self.can_resend = can_resend
         self.settings = settings = router.settings_for(service)
         self.began_s = now_s = monotonic()
         self.ends_s = now_s + min(timeout_s, settings.deadline_s)
@@ -275,7 +277,9 @@ class BalancedCall(ABC, Generic[_R]):
 
     def _notes_on_settings(self, step: Return) -> Iterator[str]:
         """Name the settings that have played a part, which the caller's own code does not show."""
-        settings, state, service = self.settings, self.failover.state, self.route.service
+        settings = self.settings
+        state = self.failover.state
+        service = self.route.service
         has_timed_out = monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s
         for name, has_applied in {
             "attempt_timeout": any(each.kind == "attempt_timeout" for each in state.failures),
@@ -376,7 +380,8 @@ class BalancedCall(ABC, Generic[_R]):
 
         ``status`` is for the traffic report, and ``error`` for the report of the call.
         """
-        service, request = started.service, self.method_and_target() if status in FAILURES else None
+        service = started.service
+        request = self.method_and_target() if status in FAILURES else None
         if self.key is not None and status in RATE_LIMITS:  # An ejection would move the key.
             started.stop()
             service.count(started, outcome, None, status, request)
@@ -418,12 +423,14 @@ class BalancedCall(ABC, Generic[_R]):
 
     def after_response(self, started: StartedCall, response: _R) -> Step | None:
         """Record a response. Return the next step, or None if the caller gets this response."""
-        endpoint, status = started.endpoint, getattr(response, self.status_field, 200)
+        endpoint = started.endpoint
+        status = getattr(response, self.status_field, 200)
         endpoint.ended_s = now_s = monotonic()
         outcome: Outcome = "success"
         label = ""
         if status >= 400:
-            outcome, label = outcome_of_status(status), status_of_http(status)
+            outcome = outcome_of_status(status)
+            label = status_of_http(status)
             if status == MISDIRECTED and _is_rejection(started.instance, response):
                 if self.can_resend:  # To the caller, this is like a failed connection.
                     error = self.no_instance(_why_rejected(started.instance))
@@ -466,10 +473,12 @@ class BalancedCall(ABC, Generic[_R]):
         return None
 
     def _after_status(self, started: StartedCall, response: _R) -> Step | None:
-        step, is_open = self.next_step(), self.has_open_body(response)
+        step = self.next_step()
+        is_open = self.has_open_body(response)
         if not isinstance(step, Return):
             if not is_open:
-                self._result, self._is_result_a_response = response, True
+                self._result = response
+                self._is_result_a_response = True
             return step
         if is_open:  # Keep the attempt in flight, or the instance's connections could be closed.
             reading = started.service.begin(started.endpoint)
@@ -517,7 +526,9 @@ class BalancedCall(ABC, Generic[_R]):
         self, started: StartedCall, error: Exception, outcome: Outcome, kind: FailureKind
     ) -> Step:
         """Record an exception that counts against the instance, and return the next step."""
-        endpoint, instance, is_status = started.endpoint, started.instance, kind == "status"
+        endpoint = started.endpoint
+        instance = started.instance
+        is_status = kind == "status"
         status = name = self.name_of(error)
         retry_at_s = self.retry_at_s(error) if is_status else None
         failure = Failure(kind, endpoint.id, retry_at_s, name in RATE_LIMITS)
@@ -535,7 +546,8 @@ class BalancedCall(ABC, Generic[_R]):
             started.service.note_failed_connection(endpoint, is_reset=kind == "reset")
         # A 429 with its ``Retry-After`` is more useful than the refused connection of its retry.
         if not (self._is_result_a_response and kind in UNSENT_KINDS):
-            self._result, self._is_result_a_response = error, is_status
+            self._result = error
+            self._is_result_a_response = is_status
             error.add_note(
                 f"Waypost tried these instances of {started.service.name}: "
                 f"{', '.join(dict.fromkeys(self.tried))}. This error is from the attempt at "

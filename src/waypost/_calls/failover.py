@@ -38,7 +38,9 @@ class Failover:
     ) -> None:
         """With ``waits_for_first``, the call also waits for a service's first instance."""
         self._waits_for_first = waits_for_first
-        self._route, self.state, self._key = route, state, key
+        self._route = route
+        self.state = state
+        self._key = key
         self._tried_ports: dict[TrackedEndpoint, int] = {}
         """The attempts since the latest wait. An instance with a new port counts as untried."""
         self._sent: StartedCall | None = None
@@ -57,7 +59,8 @@ class Failover:
 
     def next_step(self, last_resorts: frozenset[InstanceId]) -> Step:
         """Decide how the call continues. It avoids the instances in ``last_resorts``."""
-        route, now_s = self._route, monotonic()
+        route = self._route
+        now_s = monotonic()
         serving = route.service.pool.serving
         untried = [each for each in serving if self._tried_ports.get(each) != each.instance.port]
         failing = self._to_avoid(untried, now_s)
@@ -83,7 +86,8 @@ class Failover:
         """Return the instances that a retry should avoid, or None if the budget forbids it."""
         if self._sent is None or not self.state.is_idempotent:
             return _NONE
-        route, kind = self._route, self.state.failures[-1].kind
+        route = self._route
+        kind = self.state.failures[-1].kind
         # While a healthy instance is untried, the suspect ones say nothing about the retry.
         suspects = {each.id for each in untried if each.record.suspect}
         reserves = suspects if len(suspects) < len(untried) else _NONE
@@ -96,7 +100,8 @@ class Failover:
     def _retry(
         self, retry: Retry, tried: set[InstanceId], avoided: frozenset[InstanceId], now_s: float
     ) -> Step:
-        pool, failures = self._route.service.pool, self.state.failures
+        pool = self._route.service.pool
+        failures = self.state.failures
         endpoint = pool.find(failures[-1].instance_id) if retry.is_same_instance else None
         try:
             endpoint = endpoint or pool.pick_except(tried, self._key, avoided=avoided)
@@ -108,7 +113,8 @@ class Failover:
         return endpoint
 
     def _note_wait(self, wait: Wait, now_s: float) -> None:
-        state, route = self.state, self._route
+        state = self.state
+        route = self._route
         if wait.subject == "registry":
             state.is_view_current = True
         elif wait.subject == "instance":

@@ -54,7 +54,10 @@ def connections_max() -> int:
 
 class _Entry(Generic[_P]):
     def __init__(self, pool: _P, call: _Call, destination: Destination) -> None:
-        self.pool, self.call, self.endpoint, self.destination = pool, call, call[0], destination
+        self.pool = pool
+        self.call = call
+        self.endpoint = call[0]
+        self.destination = destination
         self.used_s = monotonic()
         self.connections = 1
         """An estimate of the pool's size, from the most calls that its instance had at once."""
@@ -82,7 +85,8 @@ class InstancePools(Generic[_P]):
         is_busy: Callable[[_P], bool] | None = None,
     ) -> None:
         """Start without pools. By default, a pool is busy while its instance has any call."""
-        self._make, self._is_busy = make, is_busy
+        self._make = make
+        self._is_busy = is_busy
         self._groups: dict[LiveService, _Group[_P]] = {}
         self._latest: dict[_Call, tuple[Instance, _Entry[_P], _Group[_P], object]] = {}
         """The pool for each endpoint's current registration, which is read without the lock."""
@@ -139,7 +143,9 @@ class InstancePools(Generic[_P]):
 
     def take_all(self) -> Sequence[_P]:
         with self._lock:
-            groups, self._groups, self._latest = self._groups, {}, {}
+            groups = self._groups
+            self._groups = {}
+            self._latest = {}
             _counts.pop(id(self), None)
         return [entry.pool for group in groups.values() for entry in group.entries.values()]
 
@@ -166,10 +172,12 @@ class InstancePools(Generic[_P]):
             _counts.pop(id(self), None)
             return
         _counts[id(self)] = own = sum(group.count() for group in groups)
-        limit, counts = connections_max(), _counts.copy().values()
+        limit = connections_max()
+        counts = _counts.copy().values()
         allowed = max(limit - (sum(counts) - own), _RESERVED * limit / len(counts))
         for group in sorted(groups, key=lambda group: -len(group.entries)):
-            candidates, most = list(group.entries.values()), POOLS_MAX + 2 * group.peak
+            candidates = list(group.entries.values())
+            most = POOLS_MAX + 2 * group.peak
             while candidates and len(group.entries) > (POOLS_MIN if own > allowed else most):
                 # Under round robin, the least recently used pool is the next one to be needed.
                 entry = candidates.pop(int(random() * len(candidates)))

@@ -31,7 +31,8 @@ class MutualTls(StandardContext):
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, certificate: "Certificate", server_name: str) -> None:
-        self.certificate, self.server_name = certificate, server_name
+        self.certificate = certificate
+        self.server_name = server_name
 
     def wrap_socket(self, sock: Any, *_args: Any, **_options: Any) -> ssl.SSLSocket:
         return self.certificate.context(HTTP1).wrap_socket(sock, server_hostname=self.server_name)

@@ -56,9 +56,12 @@ class OpenBody:
     ) -> None:
         """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
         started.service.note_response(started)
-        self._route, self._status, self._report = route, status, report
+        self._route = route
+        self._status = status
+        self._report = report
         self._outcome: Outcome | None = outcome
-        self._request, self._entry = request, entry
+        self._request = request
+        self._entry = entry
         if entry is not None:
             entry.hold()
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.

@@ -12,7 +12,8 @@ from typing import Any, Final
 from waypost._calls.open_body import OpenBody
 from waypost._protocol.reports.statuses import RESET, TIMEOUT, status_of_close
 
-_CLOSE, _PING = 8, 9
+_CLOSE = 8
+_PING = 9
 _NO_CODE: Final = 1005
 _LENGTH_BYTES: Final = {126: 2, 127: 8}
 
@@ -28,13 +29,16 @@ class Frames:
     def __init__(self) -> None:
         self.close_code: int | None = None
         self.has_ping = False
-        self._head, self._skipped = b"", 0
+        self._head = b""
+        self._skipped = 0
 
     def feed(self, data: bytes) -> None:
         """Read the next bytes, up to the first close frame."""
-        data, at = self._head + data if self._head else data, self._skipped
+        data = self._head + data if self._head else data
+        at = self._skipped
         while self.close_code is None and at + 2 <= len(data):
-            opcode, length = data[at] & 0x0F, data[at + 1] & 0x7F
+            opcode = data[at] & 0x0F
+            length = data[at + 1] & 0x7F
             mask_at = at + 2 + _LENGTH_BYTES.get(length, 0)
             payload_at = mask_at + (4 if data[at + 1] & 0x80 else 0)
             has_code = opcode == _CLOSE and length >= 2
@@ -57,7 +61,9 @@ class OpenWebSocket:
     """Ends an attempt at the first of the events that end its WebSocket."""
 
     def __init__(self, body: OpenBody) -> None:
-        self._body, self._received, self._sent = body, Frames(), Frames()
+        self._body = body
+        self._received = Frames()
+        self._sent = Frames()
 
     def note_received(self, data: bytes) -> None:
         self._sent.has_ping = False
@@ -82,7 +88,8 @@ class SocketProxy:
     """The base of a wrapper around a library's object that carries a WebSocket's bytes."""
 
     def __init__(self, target: Any, socket: OpenWebSocket) -> None:
-        self._target, self._socket = target, socket
+        self._target = target
+        self._socket = socket
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._target, name)

@@ -341,7 +341,8 @@ async def _allow(
     if request.replaces and known:
         require_namespace_option(known[0].grants)
     if is_new and known:  # The identity already exists, so do not replace its tokens.
-        request, token = msgspec.structs.replace(request, sha256=b""), ""
+        request = msgspec.structs.replace(request, sha256=b"")
+        token = ""
         if delivery.file is not None and not delivery.file.exists():
             raise Rejected(
                 "The identity already exists, and its token cannot be retrieved. Run 'waypost "
@@ -360,7 +361,8 @@ async def _allow(
         return exits.OK
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
-    more, namespace = "", request.grants.namespace
+    more = ""
+    namespace = request.grants.namespace
     if is_hidden:
         tokens = "keep their values" if request.ms else "are unchanged"
         more = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."

@@ -111,7 +111,8 @@ async def _records_of(registry: "waypost.Registry", name: str) -> list[Record]:
 
 
 async def _collect(registry: "waypost.Registry", name: str) -> _Description:
-    core, details = core_of(registry), await details_of(registry, name)
+    core = core_of(registry)
+    details = await details_of(registry, name)
     checks = rollout = None
     with suppress(Denied):
         checks = (await registry.checks(name)).checks
@@ -133,7 +134,8 @@ async def _collect(registry: "waypost.Registry", name: str) -> _Description:
 
 
 def _as_json(shown: _Description) -> dict[str, object]:
-    health, checks = shown.details.health, shown.checks
+    health = shown.details.health
+    checks = shown.checks
     return {
         "service": health.service,
         "state": health.state,
@@ -161,7 +163,8 @@ def _as_json(shown: _Description) -> dict[str, object]:
 
 
 def _print(shown: _Description) -> None:
-    details, health = shown.details, shown.details.health
+    details = shown.details
+    health = shown.details.health
     output.print_line(styled(health.service, "bold"), output.state_text(health.state), health.why)
     calls = details.declared and details.declared.calls
     facts: dict[str, Sequence[str | Text]] = {

@@ -163,7 +163,8 @@ def doctor(
         require_server()
     registry = _registry(data_dir)
     if members is not None and {"@", "#"} & set(members):
-        registry, members = parse_connection_string(members), None
+        registry = parse_connection_string(members)
+        members = None
     if members is None and registry is not None:
         members = ",".join(map(str, registry.addresses))
     if secret_file is not None:
@@ -293,7 +294,8 @@ def _check_room(directory: Path) -> Finding:
 
 def judge_fsyncs(took: list[float]) -> Finding:
     """Rate a disk by its fsync latencies, given in milliseconds and in ascending order."""
-    half, most = took[len(took) // 2], took[int(0.99 * len(took))]
+    half = took[len(took) // 2]
+    most = took[int(0.99 * len(took))]
     text = f"p50 {half:.2f} ms, p99 {most:.2f} ms"
     if most <= FSYNC_GOOD_MS:
         return Finding("fsync", "good", text)
@@ -331,12 +333,14 @@ def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
     except OSError:
         return ""
     where = path.resolve()
-    best, kind = -1, ""
+    best = -1
+    kind = ""
     for line in lines:
         fields = line.split()
         mount = Path(fields[1].replace("\\040", " "))
         if where.is_relative_to(mount) and len(mount.parts) >= best:
-            best, kind = len(mount.parts), fields[2]
+            best = len(mount.parts)
+            kind = fields[2]
     return kind
 
 
@@ -600,7 +604,8 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
 
 def _judge_problems(statuses: list[NodeStatus]) -> list[Finding]:
     """Convert each problem into one finding, however many nodes report it."""
-    findings, reporters = list[Finding](), dict[NodeProblem, list[str]]()
+    findings = list[Finding]()
+    reporters = dict[NodeProblem, list[str]]()
     for status in statuses:
         for problem in status.problems:
             reporters.setdefault(problem, []).append(status.node)

@@ -62,7 +62,8 @@ async def history(
     and to identities that may operate the service.
     """
     limit = limit or (20 if since_ms is None else 1 << 30)
-    changes, before = list[PastEvent](), 0
+    changes = list[PastEvent]()
+    before = 0
     while len(changes) < limit:
         request = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
         page = msgspec.json.decode(await core_of(registry).inspect(request), type=PastChanges)
@@ -98,11 +99,13 @@ def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> "list[list[s
             rows.append([output.time_text(change.time_ms), of, *_split_cells(change), who])
             continue
         if isinstance(change, PastCallSettings):
-            of, what = change.service if with_service else "", output.styled("calls", "blue")
+            of = change.service if with_service else ""
+            what = output.styled("calls", "blue")
             rows.append([output.time_text(change.time_ms), of, what, calls_text(change.calls), who])
             continue
         now = change.instance
-        before, last[now.service, now.id] = last.get((now.service, now.id), now), now
+        before = last.get((now.service, now.id), now)
+        last[now.service, now.id] = now
         why = now.why if change.kind == "down" else output.reason_text(now)
         whys = [why] if why else []
         if change.kind == "up":

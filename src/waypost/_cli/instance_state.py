@@ -69,7 +69,8 @@ async def _forget_service(registry: "waypost.Registry", name: str) -> int:
     words = f"{service} has no instance or crash to remove."
     if details.crashed_id:
         await forget_crash(registry, name, details.crashed_id)
-        details, words = await details_of(registry, name), f"Forgot the crash of {service}."
+        details = await details_of(registry, name)
+        words = f"Forgot the crash of {service}."
     output.print_event(words, "deregistered", service=service, state=details.health.state)
     if details.health.state != "down":
         return exits.OK

@@ -149,7 +149,8 @@ class LazyCommands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up the subcommand, and suggest a similar name if it does not exist."""
-        name, names = args[0], declared_commands()
+        name = args[0]
+        names = declared_commands()
         if name not in names and not name.startswith("-"):
             raise click.UsageError(f"Unknown command {name!r}.{did_you_mean(name, names)}", ctx)
         return super().resolve_command(ctx, args)

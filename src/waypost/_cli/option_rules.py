@@ -112,7 +112,8 @@ def enforce_rules(command: click.Command, path: str) -> None:
     if isinstance(command, click.Group):
         for name, each in command.commands.items():
             enforce_rules(each, f"{path} {name}")
-    parse, rules = command.parse_args, rules_of(command, path)
+    parse = command.parse_args
+    rules = rules_of(command, path)
     if {"server", "data_dir", "secret_file"} <= {each.name for each in command.params}:
         rules = (*rules, _CONNECTING)
 

@@ -231,7 +231,8 @@ def with_secret(server: str, secret_file: str) -> str:
     from waypost._server.pki.operator_token import operator_token
 
     secret = read_cluster_secret(secret_file)
-    token, registry = operator_token(secret.operator_key), parse_connection_string(server)
+    token = operator_token(secret.operator_key)
+    registry = parse_connection_string(server)
     return connection_text(token, registry.addresses, secret.fingerprint, registry.namespace)
 
 

@@ -160,7 +160,8 @@ def _widths(
     """Return column widths that break no word, or None if the terminal is too narrow for that."""
     from rich.cells import cell_len
 
-    wanted, widths = list[int](), list[int]()
+    wanted = list[int]()
+    widths = list[int]()
     for place, heading in enumerate(headings):
         texts = [heading, *(row[place].plain for row in rows)]
         full = max(map(cell_len, texts))
@@ -283,7 +284,8 @@ def confirmation_text(watchers: int, unseen: int, unreached: tuple[str, ...]) ->
 
 def route_text(route: "FailingRoute") -> str:
     """Describe a failing route, with its statuses, its instances and its time."""
-    first, last = time_text(route.first_ms), time_text(route.last_ms)
+    first = time_text(route.first_ms)
+    last = time_text(route.last_ms)
     when = f"at {last}" if first == last else f"from {first} to {last}"
     if not route.route:
         return f"other routes: {count_text(route.failures, 'failure')}, {when}"

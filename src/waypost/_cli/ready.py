@@ -65,7 +65,8 @@ async def ready(
             "The command must know what to wait for. Add --version or --instance."
         )
     request = ReadyRequest(name, version, instance)
-    ends_s, shown = time.monotonic() + timeout, ""
+    ends_s = time.monotonic() + timeout
+    shown = ""
     async with aclosing(follow_readiness(core_of(registry), request)) as states:
         while True:
             status, error = await anext(states)

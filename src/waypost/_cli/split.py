@@ -135,7 +135,8 @@ def _count_healthy(records: Sequence[Record]) -> Counter[str]:
 
 
 def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
-    rule, healthy = RoutingRule(shown.shares, rejected=shown.rejected), _count_healthy(records)
+    rule = RoutingRule(shown.shares, rejected=shown.rejected)
+    healthy = _count_healthy(records)
     usable = sorted(Offers(rule, records).counts)
     wanted = [version for version, share in shown.shares.items() if share]
     for version in wanted:

@@ -142,7 +142,8 @@ class PageServer(ThreadingHTTPServer):
 
 class _PageRequest(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        page, shown = cast("PageServer", self.server), self.headers.get(KEY_HEADER, "")
+        page = cast("PageServer", self.server)
+        shown = self.headers.get(KEY_HEADER, "")
         if self.headers.get("Host") != page.host:
             self._respond(403, detail=f"The Host header must be {page.host}.")
         elif self.path == "/key" and (key := page.key_by_code.pop(shown, "")):

@@ -28,8 +28,10 @@ async def whoami(registry: "waypost.Registry") -> int:
     \b
     Exit codes: 0 success, 3 registry unavailable, 4 token missing, expired or unknown.
     """
-    core, server = core_of(registry), click.get_current_context().params["server"]
-    found, error = None, None
+    core = core_of(registry)
+    server = click.get_current_context().params["server"]
+    found = None
+    error = None
     try:
         found = msgspec.json.decode(await core.inspect(Inspect("whoami")), type=Whoami)
     except Unavailable as refusal:
@@ -83,7 +85,8 @@ def _rows(facts: dict[str, Any], found: Whoami | None) -> list[tuple[str, str]]:
         rows.append(("permissions", permissions))
         if facts["login"] in ("token", "jwt"):
             rows.append(("token expires", output.expiry_text(found.token_left_ms or -1)))
-    namespace, source = facts["namespace"], facts["namespace_source"]
+    namespace = facts["namespace"]
+    source = facts["namespace_source"]
     shown = "unknown" if namespace is None else namespace or "none"
     if namespace or source != "identity":
         shown += f" (from {NAMESPACE_SOURCES[source]})"

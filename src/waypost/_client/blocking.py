@@ -200,7 +200,8 @@ class BlockingCall:
     __slots__ = ("_key", "_ready", "_started")
 
     def __init__(self, ready: Callable[[], LiveService], key: AffinityKey | None) -> None:
-        self._ready, self._key = ready, key
+        self._ready = ready
+        self._key = key
         self._started: StartedCall | None = None
 
     def __enter__(self) -> Instance:

@@ -681,7 +681,8 @@ class Registry:
         self._client_loop.soon(lambda: None)  # This raises if the client was inherited.
         pause_s = REPORT_S
         while not self._core.is_closing:
-            load, connection = measure(), self._channel.connection
+            load = measure()
+            connection = self._channel.connection
             if load is not None and connection is not None:
                 try:
                     request = connection.request(wire.LOAD, wire.encode(load))
@@ -792,7 +793,8 @@ class Registry:
         self, service: ServiceName, query: Query, error: Unavailable
     ) -> ResolveResult | None:
         """Return the cached result to use instead of raising an error, if there is one."""
-        recalled, node = self._recall(service, query), self._views.node
+        recalled = self._recall(service, query)
+        node = self._views.node
         if recalled is None or not isinstance(error, MissingSites) or (node and node.is_stale):
             return recalled
         records = tuple(error.still_valid(recalled.records))
@@ -808,11 +810,9 @@ class Registry:
         self, service: ServiceName, query: Query, resolved: wire.Resolved, *, wants_fresh: bool
     ) -> ResolveResult:
         """Cache and return a node's response, or return the cached result if that is newer."""
-        cluster, revision, live_view = (
-            self._channel.cluster,
-            resolved.revision,
-            self._views.find(service),
-        )
+        cluster = self._channel.cluster
+        revision = resolved.revision
+        live_view = self._views.find(service)
         as_of_ms = time.time_ns() // 1_000_000 - resolved.age_ms
         if resolved.age_ms > STALE_MS and not wants_fresh:
             known = self._cached(service)

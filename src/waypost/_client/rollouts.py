@@ -23,7 +23,9 @@ async def follow(
     warn: Callable[[str], None],
 ) -> AsyncGenerator[RolloutStatus, None]:
     """Yield a rollout's status every second, until it ends or only an operator can end it."""
-    current, heard_s, has_warned = first, time.monotonic(), False
+    current = first
+    heard_s = time.monotonic()
+    has_warned = False
     yield current
     while current.is_active and not current.needs_operator:
         await asyncio.sleep(POLL_S)
@@ -37,7 +39,8 @@ async def follow(
                 warn(f"Cannot get the rollout's status, and will keep trying. {error}")
             has_warned = True
             continue
-        heard_s, has_warned = time.monotonic(), False
+        heard_s = time.monotonic()
+        has_warned = False
         if current.started_ms != first.started_ms:
             raise UnknownRollout(
                 f"Another rollout has replaced that of version {first.version}. Run 'waypost "

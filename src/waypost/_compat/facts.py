@@ -27,7 +27,9 @@ If a list has replaced the weight, the last item is ``weights:LISTED:OWN``. Cons
 weight for warnings.
 """
 _PORT_PREFIX: Final = "port."
-_TAGS, _URLS, _WEIGHTS = "Tags", "TaggedAddresses", "weights:"
+_TAGS = "Tags"
+_URLS = "TaggedAddresses"
+_WEIGHTS = "weights:"
 _VERSION_TAGS: Final = ("version=", "version:")
 """The prefixes of Kratos, and of Hertz and Kitex."""
 _PORT: Final = re.compile(r"[1-9][0-9]{,4}")
@@ -133,7 +135,8 @@ def _urls_of(instance: Instance) -> Addresses:
 
 def with_facts(instance: Instance) -> Instance:
     """Fill the unset fields of an instance from its metadata and tags, ignoring invalid values."""
-    listed, tags = instance.meta, instance.tags
+    listed = instance.meta
+    tags = instance.tags
     if not listed and not tags:
         return instance
     meta = without_additions(listed)

@@ -189,7 +189,9 @@ class Driver:
                 return
 
     def _perform(self, step: Step) -> None:
-        environment, status, responds_first = self._environment, step.status, step.responds_first
+        environment = self._environment
+        status = step.status
+        responds_first = step.responds_first
         if step.send and not responds_first:
             environment.send(step.send)
         if step.write is not None:
@@ -256,10 +258,12 @@ class Driver:
 
         ``revision`` is the index of the last entry that modified the state stored in the snapshot.
         """
-        snap, self._loading = self._loading, None
+        snap = self._loading
+        self._loading = None
         assert snap is not None, "No snapshot is being loaded."
         assert revision <= snap.index, f"Snapshot {snap.index} contains the later entry {revision}."
-        self.applied, self.applied_bytes = snap.index, 0
+        self.applied = snap.index
+        self.applied_bytes = 0
         self._now = now
         self.member.applied(now, snap.index)
         self._is_running = True  # New steps must wait until the queued steps have run.

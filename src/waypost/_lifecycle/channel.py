@@ -36,7 +36,8 @@ class ChannelAddress(NamedTuple):
 def listen() -> tuple[socket.socket, ChannelAddress]:
     """Open the owner's socket."""
     if sys.platform == "linux" and hasattr(socket, "SO_PEERCRED"):
-        listener, address = socket.socket(socket.AF_UNIX), f"waypost-{os.urandom(8).hex()}"
+        listener = socket.socket(socket.AF_UNIX)
+        address = f"waypost-{os.urandom(8).hex()}"
         listener.bind(f"\0{address}")
         listener.listen()
     else:

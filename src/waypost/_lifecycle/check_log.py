@@ -24,7 +24,8 @@ async def log_checks(core: ClientCore, registration: Registration, interval_s: f
     while True:
         await asyncio.sleep(interval_s)
         instance = registration.instance
-        service, name = verbatim(instance.service), f"{instance.service}/{instance.id}"
+        service = verbatim(instance.service)
+        name = f"{instance.service}/{instance.id}"
         with suppress(WaypostError):  # The client logs an outage itself.
             state = (await core.readiness(ReadyRequest(service, instance=instance.id))).state
             if is_failing and state in ("ready", "canary"):

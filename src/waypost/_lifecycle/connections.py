@@ -32,8 +32,12 @@ _PROMPT_MS: Final = 500
 """A response is prompt if its last data followed the request within this time, as most do."""
 
 # The layouts and numbers are from linux/netlink.h, linux/inet_diag.h and linux/tcp.h.
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, _INET_DIAG_INFO = 4, 20, 0x301, 2
-_ESTABLISHED, _LISTEN = 1, 10
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_DUMP_REQUEST = 0x301
+_INET_DIAG_INFO = 2
+_ESTABLISHED = 1
+_LISTEN = 10
 _HEADER: Final = struct.Struct("=IH10x")
 _REQUEST: Final = struct.Struct("=IHH8xBBBxI2s46x")
 _SOCKET: Final = struct.Struct("=BB2x2s2x16s32xII4xI")
@@ -97,7 +101,8 @@ class Connections:
         """
         if (sockets := _sockets_at(listening, 1 << _ESTABLISHED | 1 << _LISTEN)) is None:
             return None
-        requests, now_s = list[InFlight](), monotonic()
+        requests = list[InFlight]()
+        now_s = monotonic()
         for each in sockets:
             if each.is_listener:
                 requests += [InFlight(inf)] * each.unread
@@ -121,7 +126,9 @@ def is_closed(listening: Listening) -> bool:
 
 
 def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | None:
-    host, port, families = listening.host, listening.port, (socket.AF_INET, socket.AF_INET6)
+    host = listening.host
+    port = listening.port
+    families = (socket.AF_INET, socket.AF_INET6)
     try:
         sockets = [each for family in families for each in _read(family, port, states)]
     except (OSError, struct.error):

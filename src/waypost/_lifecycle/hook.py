@@ -35,7 +35,8 @@ class Hook:
         self.settings = InstanceSettings(name, given(options), read_variables())
         self.settings.ready_port()  # The owner's thread could only log the error.
         self.name = name
-        self.is_in_code, self.meter = is_in_code, LoadMeter()
+        self.is_in_code = is_in_code
+        self.meter = LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
         self._target = self.new_target()  # It applies until a server starts.
         consumer_name.served.append(self._target.service)
@@ -52,7 +53,8 @@ def hooks_in(app: object) -> list[Hook]:
     Middleware has no standard attribute for the application that it calls, so this function follows
     every reference from one callable to another. It runs no code of the application.
     """
-    objects, seen = [app], {id(app)}
+    objects = [app]
+    seen = {id(app)}
     for each in objects:
         for other in _referents(each) if len(objects) < _OBJECTS_MAX else ():
             if id(other) not in seen:

@@ -155,7 +155,9 @@ class Lifecycle:
     def __init__(
         self, server: Server, events: Events, ready_socket: socket.socket | None = None
     ) -> None:
-        self._server, self._events, self._ready_socket = server, events, ready_socket
+        self._server = server
+        self._events = events
+        self._ready_socket = ready_socket
         self.registration: Registration | None = None
         self.verdict: ReadyState = "unregistered"
         self.predecessor: tuple[str, int] | None = None
@@ -218,7 +220,8 @@ class Lifecycle:
     # Registering
 
     async def _keep_registered(self) -> None:
-        server, began_s = self._server, monotonic()
+        server = self._server
+        began_s = monotonic()
         while True:
             self._open_ready_port()
             if server.listening is not None and server.is_registrable:
@@ -270,7 +273,8 @@ class Lifecycle:
         """Register the instance, or change it if its settings or its address have changed."""
         arguments = self._server.arguments(listening)
         client = {key: settings.get(key) for key in ("registry", "namespace", "registers")}
-        before, self._wanted = self._wanted, arguments | client
+        before = self._wanted
+        self._wanted = arguments | client
         changed = {key for key in before | self._wanted if before.get(key) != self._wanted.get(key)}
         is_update = self.registration is not None and changed <= _UPDATABLE & arguments.keys()
         if before and changed and ("version" in changed or not is_update):
@@ -296,7 +300,8 @@ class Lifecycle:
             return
         core = self._core = ClientCore(options)
         request = request_of(Registry(core).register(**arguments))
-        predecessor, self.predecessor = self.predecessor, None
+        predecessor = self.predecessor
+        self.predecessor = None
         if predecessor is not None:
             request.go_on_from(*predecessor)
         self._is_announced = predecessor is not None and predecessor[1] > 0
@@ -332,7 +337,8 @@ class Lifecycle:
 
     def _note_refusal(self, error: WaypostError) -> None:
         if not self._is_refused:
-            self._is_refused, self._is_announced = True, False
+            self._is_refused = True
+            self._is_announced = False
             self._events.refused(self._server.settings.name, error)
 
     def _warn_once(self, text: str) -> None:
@@ -343,7 +349,8 @@ class Lifecycle:
     # Stopping
 
     async def _drain(self, stopped_s: float) -> None:
-        server, settings = self._server, self._server.settings
+        server = self._server
+        settings = self._server.settings
         if (registration := self.registration) is not None:
             is_last = await self._stop_new_calls(registration, settings.confirm_s)
             # Only the linger protects requests that cannot be seen.
@@ -367,7 +374,8 @@ class Lifecycle:
         return drained.is_last
 
     async def _wait_for_requests(self, stopped_s: float, drain_s: float, stream_s: float) -> None:
-        progress_s, was_idle = monotonic() + RESPONSE_TIMEOUT_S, False
+        progress_s = monotonic() + RESPONSE_TIMEOUT_S
+        was_idle = False
         while (requests := await self._server.requests()) is not None:
             elapsed_s = monotonic() - stopped_s
             count = unfinished(requests, elapsed_s, stream_s)

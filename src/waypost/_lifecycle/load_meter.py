@@ -129,7 +129,8 @@ class LoadMeter:
             self._reported = self.completed, self.failed
         # A stream may be a subscription that is idle for hours. The logarithm steers calls to
         # instances with fewer streams, but never cuts off an instance that has many.
-        load, open_s = self.open + log1p(self.streams), max(0, open_ns) / 1e9
+        load = self.open + log1p(self.streams)
+        open_s = max(0, open_ns) / 1e9
         return LoadReport("", "", completed, failed, open_s, load, os.getpid())
 
 
@@ -166,7 +167,9 @@ class MeasuredRequest:
         self, meter: LoadMeter, kind: RequestKind, method: str, path: str, is_load: bool = True
     ) -> None:
         """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
-        self._meter, self._method, self._path = meter, method, path
+        self._meter = meter
+        self._method = method
+        self._path = path
         self._status = CANCELED
         self._latency_ns: int | None = None
         self._stream_key: AttemptKey | None = None
@@ -227,7 +230,8 @@ class MeasuredRequest:
         return _key(self._prefix + status, bucket_for(status, self._latency_ns))
 
     def _stop_clock(self, status: str) -> None:
-        meter, now_ns = self._meter, monotonic_ns()
+        meter = self._meter
+        now_ns = monotonic_ns()
         with counter_lock:
             meter.open -= 1
             meter.open_ns += now_ns
@@ -241,8 +245,10 @@ class MeasuredRequest:
 
         Without either, the caller has given up. Only the first call has an effect.
         """
-        phase, self.phase = self.phase, "ended"
-        meter, status = self._meter, failure or self._status
+        phase = self.phase
+        self.phase = "ended"
+        meter = self._meter
+        status = failure or self._status
         meter.running.discard(self)
         meter.websockets.discard(self)
         if phase == "open":

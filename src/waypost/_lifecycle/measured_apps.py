@@ -89,7 +89,8 @@ class AppWrapper:
             name = app.__qualname__
             holder = getattr(sys.modules.get(app.__module__), name, None)
             while isinstance(holder, AppWrapper):
-                holder, name = holder._app, f"{name}._app"
+                holder = holder._app
+                name = f"{name}._app"
             if holder is app:
                 self._app.__qualname__ = name
         return self._app
@@ -98,7 +99,9 @@ class AppWrapper:
 class _MeasuredApp(AppWrapper):
     def __init__(self, app: Any, hook: Hook) -> None:
         super().__init__(app)
-        self._hook, self._service, self._meter = hook, hook.name, hook.meter
+        self._hook = hook
+        self._service = hook.name
+        self._meter = hook.meter
 
 
 class MeasuredWsgi(_MeasuredApp):
@@ -111,7 +114,8 @@ class MeasuredWsgi(_MeasuredApp):
         ):
             return _reject_wsgi(target, environ, start_response)
         kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)))
-        method, prefix = environ.get("REQUEST_METHOD", ""), environ.get("SCRIPT_NAME", "")
+        method = environ.get("REQUEST_METHOD", "")
+        prefix = environ.get("SCRIPT_NAME", "")
         request = MeasuredRequest(self._meter, kind, method, prefix + path)
         return _MeasuredResponse(request, environ, start_response).run(self._app)
 
@@ -150,7 +154,9 @@ class _MeasuredResponse:
     def __init__(
         self, request: MeasuredRequest, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> None:
-        self._request, self._environ, self._start_response = request, environ, start_response
+        self._request = request
+        self._environ = environ
+        self._start_response = start_response
         self._status = EXCEPTION  # The server fails a response that has no status.
         self._body: Iterable[bytes] = ()
 

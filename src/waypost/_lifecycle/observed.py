@@ -58,11 +58,13 @@ class Worker(asyncio.Protocol):
     state: State
 
     def __init__(self, server: "ObservedServer", secret: str) -> None:
-        self._server, self._secret = server, secret
+        self._server = server
+        self._secret = secret
         self._buffer = b""
         self._is_authenticated = self._is_foreign = False
         self._timer: asyncio.TimerHandle | None = None
-        self._silent_s, self._cpu_time = 0.0, -1.0
+        self._silent_s = 0.0
+        self._cpu_time = -1.0
         self.is_settled = self.is_frozen = self.has_websockets = False
         self.requests: list[InFlight] | None = None
         self.has_responded = asyncio.Event()
@@ -133,7 +135,8 @@ class Worker(asyncio.Protocol):
             self.poll()
             return
         # A long computation in C keeps the observer's thread from running.
-        before, self._cpu_time = self._cpu_time, cpu_time(self.state.pid)
+        before = self._cpu_time
+        self._cpu_time = cpu_time(self.state.pid)
         self._silent_s += interval_s
         self.is_frozen = self._cpu_time == before or self._silent_s > BLOCKED_S
         self._server.update()
@@ -153,7 +156,9 @@ class Worker(asyncio.Protocol):
         self._server.update()
 
     def _take_report(self, report: Report) -> None:
-        self.requests, self._silent_s, self._cpu_time = report.requests, 0.0, -1.0
+        self.requests = report.requests
+        self._silent_s = 0.0
+        self._cpu_time = -1.0
         self.has_websockets = report.has_websockets
         self.has_responded.set()
         if self.is_frozen:
@@ -187,14 +192,18 @@ class ObservedServer(Server):
         self.connections: set[Worker] = set()
         self.workers: list[Worker] = []
         self.selected: list[Worker] = []
-        self._own_settings, self._listener, self._secret = settings, listener, secret
+        self._own_settings = settings
+        self._listener = listener
+        self._secret = secret
         self._stated: Listening | None = None
         """The latest address that a selected worker has stated."""
         self._reports_to: tuple[ClientCore, Registration] | None = None
-        self._began_s, self._replacement_s = monotonic(), REPLACEMENT_S
+        self._began_s = monotonic()
+        self._replacement_s = REPLACEMENT_S
         self._replacement: asyncio.TimerHandle | None = None
         self._is_down = self._is_stopping = False
-        self._sockets, self._load_interval_s = Connections(), REPORT_S
+        self._sockets = Connections()
+        self._load_interval_s = REPORT_S
         close_in_children(listener)
 
     async def watch(self) -> None:
@@ -224,7 +233,8 @@ class ObservedServer(Server):
             if self.listening is None:
                 self._replacement_s = max(REPLACEMENT_S, 2 * (monotonic() - self._began_s))
             self.listening = listening
-        before, self.selected = self.selected, self._workers_of(listening) if listening else []
+        before = self.selected
+        self.selected = self._workers_of(listening) if listening else []
         for worker in set(self.selected) - set(before):
             worker.poll()
         self.library = self.selected[-1].state.library if self.selected else ""
@@ -288,7 +298,8 @@ class ObservedServer(Server):
         if is_listening and (not workers or any(each.is_settled for each in workers)):
             if self._replacement is not None:
                 self._replacement.cancel()
-            self._replacement, self._is_down = None, False
+            self._replacement = None
+            self._is_down = False
         elif self._replacement is None and self.listening is not None:
             self._await_replacement(monotonic() + self._replacement_s)
         reasons = [each.state.why_unable for each in workers if not each.is_frozen]
@@ -321,14 +332,16 @@ class ObservedServer(Server):
         if self._reports_to is None or worker not in self.selected:
             return Poll(None, is_stopping=self._is_stopping)
         core, registration = self._reports_to
-        instance, is_certain = registration.instance, core.namespace.is_certain(self.settings.name)
+        instance = registration.instance
+        is_certain = core.namespace.is_certain(self.settings.name)
         return Poll((instance.service, instance.host, instance.port), is_certain, self._is_stopping)
 
     def forward(self, worker: Worker, report: Report) -> None:
         """Send a report to the registry, and poll again at the interval that it requests."""
         if self._reports_to is None or worker not in self.selected:
             return
-        traffic, instance = self._reports_to[0].traffic, self._reports_to[1].instance
+        traffic = self._reports_to[0].traffic
+        instance = self._reports_to[1].instance
         if traffic is not None and report.counts:
             version = self._own_settings.with_hook(worker.state.settings).get("version", "")
             row = instance.service, instance.id, version

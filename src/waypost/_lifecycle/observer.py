@@ -38,7 +38,9 @@ class Link:
 
     def __init__(self, owner: ChannelAddress) -> None:
         """Connect, or raise ``OSError``."""
-        self._socket, self._lock, self._pid = connect(owner), OsLock(), os.getpid()
+        self._socket = connect(owner)
+        self._lock = OsLock()
+        self._pid = os.getpid()
         close_in_children(self._socket)
 
     def send(self, message: State | Report | Active) -> None:
@@ -80,7 +82,8 @@ class Observer:
         phase: Phase = "starting",
     ) -> None:
         """Begin to observe. ``addresses`` are those that the server is configured with."""
-        self.hook, self._target = hook, hook.new_target()
+        self.hook = hook
+        self._target = hook.new_target()
         self._state = State(
             os.getpid(), hook.settings, phase, library, tuple(addresses), hook.is_in_code
         )
@@ -90,7 +93,8 @@ class Observer:
         )
         self._link: Link | None = None
         self._ownership: Ownership | None = None
-        self._lock, self._started = OsLock(), Flag()
+        self._lock = OsLock()
+        self._started = Flag()
         self._is_leaving = False
         self._call_soon: CallSoon | None = None
         self._pinged_s: float | None = None
@@ -213,7 +217,8 @@ class Observer:
             link.close()
 
     def _report_for(self, poll: Poll) -> Report:
-        meter, report = self.hook.meter, Report()
+        meter = self.hook.meter
+        report = Report()
         if poll.instance is not None:
             service, host, port = poll.instance
             self._target.note_address(host, port)

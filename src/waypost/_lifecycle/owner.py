@@ -41,11 +41,14 @@ class Owner(Events):
     def __init__(
         self, client_loop: ClientLoop, settings: InstanceSettings, workers: SoleWorker
     ) -> None:
-        self._client_loop, self._workers, self._pid = client_loop, workers, os.getpid()
+        self._client_loop = client_loop
+        self._workers = workers
+        self._pid = os.getpid()
         listener, self.address = listen()
         self.server = ObservedServer(settings, listener, self.address.secret)
         self._lifecycle = Lifecycle(self.server, self)
-        self._has_updated, self._has_ended = Flag(), Flag()
+        self._has_updated = Flag()
+        self._has_ended = Flag()
         self._shared = workers.read() or SharedInstance()
         self._has_predecessor = bool(self._shared.id)
         if self._has_predecessor:
@@ -70,7 +73,8 @@ class Owner(Events):
 
     def updated(self) -> None:
         if (registration := self._lifecycle.registration) is not None:
-            instance, shared = registration.instance, self._shared
+            instance = registration.instance
+            shared = self._shared
             shared.id, shared.incarnation = instance.id, instance.incarnation
             shared.state = self._lifecycle.verdict
             shared.version_checksum = crc32(instance.version.encode())
@@ -79,7 +83,8 @@ class Owner(Events):
         self._has_updated.set()
 
     async def hand_over(self) -> None:
-        workers, ends_s = self._workers, monotonic() + 2 * RESPONSE_TIMEOUT_S
+        workers = self._workers
+        ends_s = monotonic() + 2 * RESPONSE_TIMEOUT_S
         workers.resign()
         while monotonic() < ends_s and workers.others_serve():
             if (shared := workers.read()) is None or shared.registered_by != self._pid:
@@ -104,7 +109,8 @@ class Ownership:
     """Finds or becomes the owner of one instance, for all observers of it in this process."""
 
     def __init__(self, settings: InstanceSettings, workers: SoleWorker) -> None:
-        self._settings, self._workers = settings, workers
+        self._settings = settings
+        self._workers = workers
         self._members: set[object] = set()
         self._owner: Owner | None = None
         self._lock = OsLock()

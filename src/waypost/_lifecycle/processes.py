@@ -6,7 +6,9 @@ from contextlib import suppress
 
 from waypost._os.supervision import parents, status_of
 
-_PARENT, _USER_TIME, _SYSTEM_TIME = 1, 11, 12
+_PARENT = 1
+_USER_TIME = 11
+_SYSTEM_TIME = 12
 
 
 def descendants() -> list[int]:
@@ -15,7 +17,8 @@ def descendants() -> list[int]:
         import psutil
 
         return [each.pid for each in psutil.Process().children(recursive=True)]
-    parent_of, family = parents(), [os.getpid()]
+    parent_of = parents()
+    family = [os.getpid()]
     for member in family:
         family.extend(pid for pid, parent in parent_of.items() if parent == member)
     return family[1:]

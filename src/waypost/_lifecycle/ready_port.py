@@ -71,11 +71,13 @@ class ReadyPort:
     def _response(self, method: bytes) -> bytes:
         # HAProxy's checks use OPTIONS by default.
         if method not in (b"GET", b"HEAD", b"OPTIONS"):
-            status, text = "405 Method Not Allowed", "This port only reports readiness. Use GET."
+            status = "405 Method Not Allowed"
+            text = "This port only reports readiness. Use GET."
         elif text := " ".join(sorted({why for each in self._sources if (why := each())})):
             status = "503 Service Unavailable"
         else:
-            status, text = "200 OK", REASONS["ready"]
+            status = "200 OK"
+            text = REASONS["ready"]
         head = (
             f"HTTP/1.1 {status}\r\nallow: GET, HEAD, OPTIONS\r\ncache-control: no-store\r\n"
             f"connection: close\r\ncontent-type: text/plain\r\n"

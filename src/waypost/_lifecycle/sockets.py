@@ -18,7 +18,10 @@ from waypost._protocol.instance_address import EVERYWHERE
 from waypost.errors import Invalid
 
 _PROC: Final = Path("/proc")
-_LOCAL, _STATE, _QUEUES, _INODE = 1, 3, 4, 9
+_LOCAL = 1
+_STATE = 3
+_QUEUES = 4
+_INODE = 9
 _USER: Final = 7
 _TCP: Final = ("tcp", "tcp6")
 _UDP: Final = ("udp", "udp6")

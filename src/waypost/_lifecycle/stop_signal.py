@@ -124,7 +124,8 @@ class StopSignal:
             self._drained.set()
             then()
 
-        is_first, self._has_begun = not self._has_begun, True
+        is_first = not self._has_begun
+        self._has_begun = True
         try:
             start_thread(lambda: drain(is_first), "waypost drain")
         except RuntimeError:  # The server must also stop if the process has too many threads.

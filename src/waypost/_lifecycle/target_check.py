@@ -39,7 +39,9 @@ class HookedService:
 
     def __init__(self, service: str, host: str | None, port: int | None) -> None:
         """Record a hook, with the host and port that the user has set, if any."""
-        self.service, self._host, self._port = service, host, port
+        self.service = service
+        self._host = host
+        self._port = port
         self._full_name = ""
         self._started_s = self._stopped_s = inf
         self.socket: Listening | None = None
@@ -51,7 +53,8 @@ class HookedService:
 
     def note_address(self, host: str, port: int) -> None:
         """Record the address at which the server is registered."""
-        self._host, self._port = host, port
+        self._host = host
+        self._port = port
 
     def has_name(self, service: str) -> bool:
         """Return True if a full name is this hook's, or may turn out to be."""
@@ -60,7 +63,8 @@ class HookedService:
     def note_start(self) -> None:
         """Record that the hook has begun to register its server."""
         if not self.is_running:
-            self._started_s, self._stopped_s = monotonic(), inf
+            self._started_s = monotonic()
+            self._stopped_s = inf
 
     def note_stop(self) -> None:
         """Record that the hook's server is stopping."""

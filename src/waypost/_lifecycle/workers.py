@@ -83,7 +83,8 @@ class SharingWorker(SoleWorker):
     is_shared = True
 
     def __init__(self, path: Path) -> None:
-        self._path, self._position = path, OsLock()
+        self._path = path
+        self._position = OsLock()
         while not self._join():
             self._close_file()
 

@@ -43,7 +43,8 @@ class Connections(set["Connection"]):
                 context = {"message": "A connection cannot deliver its input.", "exception": error}
                 each.loop.call_exception_handler(context)
         self.with_input.clear()
-        writers, self.with_output = self.with_output, []
+        writers = self.with_output
+        self.with_output = []
         for each in writers:
             each.write()
 
@@ -118,7 +119,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def write(self, data: bytes = b"") -> None:
         if self._postponed:
-            data, self._postponed = self._postponed + data, b""
+            data = self._postponed + data
+            self._postponed = b""
         if data and not self.transport.is_closing():
             self.transport.write(data)
 

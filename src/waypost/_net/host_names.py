@@ -63,7 +63,8 @@ class LookupPolicy:
     """
 
     def __init__(self) -> None:
-        self._new, self._known = OrderedDict[str, None](), OrderedDict[str, None]()
+        self._new = OrderedDict[str, None]()
+        self._known = OrderedDict[str, None]()
 
     def push(self, host: str, *, is_new: bool) -> None:
         """Queue a name. This is called for every request until the lookup starts."""
@@ -163,7 +164,8 @@ class HostNames:
         name = self._names.get(host)
         if name is None:
             if len(self._names) >= NAMES_MAX:
-                retained, names = self._policy.retained(), self._names.items()
+                retained = self._policy.retained()
+                names = self._names.items()
                 self._names = {key: n for key, n in names if n.is_pending or key in retained}
             name = self._names[host] = _Name()
         if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():

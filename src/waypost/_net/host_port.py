@@ -52,7 +52,8 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
     else:
         host, colon, port = text.rpartition(":")
         if not colon or (":" in host and default_port is not None):
-            host, colon = text, ""
+            host = text
+            colon = ""
         # The split above turns an IPv6 address without a port, such as "fe80::1", into the host
         # "fe80:" and the port "1". Reject such a host, which is recognizable by its single trailing
         # colon.

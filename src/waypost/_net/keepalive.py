@@ -48,7 +48,8 @@ class Keepalive:
     __slots__ = ("_is_patient", "_transport", "_wait_s")
 
     def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport, self._wait_s = transport, 0
+        self._transport = transport
+        self._wait_s = 0
         self._is_patient: bool | None = None
 
     def has_expired(self, *, is_patient: bool) -> bool:

@@ -23,7 +23,8 @@ from waypost._net.keepalive import prepare_close
 from waypost._net.tls import TCP_TRANSPORT, TlsTransport
 
 _HEADER: Final = struct.Struct("!I")
-_END, _BEGIN = 0, 0xFFFFFFFF
+_END = 0
+_BEGIN = 0xFFFFFFFF
 _END_S: Final = 2.0
 """How long a closed use waits for the peer's end. Most programs close as soon as they see ours."""
 
@@ -116,7 +117,8 @@ class ReusableTls(Connection):
             self.on_spare()
 
     def data_received(self, data: bytes) -> None:
-        use, size = self._use, len(data) - 4
+        use = self._use
+        size = len(data) - 4
         is_at_start = self._is_receiving and not (self._missing or self._header)
         if use and is_at_start and size > 0 and _HEADER.unpack_from(data)[0] == size:
             use.protocol.data_received(data[4:])  # Most reads have exactly one frame.
@@ -124,11 +126,13 @@ class ReusableTls(Connection):
             self._parse(self._header + data)
 
     def _parse(self, data: bytes) -> None:
-        chunks, start = list[bytes](), 0
+        chunks = list[bytes]()
+        start = 0
         while len(data) - start >= (1 if self._missing else _HEADER.size):
             if self._missing:
                 chunks.append(chunk := data[start : start + self._missing])
-                start, self._missing = start + len(chunk), self._missing - len(chunk)
+                start = start + len(chunk)
+                self._missing = self._missing - len(chunk)
                 continue
             (number,), start = _HEADER.unpack_from(data, start), start + _HEADER.size
             if number not in (_END, _BEGIN):

@@ -113,11 +113,13 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         ``is_mutual`` states that the peer is one of Waypost's, with which a half-close works.
         """
         super().__init__()
-        self._is_mutual, self._is_server = is_mutual, server_hostname is None
+        self._is_mutual = is_mutual
+        self._is_server = server_hostname is None
         self._has_sent_eof = self._has_received_eof = self._has_closed = False
         self.handshake: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         """A future for the server's certificate, in DER encoding. It can fail with ``OSError``."""
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(
             self._incoming, self._outgoing, self._is_server, server_hostname
         )
@@ -206,7 +208,8 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process the new bytes and any earlier ones. A separate method would slow every read."""
-        protocol, incoming = self._protocol, self._incoming
+        protocol = self._protocol
+        incoming = self._incoming
         incoming.write(_buffer.view[:nbytes])
         if protocol is None:
             self._shake_hands()
@@ -261,7 +264,8 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        protocol, self._protocol = self._protocol, None
+        protocol = self._protocol
+        self._protocol = None
         is_cut = self._is_mutual and not (self._has_received_eof or self._has_closed)
         if protocol is not None:
             # Anyone on the network can end a connection. HTTP notices that, but a tunnel would not.

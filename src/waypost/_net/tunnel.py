@@ -72,7 +72,8 @@ class Tunnel:
     """Passes the data, the half-close or the reset of each end to the other end."""
 
     def __init__(self, client: TunnelEnd, server: TunnelEnd) -> None:
-        self._client, self._server = client, server
+        self._client = client
+        self._server = server
 
     def start(self) -> None:
         self._client.tunnel = self._server.tunnel = self
@@ -93,7 +94,8 @@ class Tunnel:
     def copy(self) -> None:
         self.observe(self._client, self._server)
         for source, sink in (self._client, self._server), (self._server, self._client):
-            data, source.input = source.input, b""
+            data = source.input
+            source.input = b""
             sink.write(data)
             source.set_reading(not sink.is_full)
             if sink.transport.is_closing():

@@ -28,7 +28,8 @@ if sys.platform == "win32":
         )
 
     def _call(function: str, file: int, byte: int, *flags: int) -> bool:
-        handle, place = wintypes.HANDLE(msvcrt.get_osfhandle(file)), _Overlapped(offset=byte)
+        handle = wintypes.HANDLE(msvcrt.get_osfhandle(file))
+        place = _Overlapped(offset=byte)
         if getattr(_kernel, function)(handle, *flags, 0, 1, 0, ctypes.byref(place)):
             return True
         if (number := ctypes.get_last_error()) != _LOCK_VIOLATION:
@@ -73,7 +74,8 @@ class ByteLock:
     """A lock on one byte. Unlike the lock of ``try_lock``, a forked child does not inherit it."""
 
     def __init__(self, file: int, byte: int) -> None:
-        self._file, self._byte = file, byte
+        self._file = file
+        self._byte = byte
         self._is_exclusive: bool | None = None
         """The kind of lock that this process holds, or None if it holds none."""
 

@@ -38,7 +38,8 @@ class ForkSafeClient(Generic[_C]):
         """Close the client of this process, if one was opened."""
         _open_holders.discard(self)
         with self._lock:
-            client, self._client = self._client, None
+            client = self._client
+            self._client = None
             self._is_closed = True
         if client is not None:
             with suppress(WaypostError):

@@ -58,11 +58,14 @@ def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) ->
     Args:
         run_on_thread: Schedules a function on the thread, or returns False if there is no thread.
     """
-    new_lock, thread_id = unpatched("_thread", "allocate_lock"), unpatched("_thread", "get_ident")
+    new_lock = unpatched("_thread", "allocate_lock")
+    thread_id = unpatched("_thread", "get_ident")
     resumes: dict[int, Any] = {}
 
     def pause() -> None:
-        forker, paused, resumed = thread_id(), new_lock(), new_lock()
+        forker = thread_id()
+        paused = new_lock()
+        resumed = new_lock()
         paused.acquire()
         resumed.acquire()
         resumes[forker] = resumed
@@ -97,7 +100,9 @@ def _pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bo
     import ctypes
 
     reader, writer = os.pipe()
-    master, unread, holds_gil = os.getpid(), 0, False
+    master = os.getpid()
+    unread = 0
+    holds_gil = False
 
     def note_python_fork() -> None:
         nonlocal holds_gil

@@ -64,7 +64,8 @@ class _HubQueue:
         """The process in which ``_expire`` is running, or 0."""
 
     def put(self, line: _Line) -> None:
-        gevent, pid = sys.modules["gevent"], os.getpid()
+        gevent = sys.modules["gevent"]
+        pid = os.getpid()
         self._lines.append((pid, monotonic() + HUB_WAIT_S, line))
         with suppress(Exception):  # The hub may be unknown or destroyed.
             # A handler may block, which is not allowed in the hub itself.

@@ -31,7 +31,8 @@ class Supervision:
 
     def __init__(self, wrapper: int, program: int) -> None:
         """``wrapper`` is the descriptor of the socket, and ``program`` is a process id."""
-        self._wrapper, self._program = wrapper, program
+        self._wrapper = wrapper
+        self._program = program
         self._has_wrapper = self._is_running = True
         self._kill_at: float | None = None
         try:

@@ -111,7 +111,8 @@ def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
     if gevent.getcurrent() is hub:  # Signal handlers run in the hub, which cannot yield.
         return None
     # An async watcher is gevent's only way to wake a hub from another thread.
-    event, watcher = import_module("gevent.event").Event(), stack.enter_context(hub.loop.async_())
+    event = import_module("gevent.event").Event()
+    watcher = stack.enter_context(hub.loop.async_())
     watcher.start(event.set)
     stack.callback(watcher.stop)
     return watcher.send, event.wait

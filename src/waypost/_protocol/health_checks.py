@@ -435,7 +435,8 @@ def validate_node(entry: NodeEntry) -> None:
 
 
 def _validate_target(check: Check) -> None:
-    target, kind = check.target, check.kind
+    target = check.target
+    kind = check.kind
     if len(target) > TARGET_CHARS_MAX:
         raise _invalid("check.target", f"{len(target)} characters", TARGET_CHARS_MAX)
     match kind:
@@ -445,21 +446,22 @@ def _validate_target(check: Check) -> None:
             is_right = is_right and target.isprintable()
             remedy = "Use a URL that starts with http:// or https://."
         case "tcp":
-            is_right, remedy = _is_host_port(target), "Use host:port, such as 10.0.0.1:8080."
+            is_right = _is_host_port(target)
+            remedy = "Use host:port, such as 10.0.0.1:8080."
         case "grpc":
             address, _, service = target.partition("/")
             is_right = _is_host_port(address) and service.isprintable()
             remedy = "Use host:port or host:port/service."
         case "alias":
             service, _, instance_id = target.rpartition("/")
-            is_right, remedy = bool(service and instance_id), "Use service/instance."
+            is_right = bool(service and instance_id)
+            remedy = "Use service/instance."
         case "ttl" | "manual":
-            is_right, remedy = (
-                not target,
-                "Omit the target, because this kind of check is not probed.",
-            )
+            is_right = not target
+            remedy = "Omit the target, because this kind of check is not probed."
         case "script":
-            is_right, remedy = not target, "Omit the target, and put the program in 'args'."
+            is_right = not target
+            remedy = "Omit the target, and put the program in 'args'."
     if not is_right:
         raise Invalid(
             f"The target {target[:80]!r} is not valid for a check of kind {kind!r}. {remedy}",

@@ -73,7 +73,8 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
 
 def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET) -> InstanceView:
     """Convert a record to its JSON representation."""
-    instance, silence = record.instance, record.silence
+    instance = record.instance
+    silence = record.silence
     return InstanceView(
         id=instance.id,
         service=instance.shown_service,

@@ -16,12 +16,14 @@ def scheme_of(instance: Instance) -> str:
     Kratos writes ``kind``, and Spring Cloud writes ``secure``. Kratos and Kubernetes name a port
     after its scheme, and Eureka and ZooKeeper name the TLS port "secure".
     """
-    meta, ports = instance.meta, instance.ports
+    meta = instance.meta
+    ports = instance.ports
     if not (meta or ports):
         return ""
     if "scheme" in meta:
         return meta["scheme"].lower()
-    scheme, is_secure = meta.get("protocol", ""), meta.get("secure") == "true"
+    scheme = meta.get("protocol", "")
+    is_secure = meta.get("secure") == "true"
     if scheme not in SCHEMES and (scheme := meta.get("kind", "")) not in SCHEMES:
         scheme = ""
     if ports:

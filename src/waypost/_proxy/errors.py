@@ -87,12 +87,14 @@ def response_of(error: ProxyError, request: Request | None) -> Part[Response]:
     """Return the proxy's own response for an error, in the protocol of the request."""
     headers = [(b"Proxy-Status", b"waypost; error=" + error.kind.encode())]
     if request is not None and grpc.is_grpc(request):
-        status, text = HTTPStatus.OK, b""
+        status = HTTPStatus.OK
+        text = b""
         content_type = b"application/grpc-web" if grpc.is_web(request) else grpc.CONTENT_TYPE
         headers.append((b"Content-Type", content_type))
         headers += error.grpc_status
     else:
-        status, text = HTTPStatus(error.status), f"{error.text}\n".encode(errors="replace")
+        status = HTTPStatus(error.status)
+        text = f"{error.text}\n".encode(errors="replace")
         headers += (
             (b"Content-Type", b"text/plain; charset=utf-8"),
             (b"X-Content-Type-Options", b"nosniff"),
@@ -125,13 +127,15 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
     why = str(error) if isinstance(error, ssl.SSLError) else failure_reason(error) or "closed"
     fix = "Check that the instance runs, and that this machine can reach its address."
     if isinstance(error, ssl.SSLCertVerificationError):
-        kind, why = "tls_certificate_error", error.verify_message.rstrip(".")
+        kind = "tls_certificate_error"
+        why = error.verify_message.rstrip(".")
         fix = (
             f"The instance needs a certificate for {to.name}. Pass its CA with --upstream-ca, or "
             "set server_name for the service if the certificate has another name."
         )
     elif error.errno == errno.EPROTO:
-        kind, why = "http_upgrade_failed", f"HTTP/2 did not start, because {error.strerror}"
+        kind = "http_upgrade_failed"
+        why = f"HTTP/2 did not start, because {error.strerror}"
         fix = (
             "Check that the instance serves gRPC or HTTP/2 on this port. If it uses another port "
             "for them, register that port instead. If it requires TLS, write the upstream with "
@@ -140,11 +144,14 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
     elif isinstance(error, ConnectionRefusedError):
         kind = "connection_refused"
     elif to.uses_tls and isinstance(error, ssl.SSLError | ConnectionError):
-        kind, fix = "tls_protocol_error", "Check that the instance serves TLS on this port."
+        kind = "tls_protocol_error"
+        fix = "Check that the instance serves TLS on this port."
     elif isinstance(error, TimeoutError):
-        kind, why = "connection_timeout", "timed out"
+        kind = "connection_timeout"
+        why = "timed out"
     elif error.errno in (errno.EMFILE, errno.ENFILE):
-        kind, fix = "connection_limit_reached", "Raise the proxy's limit with 'ulimit -n'."
+        kind = "connection_limit_reached"
+        fix = "Raise the proxy's limit with 'ulimit -n'."
     else:
         kind = "dns_error" if isinstance(error, socket.gaierror) else "destination_ip_unroutable"
     if to.mutual_tls is not None and kind.startswith("tls_"):

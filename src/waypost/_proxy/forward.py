@@ -81,7 +81,8 @@ class Forwarder:
     kept_bytes_max = RETRY_BYTES_MAX
 
     def __init__(self, caller: ServerStream, handler: Handler) -> None:
-        self.caller, self._handler = caller, handler
+        self.caller = caller
+        self._handler = handler
         self.call: Call | None = None
         self.attempt: Attempt | None = None
         self.size = 0
@@ -166,7 +167,8 @@ class Forwarder:
 
     def respond(self, attempt: "Attempt") -> None:
         """End the call with the response of one of its attempts."""
-        self.call, self._has_response = None, True
+        self.call = None
+        self._has_response = True
         is_detached = self.attempt is not attempt
         attempt.release()
         if is_detached and not self.is_complete:
@@ -198,7 +200,8 @@ class Forwarder:
         if status != 100 or not self._has_continued:
             self.caller.send(part)
         if status == 100:
-            self._has_continued, self.awaits_continue = True, False
+            self._has_continued = True
+            self.awaits_continue = False
 
     def on_error(self, error: StreamError) -> None:
         self._cancel()
@@ -206,7 +209,8 @@ class Forwarder:
             self._send_error(bad_request(error.detail), None)
 
     def _cancel(self) -> None:
-        call, self.call = self.call, None
+        call = self.call
+        self.call = None
         if self._task is not None:
             self._task.cancel()
         if self.attempt is not None:
@@ -237,7 +241,8 @@ class Attempt:
     tunnel: CallTunnel | None = None
 
     def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
-        self.forwarder, self.instance = forwarder, instance
+        self.forwarder = forwarder
+        self.instance = instance
         self.response: Response | None = None
         self.status = 0
         self.error: StreamError | None = None
@@ -332,7 +337,8 @@ class Attempt:
         self.instance.set_reading(not self.forwarder.caller.is_full)
 
     def _switch_protocols(self, response: Response) -> None:
-        caller, self.forwarder.attempt = self.forwarder.caller, None
+        caller = self.forwarder.caller
+        self.forwarder.attempt = None
         assert self.open_body is not None
         caller.send(Part(response))
         instance = self.instance.take_over()
@@ -342,7 +348,8 @@ class Attempt:
         self.tunnel.start()
 
     def on_error(self, error: StreamError) -> None:
-        self.error, self.forwarder.attempt = error, None
+        self.error = error
+        self.forwarder.attempt = None
         if self.response is None:
             self._report()
         else:

@@ -39,7 +39,8 @@ class Proxy:
         tls_context: ssl.SSLContext | None = None,
     ) -> None:
         """Store the settings. By default, instances are verified with the system's CAs."""
-        self._upstreams, self._router = upstreams, router_of(balancer)
+        self._upstreams = upstreams
+        self._router = router_of(balancer)
         self._allowed_hosts = allowed_hosts
         self._tls_context = cache(lambda: tls_context or _system_context())
         self._ports: list[LocalPort] = []

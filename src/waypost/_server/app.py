@@ -136,7 +136,8 @@ def build_features(
     Returns:
         The features. Health checks run once ``check_runner`` has been started.
     """
-    node, peers = registry.node, registry.node.peers
+    node = registry.node
+    peers = registry.node.peers
 
     probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
     check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
@@ -148,7 +149,8 @@ def build_features(
     identities = IdentityOperations(registry, peers, issuers)
     protection = ServiceProtection(registry)
 
-    routing, load_rounds = RoutingOperations(registry), LoadRounds(peers, lambda: node.catalog)
+    routing = RoutingOperations(registry)
+    load_rounds = LoadRounds(peers, lambda: node.catalog)
     traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, peers)
     addresses = InstanceAddresses(
         lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock())
@@ -358,7 +360,8 @@ class Server:
             await self._links.open()
 
     async def _close_links(self) -> None:
-        links, self._links = self._links, None
+        links = self._links
+        self._links = None
         if links is not None:
             await links.close()
 
@@ -480,7 +483,8 @@ class Server:
             has_changed.clear()
 
     async def _open_secured_ports(self) -> None:
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         needs_admins = node.fingerprint or node.catalog.identities.revision
         needs_socket = needs_admins or config.check_scripts or not is_loopback(config.host)
         can_have_socket = HAS_OPERATOR_SOCKET and config.node.data_dir

@@ -198,7 +198,8 @@ class HttpListener(Listener):
         from waypost._server.api.rest.app import RestApi
 
         self._context = context
-        config, registry = context.config, context.registry
+        config = context.config
+        registry = context.registry
         names = [*config.public_names, config.host, config.node.address, *names_of_this_machine()]
         dispatcher = ApiDispatcher(
             registry,
@@ -254,7 +255,8 @@ class OperatorListener(Listener):
     def __init__(self, context: ListenerContext, http: "HttpServer | None") -> None:
         from waypost._server.api.http_server.operators import OperatorServer
 
-        self._config, self._problems = context.config, context.node.problems
+        self._config = context.config
+        self._problems = context.node.problems
         self.server = OperatorServer(context.node, context.addresses["native"], http)
 
     async def start(self) -> None:
@@ -328,7 +330,8 @@ def _mounted_apis(context: ListenerContext) -> "dict[str, AnyApi]":
     """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
     from waypost._server.api.http_server.disabled import DisabledApi
 
-    config, reads = context.config, context.registry.unfiltered
+    config = context.config
+    reads = context.registry.unfiltered
     apis: dict[str, AnyApi] = {}
     for name, extension in _extensions.apis().items():
         if extension.path and name in context.extensions:

@@ -98,7 +98,8 @@ class SharedLimit:
     def __init__(self, capacity: int | None = None, *, per_tenant: int | None = None) -> None:
         """``capacity`` limits all tenants together, and ``per_tenant`` limits each of them."""
         assert capacity is not None or per_tenant is not None
-        self._capacity, self._per_tenant = capacity, per_tenant
+        self._capacity = capacity
+        self._per_tenant = per_tenant
         self._by_tenant: dict[str, int] = {}
         self._accounts: dict[str, dict[str, int]] = {}
         """The units of each account, by tenant."""
@@ -126,7 +127,9 @@ class SharedLimit:
 
     def room_of_tenant(self, tenant: str) -> int:
         """Return the number of further units that the accounts of a tenant may take together."""
-        held, capacity, limit = self._by_tenant.get(tenant, 0), self._capacity, self._per_tenant
+        held = self._by_tenant.get(tenant, 0)
+        capacity = self._capacity
+        limit = self._per_tenant
         if capacity is None:
             assert limit is not None
             return max(0, limit - held)

@@ -52,7 +52,8 @@ def require(library: Any, oldest: tuple[int, ...]) -> None:
     """Raise an error if a library is older than its extra in ``pyproject.toml`` allows."""
     parts = library.__version__.split(".")  # A part such as "0rc1" counts as 0.
     if tuple(int(part) if part.isdigit() else 0 for part in parts) < oldest:
-        name, version = library.__name__, ".".join(map(str, oldest))
+        name = library.__name__
+        version = ".".join(map(str, oldest))
         raise UnsupportedVersionError(
             f"{name} {library.__version__} is too old to call hosts that end in .waypost. If the "
             f'program needs such calls, run: pip install "{name}>={version}"'

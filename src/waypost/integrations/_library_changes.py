@@ -15,7 +15,8 @@ _warned: Final[dict[tuple[str, str], object]] = {}
 
 def warn_of_missing(library: Any, attribute: str, consequence: str) -> None:
     """Log, once per process, that a feature is lost because ``library`` lacks ``attribute``."""
-    name, claim = library.__name__, object()
+    name = library.__name__
+    claim = object()
     if _warned.setdefault((name, consequence), claim) is claim:  # This is atomic among threads.
         log.warning(
             "%s %s has no %s, so %s. Upgrade Waypost, or install a version of %s that Waypost's "

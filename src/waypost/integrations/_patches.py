@@ -123,7 +123,8 @@ class _Finder:
 
 class _Loader:
     def __init__(self, library: str, loader: Any) -> None:
-        self._library, self._loader = library, loader
+        self._library = library
+        self._loader = loader
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)

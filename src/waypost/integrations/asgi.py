@@ -75,7 +75,8 @@ def _measured(app: Any, hook: AppHook) -> Any:
 class _HookedFunction(AppWrapper):
     def __init__(self, app: Any, hook: AppHook) -> None:
         super().__init__(app)
-        self._hook, self._measured = hook, _measured(app, hook)
+        self._hook = hook
+        self._measured = _measured(app, hook)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await self._measured(scope, receive, send)

@@ -104,7 +104,9 @@ class _ClusterScenario:
         self, registry: waypost.Registry, writer: LedgerWriter, watcher: LedgerWatcher
     ) -> None:
         """Start the providers and the traffic, then run the remaining steps."""
-        self._registry, self._writer, self._watcher = registry, writer, watcher
+        self._registry = registry
+        self._writer = writer
+        self._watcher = watcher
         server = ",".join(self._addresses[name] for name in "abc")
         providers = [f"hello-{number}" for number in (1, 2)]
         await asyncio.gather(
@@ -143,7 +145,8 @@ class _ClusterScenario:
         self._screen.check_no_failure(self._traffic, "during this step", began)
 
     async def _kill_the_leader(self) -> None:
-        screen, writer = self._screen, self._writer
+        screen = self._screen
+        writer = self._writer
         before = await self._until_led(but="")
         victim = self._members[before.leader]
         pid = victim.process.pid
@@ -168,7 +171,8 @@ class _ClusterScenario:
         screen.measured("Time for a node to restart and catch up", shown)
 
     async def _switch(self, engine: str) -> None:
-        screen, writer = self._screen, self._writer
+        screen = self._screen
+        writer = self._writer
         before = await self._until_led(but="")
         number = {"paxos": 3, "raft": 4}[engine]
         screen.act(f"{number}. Switch the running cluster from {before.engine} to {engine}")
@@ -193,7 +197,8 @@ class _ClusterScenario:
         await self._check_nothing_lost(began)
 
     async def _replace_a_lost_disk(self) -> None:
-        screen, processes = self._screen, self._processes
+        screen = self._screen
+        processes = self._processes
         before = await self._until_led(but="")
         lost = next(name for name in sorted(self._members) if name != before.leader)
         screen.act(f"5. Kill node {lost}, delete its data, and replace it with node d")
@@ -217,7 +222,9 @@ class _ClusterScenario:
         await self._check_nothing_lost(began)
 
     async def _account(self) -> None:
-        screen, writer, watcher = self._screen, self._writer, self._watcher
+        screen = self._screen
+        writer = self._writer
+        watcher = self._watcher
         screen.act("6. Verify all writes")
         await writer.stop()
         acknowledged = writer.acknowledged

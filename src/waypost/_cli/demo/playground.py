@@ -43,7 +43,8 @@ services that it calls.
 
 async def run_playground(screen: DemoScreen, processes: DemoProcesses, _directory: str) -> None:
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
-    server, line = ",".join(addresses.values()), ",".join(map("=".join, addresses.items()))
+    server = ",".join(addresses.values())
+    line = ",".join(map("=".join, addresses.items()))
     nodes: dict[str, DemoProcess] = {}
 
     async def start(name: str) -> None:

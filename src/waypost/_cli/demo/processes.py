@@ -133,7 +133,8 @@ class DemoProcesses:
 
 async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
     """Return the process's first line of output, or empty bytes if it exits without output."""
-    stdout, line = process.stdout, bytearray()
+    stdout = process.stdout
+    line = bytearray()
     assert stdout is not None
     # Windows cannot poll a pipe. After an interrupt, the thread ends when the process is killed.
     await run_in_thread(lambda: line.extend(stdout.readline()), "waypost demo")

@@ -132,7 +132,9 @@ class _Scenario:
         self._check_no_failure("in normal operation", began)
 
     async def _kill_a_provider(self) -> None:
-        screen, processes, traffic = self._screen, self._processes, self._traffic
+        screen = self._screen
+        processes = self._processes
+        traffic = self._traffic
         victim, other = self._providers
         screen.act(f"2. Kill the provider {victim.name} (kill -9 {victim.process.pid})")
         killed = time.monotonic()
@@ -171,7 +173,8 @@ class _Scenario:
         screen.measured("Time from starting a provider to its first call", shown)
 
     async def _kill_the_registry(self) -> None:
-        screen, traffic = self._screen, self._traffic
+        screen = self._screen
+        traffic = self._traffic
         before = await self._registry.status()
         known = await self._instances()
         pid = self._registry_process.process.pid
@@ -195,7 +198,8 @@ class _Scenario:
         screen.measured("Registry downtime", s_since(killed))
         self._check_no_failure("while the registry was down", killed)
 
-        after, found = await self._registry.status(), await self._instances()
+        after = await self._registry.status()
+        found = await self._instances()
         screen.check(
             f"No data was lost (revision {before.revision} before the kill, {after.revision} now)",
             after.revision >= before.revision and after.cluster == before.cluster,
@@ -233,7 +237,8 @@ class _Scenario:
         screen.measured("Time for all clients to reconnect", shown)
 
     async def _drain_a_provider(self) -> None:
-        screen, traffic = self._screen, self._traffic
+        screen = self._screen
+        traffic = self._traffic
         leaving = self._providers[-1]
         screen.act(f"4. Drain and stop the provider {leaving.name}")
         began = time.monotonic()
@@ -260,7 +265,8 @@ class _Scenario:
         self._check_no_failure("during the drain", began)
 
     async def _roll_out_a_faulty_version(self) -> None:
-        screen, traffic = self._screen, self._traffic
+        screen = self._screen
+        traffic = self._traffic
         screen.act(f"5. Roll out version {FAULTY}, which fails every third call")
         began = time.monotonic()
         screen.narrate(f"waypost rollout {SERVICE} --to {FAULTY}")
@@ -270,7 +276,8 @@ class _Scenario:
             async with asyncio.timeout(ROLLBACK_S_MAX):
                 await self._registry.wait_for_rollout(status)
         status = await self._registry.rollout(SERVICE)
-        shown, ended = s_since(began), time.monotonic()
+        shown = s_since(began)
+        ended = time.monotonic()
         screen.check(
             f"The registry rolled it back by itself after {shown}",
             status.state == "rolled_back",
@@ -291,7 +298,8 @@ class _Scenario:
         survivor = self._providers[0]
         good = {each.name: each for each in (survivor, await self._add_provider("hello-5"))}
         (port,) = free_ports(1)
-        upstream, url = f"{SERVICE}:{port}", f"http://127.0.0.1:{port}/"
+        upstream = f"{SERVICE}:{port}"
+        url = f"http://127.0.0.1:{port}/"
         screen.narrate(f"waypost proxy {upstream}")
         await self._processes.start_program(
             "proxy", "waypost", "proxy", upstream, "--server", self.server

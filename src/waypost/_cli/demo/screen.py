@@ -62,7 +62,8 @@ class DemoScreen:
 
     def check_no_failure(self, traffic: Traffic, when: str, began: float) -> None:
         """Check that calls were made since ``began`` and that none of them failed."""
-        calls, failures = traffic.since(began), traffic.failures_since(began)
+        calls = traffic.since(began)
+        failures = traffic.failures_since(began)
         self.check(
             f"No calls failed {when} ({len(calls)} calls)",
             bool(calls) and not failures,
@@ -129,7 +130,8 @@ def _in_bars(traffic: Traffic, beside: str) -> Table:
     for name, share in traffic.shares_since(began).items():
         bar = Text("━" * round(share * _BAR_CELLS), style="green")
         table.add_row(f"  {name}", f"{share:4.0%}", bar)
-    calls, failures = traffic.since(began), traffic.failures_since(began)
+    calls = traffic.since(began)
+    failures = traffic.failures_since(began)
     style = "red" if failures else "dim"
     words = f"{len(calls) / WINDOW_S:.0f} calls/s, {len(failures)} failed in the last second"
     table.add_row("", "", Text(words, style=style))

@@ -70,12 +70,14 @@ def report(namespace: str | None, server: str) -> int | None:
 
 class _Reporter:
     def __init__(self, reader: LineReader) -> None:
-        self._reader, self._counts = reader, LogCounts(time.time())
+        self._reader = reader
+        self._counts = LogCounts(time.time())
         self._consumer = os.environ.get("WAYPOST_SERVICE", "")[:CONSUMER_CHARS_MAX] or "gateway"
         self._warnings = LogLimit(1, WARN_S)
         self._explained = dict(self._counts.lines)
         """The numbers of lines at the time of the latest warning about each kind."""
-        self._interval_s, self._stops_s = REPORT_S, float("inf")
+        self._interval_s = REPORT_S
+        self._stops_s = float("inf")
         self._unsent = 0
         self._error: WaypostError | None = None
         """The reason why the latest report was not sent."""

@@ -87,9 +87,11 @@ class LogParser:
             except (msgspec.DecodeError, RecursionError):
                 raise ValueError("The line is not JSON.") from None
         if line.StartUTC is not None:
-            ended_s, attempts = line.StartUTC.timestamp() + line.Duration / 1e9, self._traefik(line)
+            ended_s = line.StartUTC.timestamp() + line.Duration / 1e9
+            attempts = self._traefik(line)
         elif line.msec is not None:
-            ended_s, attempts = _number(str(line.msec), "msec"), _nginx(line)
+            ended_s = _number(str(line.msec), "msec")
+            attempts = _nginx(line)
         else:
             raise ValueError("The line has neither Traefik's 'StartUTC' nor nginx's 'msec'.")
         for attempt in attempts:

@@ -41,14 +41,16 @@ class LineReader:
     def take(self) -> tuple[list[bytes], int]:
         """Return some of the oldest lines, and the number of lines dropped since the last call."""
         with self._lock:
-            dropped, self._dropped = self._dropped, 0
+            dropped = self._dropped
+            self._dropped = 0
             if not self._chunks:
                 return [], dropped
             chunk = self._pop()
         return chunk.split(b"\n"), dropped
 
     def _read(self) -> None:
-        unfinished, is_too_long = bytearray(), False
+        unfinished = bytearray()
+        is_too_long = False
         with suppress(OSError):  # A terminal reports its end as an error.
             if sys.platform != "win32":
                 os.set_blocking(self._descriptor, True)

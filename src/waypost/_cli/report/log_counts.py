@@ -29,7 +29,8 @@ class LogCounts:
         """The problem of the latest bad line."""
         self._parser = LogParser()
         self._attempts = Counter[_Key]()
-        self._began_s, self._is_partial = now_s, False
+        self._began_s = now_s
+        self._is_partial = False
 
     def add(self, lines: Iterable[bytes], now_s: float) -> None:
         """Count lines that arrived at a Unix time."""
@@ -70,9 +71,11 @@ class LogCounts:
         ]
         # The clock may have been set meanwhile.
         period_ms = round(1000 * min(max(now_s - self._began_s, 0), 2 * AGE_S_MAX))
-        size, is_partial = ATTEMPTS_PER_REPORT_MAX, self._is_partial
+        size = ATTEMPTS_PER_REPORT_MAX
+        is_partial = self._is_partial
         self._attempts.clear()
-        self._began_s, self._is_partial = now_s, False
+        self._began_s = now_s
+        self._is_partial = False
         return [
             AttemptReport(attempts[start : start + size], period_ms, consumer, "log", is_partial)
             for start in range(0, len(attempts), size)

@@ -52,7 +52,8 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     Raise ``click.UsageError`` if authentication is required but cannot be enabled with the given
     options.
     """
-    data_dir, is_private = options["data_dir"], is_loopback(host) and not options["secured"]
+    data_dir = options["data_dir"]
+    is_private = is_loopback(host) and not options["secured"]
     if options["insecure"] or (is_private and not (data_dir and options["secret_file"])):
         return False
     identity = member_identity(data_dir)
@@ -101,7 +102,8 @@ _INSECURE_EFFECT = "to let any client read and change everything"
 
 async def access_hints(server: Server, data_dir: str) -> str:
     """Return example commands for adding services and nodes to a secured registry."""
-    node, native = server.node, server.native_address
+    node = server.node
+    native = server.native_address
     where = f" --data-dir {shlex.quote(data_dir)}"
     if not (data_dir and HAS_OPERATOR_SOCKET):
         way = f" --server {native} --secret-file {secret_path(data_dir) if data_dir else 'FILE'}"

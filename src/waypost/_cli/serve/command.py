@@ -239,7 +239,8 @@ def serve(
         raise click.UsageError("--install works only on the command line. Pass it there.")
     del others["secured"]  # must_be_secured() reads it from the context.
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
-    backup_dir, backup_every_s = others.pop("backup_dir"), others.pop("backup_every")
+    backup_dir = others.pop("backup_dir")
+    backup_every_s = others.pop("backup_every")
     silent_hold_ms = round(others.pop("silent_hold") * 1000)
     access = etcd_settings(**etcd)
     apis = api_arguments(**others)
@@ -327,7 +328,8 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
 
 def _validate_values(options: dict[str, Any]) -> None:
     """Raise ``click.UsageError`` for the values that ``option_rules`` cannot check."""
-    name, members = options["name"], options["members"]
+    name = options["name"]
+    members = options["members"]
     if options["backup_every"] < 1:
         raise click.UsageError("--backup-every must be at least 1s.")
     # A node's event loop cannot start programs on Windows.
@@ -412,7 +414,8 @@ def _warn_of_ignored_options(server: Server, *, is_insecure: bool) -> None:
 
 
 async def _print_ready(server: Server, data_dir: str) -> None:
-    status, addresses = server.registry.status(), server.addresses
+    status = server.registry.status()
+    addresses = server.addresses
     if not sys.stdout.isatty():
         ready = {
             "event": "ready",

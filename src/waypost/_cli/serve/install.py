@@ -109,7 +109,8 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
     before = earlier.get(CONFIG_FILE, "")
     settings = merged_settings(before, given)
     options = _validated(command, settings, join)
-    state, is_running = _cluster_state(), _property("MainPID") != "0"
+    state = _cluster_state()
+    is_running = _property("MainPID") != "0"
     if state is not None and not is_running:
         raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
     if read_join(join)[1] and state and _has_joined(state, is_learner=options["learner"]):
@@ -355,7 +356,8 @@ def _report(name: str, state: ClusterState | None, *, is_started: bool) -> None:
 
 async def _invites() -> list[str]:
     """Create two invites, or none if other machines cannot reach the node."""
-    server, invites = operator_connection_string(USUAL_DATA_DIR), [generate_invite() for _ in "bc"]
+    server = operator_connection_string(USUAL_DATA_DIR)
+    invites = [generate_invite() for _ in "bc"]
     state = await request_access(server, AccessRequest("list"))
     if all(is_loopback(split_host_port(each)[0]) for each in state.addresses):
         return []

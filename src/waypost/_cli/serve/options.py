@@ -320,7 +320,8 @@ _EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
 def with_extensions(command: click.Command) -> click.Command:
     """Add the options of the extensions to ``serve``, and group all options under headings."""
     assert isinstance(command, GroupedCommand)
-    groups, rules = dict(_HELP_GROUPS), [Needs("--check-scripts", "--with=consul")]
+    groups = dict(_HELP_GROUPS)
+    rules = [Needs("--check-scripts", "--with=consul")]
     for name, options in _EXTENSION_OPTIONS.items():
         command.params += options
         groups[f"The {_extensions.apis()[name].title} API"] = names = " ".join(

@@ -110,7 +110,8 @@ def up(
     """
     file = Path(DEFAULT_FILE)
     if names and names[0].endswith(".toml"):
-        file, names = Path(names[0]), names[1:]
+        file = Path(names[0])
+        names = names[1:]
     if not file.is_file():
         raise Invalid(f"{file} does not exist. Name a file, or write one as in docs/how-to/up.md.")
     for name in _IGNORED_VARIABLES:
@@ -148,8 +149,11 @@ class _Application:
         workspace: Workspace,
         registry: LocalRegistry,
     ) -> None:
-        self._file, self._workspace, self._registry = file, workspace, registry
-        self._prerequisites, self._left_out = selection.prerequisites, selection.left_out
+        self._file = file
+        self._workspace = workspace
+        self._registry = registry
+        self._prerequisites = selection.prerequisites
+        self._left_out = selection.left_out
         self._announced = set[str]()
         self._replicas = replicas
         width = max(len(name) for name in ("waypost", *(each.name for each in self._replicas)))
@@ -159,7 +163,8 @@ class _Application:
         self._prefix = click.style("waypost".ljust(width), bold=True)
         self._ports = dict(zip(self._replicas, free_ports(len(self._replicas)), strict=True))
         self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
-        self._signals, self._reminded_s = list[int](), time.monotonic()
+        self._signals = list[int]()
+        self._reminded_s = time.monotonic()
         for number in (*signals.STOP, *signals.HANGUP):
             if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # For nohup.
                 signal.signal(number, lambda number, _: self._signals.append(number))
@@ -257,7 +262,8 @@ class _Application:
             if isinstance(found, str):
                 replica.obstacle = visible(found.rstrip(". "))
             else:
-                replica.is_ready, replica.obstacle = True, ""
+                replica.is_ready = True
+                replica.obstacle = ""
                 replica.address = self._address_of(replica, found)
 
     def _address_of(self, replica: Replica, instance: Instance) -> str:
@@ -334,7 +340,8 @@ class _Application:
 
     def _stop(self) -> None:
         """Stop each program once its callers have exited. A further signal kills the rest."""
-        signals_before, self._reminded_s = min(len(self._signals), 1), time.monotonic()
+        signals_before = min(len(self._signals), 1)
+        self._reminded_s = time.monotonic()
         if any(each.is_running for each in self._replicas):
             say(self._prefix, "Stopping the programs, callers first.")
         while running := [each for each in self._replicas if each.is_running]:

@@ -40,7 +40,8 @@ class Foreground:
         """Raise ``Invalid`` if the command cannot be found."""
         if not shutil.which(command[0]):
             raise Invalid(f"Cannot find the command {command[0]!r}. Install it, or check $PATH.")
-        self.command, self._file = command, next(iter(programs)).file
+        self.command = command
+        self._file = next(iter(programs)).file
         groups = dict.fromkeys(each for program in programs for each in _groups_of(program))
         counts = Counter(name for _, pairs in groups for name, _ in pairs)
         self._groups = [each for each in groups if all(counts[name] == 1 for name, _ in each[1])]

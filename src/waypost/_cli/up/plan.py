@@ -19,7 +19,8 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
     """Return the programs to start, or raise ``Invalid`` unless they can run together here."""
     for written in (selection.started | selection.left_out).values():
         _check_dependencies(written, configuration)
-    programs, owners = dict[str, LocalProgram](), dict[int, str]()
+    programs = dict[str, LocalProgram]()
+    owners = dict[int, str]()
     for name, written in selection.started.items():
         programs[name] = program = program_checks.checked_program(written, os.environ, owners)
         for key, port in program_checks.fixed_ports(program, is_local=True):

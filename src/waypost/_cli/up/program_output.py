@@ -53,11 +53,14 @@ class ProgramOutput:
 
     def __init__(self, on_line: Callable[[str], None], indent: int) -> None:
         """``indent`` is the number of columns that ``on_line`` puts in front of each line."""
-        self._on_line, self._indent = on_line, indent
+        self._on_line = on_line
+        self._indent = indent
         self._source, self.descriptor = _open_terminal() or os.pipe()
         self.is_terminal = sys.platform != "win32" and os.isatty(self.descriptor)
         self._lock = threading.Lock()
-        self._unfinished, self._due_s, self._is_shown = "", inf, False
+        self._unfinished = ""
+        self._due_s = inf
+        self._is_shown = False
         self._is_open = True
         self.refresh()
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -102,7 +105,8 @@ class ProgramOutput:
         for line in map(plain_line, lines):
             if line or not self._is_shown:
                 self._on_line(line)
-            self._due_s, self._is_shown = inf, False
+            self._due_s = inf
+            self._is_shown = False
         if len(self._unfinished) >= _LINE_CHARS_MAX:
             self._show_unfinished()
         elif self._unfinished:
@@ -112,7 +116,8 @@ class ProgramOutput:
         if line := plain_line(self._unfinished):
             self._on_line(line)
             self._is_shown = True
-        self._unfinished, self._due_s = "", inf
+        self._unfinished = ""
+        self._due_s = inf
 
 
 def _open_terminal() -> tuple[int, int] | None:

@@ -43,11 +43,15 @@ class Replica:
     def __init__(
         self, service: str, program: LocalProgram, number: int, workspace: Workspace
     ) -> None:
-        self.service, self.program, self._workspace = service, program, workspace
+        self.service = service
+        self.program = program
+        self._workspace = workspace
         name = service.replace("/", ".")
         self.name = name if program.replicas == 1 else f"{name}-{number}"
         self.instance_id: str = program.options.get("id", self.name)
-        self.prefix, self.address, self.obstacle = self.name, "", ""
+        self.prefix = self.name
+        self.address = ""
+        self.obstacle = ""
         self.is_ready = self.is_stopping = False
         self._started_s = self._stopped_s = 0.0
         self.status: int | None = None
@@ -134,7 +138,8 @@ class Replica:
 
     def kill(self) -> None:
         if self._process is not None:
-            self.is_stopping, self._stopped_s = True, inf
+            self.is_stopping = True
+            self._stopped_s = inf
             self._process.kill()
 
     def wait_for_output(self, timeout_s: float) -> None:

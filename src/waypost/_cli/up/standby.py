@@ -72,7 +72,8 @@ class Standby:
     """A forked child, with the methods of ``subprocess.Popen`` that a replica needs."""
 
     def __init__(self, pid: int, channel: socket.socket) -> None:
-        self.pid, self._channel = pid, channel
+        self.pid = pid
+        self._channel = channel
         self.returncode: int | None = None
 
     def run(self, arguments: Sequence[str], env: Mapping[str, str], streams: Sequence[int]) -> None:

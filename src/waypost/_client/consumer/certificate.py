@@ -60,7 +60,8 @@ class Certificate(msgspec.Struct, frozen=True, eq=False, dict=True):
     def context(self, *protocols: str, is_server: bool = False) -> ssl.SSLContext:
         """Return a shared context for some ALPN protocols, which the caller must not change."""
         if (key := (protocols, is_server)) not in self._contexts:
-            chain, roots = self.signed.chain, self.signed.roots
+            chain = self.signed.chain
+            roots = self.signed.roots
             self._contexts[key] = mutual_context(self.key, chain, roots, protocols, is_server)
         return self._contexts[key]
 
@@ -88,11 +89,16 @@ class CertificateSource:
         service: ServiceName = "",
     ) -> None:
         """Start to request a certificate. ``service`` is the name that the client serves."""
-        self._channel, self._namespace, self._cache = channel, namespace, cache
-        self._timeout_s, self._service = timeout_s, service
-        self.current, self._warning = self._read(), ""
+        self._channel = channel
+        self._namespace = namespace
+        self._cache = cache
+        self._timeout_s = timeout_s
+        self._service = service
+        self.current = self._read()
+        self._warning = ""
         self.error: WaypostError | None = None
-        self.is_settled, self._wake = asyncio.Event(), asyncio.Event()
+        self.is_settled = asyncio.Event()
+        self._wake = asyncio.Event()
         self.on_change: list[Callable[[], None]] = []
         self._requested_at = -inf
         if self.current is not None:
@@ -113,7 +119,8 @@ class CertificateSource:
                 try:
                     async with asyncio.timeout(self._timeout_s):
                         await self._renew()
-                    self.error, self._warning = None, ""
+                    self.error = None
+                    self._warning = ""
                 except TimeoutError:
                     self._note_failure(self._channel.unavailable())
                 except WaypostError as error:
@@ -127,10 +134,12 @@ class CertificateSource:
     async def _renew(self) -> None:
         connection = await self._channel.connected(patient=False)
         self._requested_at = time()
-        key, service = generate_key(), self._full_name
+        key = generate_key()
+        service = self._full_name
         request = mutual_tls.SignRequest(signing_request(key, mutual_tls.PURPOSE), service)
         body = await connection.request(wire.SIGN, wire.encode(request))
-        signed, old = mutual_tls.decode_signed(body), self.current
+        signed = mutual_tls.decode_signed(body)
+        old = self.current
         is_same = old and msgspec.structs.replace(old.signed, chain=signed.chain) == signed
         if not (old and is_same and 0 <= old.age_s < RENEW_S):
             self.current = Certificate(key_pem(key), signed, time())
@@ -139,7 +148,8 @@ class CertificateSource:
     def _note_failure(self, error: WaypostError) -> None:
         self.error, age_s = error, inf if self.current is None else self.current.age_s
         if age_s >= LIFETIME_S:
-            self.current, warning = None, "The client has no valid certificate for mutual TLS."
+            self.current = None
+            warning = "The client has no valid certificate for mutual TLS."
         elif age_s >= OVERDUE_S:
             days = ceil((LIFETIME_S - age_s) / 86_400)
             warning = f"The certificate for mutual TLS cannot be renewed. Days left: {days}."

@@ -53,7 +53,8 @@ class ConsumerCore:
 
         The value is None until the client has tried to fetch the names from the registry.
         """
-        self.options, self.timeout_s = options, options.timeout_s
+        self.options = options
+        self.timeout_s = options.timeout_s
         self._certificates: dict[ServiceName, CertificateSource] = {}
         self._services: dict[tuple[object, ...], LiveService] = {}
         name = ",".join(sorted(map(str, options.addresses)))
@@ -63,7 +64,8 @@ class ConsumerCore:
         )
         if options.static is not None:
             self.namespace.is_final = True
-        self._static, self._overrides = options.static or (), options.overrides
+        self._static = options.static or ()
+        self._overrides = options.overrides
         self._load_static()
         self.channel = Channel(options)
         self.views = LiveViews(self.channel, self.cache, self.namespace)
@@ -255,7 +257,8 @@ class ConsumerCore:
         self.views.connected(connection)
 
     def _learn_namespace(self, connection: NodeConnection) -> None:
-        was_final, assumed = self.namespace.is_final, self.namespace.name
+        was_final = self.namespace.is_final
+        assumed = self.namespace.name
         self.namespace.connected(connection.registry, connection.welcome)
         if not was_final:
             self._qualify_again()

@@ -17,7 +17,9 @@ class CredentialCache:
     """One file per credential and service. A client does not know its identity in an outage."""
 
     def __init__(self, options: ConnectOptions, cache: ServiceCache, suffix: str) -> None:
-        self._options, self._cache, self._suffix = options, cache, suffix
+        self._options = options
+        self._cache = cache
+        self._suffix = suffix
 
     def read(self, service: ServiceName) -> bytes:
         """Return the content of the file, or no bytes if it is missing or cannot be trusted."""

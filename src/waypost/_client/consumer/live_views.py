@@ -214,7 +214,8 @@ class LiveView:
 
         Records from remote sites may be older than local records, and are taken into account.
         """
-        records, at_ms = list(self.view.records.values()), self.current_at_ms()
+        records = list(self.view.records.values())
+        at_ms = self.current_at_ms()
         return min((as_of_ms_of(record, at_ms) for record in records), default=at_ms) / 1000
 
     def current_at_ms(self) -> int:
@@ -298,8 +299,11 @@ class LiveView:
         self.is_static = False
         if self.is_known:
             removals = self.view.retain([])
-            self.view.cluster, self.view.source, self._cached_revision = "", None, 0
-            self.rule, self.calls = None, NO_CALL_SETTINGS
+            self.view.cluster = ""
+            self.view.source = None
+            self._cached_revision = 0
+            self.rule = None
+            self.calls = NO_CALL_SETTINGS
             self._notify(removals)
             self.suspects.stop()
             self.settle(at_any_cost=True)
@@ -325,7 +329,9 @@ class LiveView:
             self.lost()
             node.poll()
             return
-        self._parts, self._waiting_since, self._to_confirm = [], None, 0
+        self._parts = []
+        self._waiting_since = None
+        self._to_confirm = 0
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
@@ -377,7 +383,9 @@ class LiveView:
                 self._parts += snapshot.records
                 if snapshot.more:
                     return
-                parts, self._parts, self._cached_revision = self._parts, [], 0
+                parts = self._parts
+                self._parts = []
+                self._cached_revision = 0
                 if snapshot.revision < self.view.resume_at(cluster):
                     self._wait_for_node()
                     return
@@ -435,13 +443,16 @@ class LiveView:
         if not all(postpone(change) for postpone in self.postponers for change in changes):
             return False
         self._due = self._due or asyncio.get_running_loop().call_later(POSTPONE_S, self._settle)
-        self.is_postponed, self._saved_at, self._roles = True, 0.0, None
+        self.is_postponed = True
+        self._saved_at = 0.0
+        self._roles = None
         self._notify_followers([])
         return True
 
     def _apply_rules(self) -> list[ServiceName]:
         """Apply the ``RULES`` frames before an event, and return the services with a new rule."""
-        rules, self._next_rules = self._next_rules, {}
+        rules = self._next_rules
+        self._next_rules = {}
         rerouted = [name for name, rule in rules.items() if rule != self._rules.get(name)]
         for name in rerouted:
             if rule := rules[name]:
@@ -487,7 +498,8 @@ class LiveView:
 
     def lost(self) -> None:
         """Handle a lost connection. The view keeps its instances."""
-        self.watch_id, self._missing = 0, None
+        self.watch_id = 0
+        self._missing = None
         self.view.lost()
         self.suspects.set_view_current(self._is_current)
         self._weigh({})
@@ -511,7 +523,8 @@ class LiveView:
             log.info("watching %r: %s", self.service, error)
             asyncio.get_running_loop().call_later(REWATCH_S, self.begin)
             return
-        self.error, self._may_begin = error, False
+        self.error = error
+        self._may_begin = False
         if isinstance(error, Denied):
             asyncio.get_running_loop().call_later(DENIED_REWATCH_S, self._retry_denied)
         self._notify_followers([])
@@ -563,7 +576,8 @@ class LiveView:
             self.suspects.forget_lost(changes)
         if self._due is not None and self.is_postponed:
             self._due.cancel()
-            self._due, self.is_postponed = None, False
+            self._due = None
+            self.is_postponed = False
         if self._due is None:
             # Schedule the refresh before waking the watchers, so that application code never
             # receives a change that its ``Service`` objects do not reflect yet.
@@ -725,16 +739,19 @@ class LiveViews:
             live_view = self._by_service.get(key := f"{service}\n{short_name}")
         if live_view is None:
             live_view = self._by_service[key] = LiveView(service, self)
-            live_view.key, live_view.short_name = key, short_name
+            live_view.key = key
+            live_view.short_name = short_name
             live_view.begin()
             self._poll_if_stale()
         return live_view
 
     def qualify_again(self) -> None:
         """Correct the names of the views, now that the default namespace is final."""
-        views, self._by_service = self._by_service.values(), {}
+        views = self._by_service.values()
+        self._by_service = {}
         for number, live_view in enumerate(views):
-            name, live_view.short_name = live_view.short_name, ""
+            name = live_view.short_name
+            live_view.short_name = ""
             service = self.namespace.full_name(name) if name else live_view.service
             live_view.key = f"{service}\n{number}" if service in self._by_service else service
             self._by_service[live_view.key] = live_view
@@ -816,7 +833,8 @@ class LiveViews:
             node.poll()
             return
         log.warning("The registry went back from revision %d to %d.", seen, node.revision)
-        self.channel.seen, self._seen_before = node.revision, (0, 0.0)
+        self.channel.seen = node.revision
+        self._seen_before = (0, 0.0)
         self.cache.forget_revisions()
 
     def _begin_all(self) -> None:

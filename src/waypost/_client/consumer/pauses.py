@@ -80,7 +80,9 @@ class PauseDetector:
 
     def __init__(self, channel: Channel, views: LiveViews, timeout_s: float) -> None:
         """Start the detector on the client loop. A refresh ends after ``timeout_s``."""
-        self._channel, self._views, self._timeout_s = channel, views, timeout_s
+        self._channel = channel
+        self._views = views
+        self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
         self.on_pause: Callable[[], None] = lambda: None
         self.used_at = self._ran_at = time()
@@ -107,7 +109,8 @@ class PauseDetector:
         """
         await asyncio.sleep(0)  # The loop reads its sockets between two iterations.
         self.note_running()
-        began_s, connection = self._loop.time(), self._channel.connection
+        began_s = self._loop.time()
+        connection = self._channel.connection
         may_start = began_s > self._refreshed_s + QUIET_S and not self._is_refreshing
         if time_left_s > 0 and may_start and connection is not None and not connection.is_silent:
             self._start_refresh(0)
@@ -155,7 +158,8 @@ class PauseDetector:
         self.note_running()
 
     def _start_refresh(self, paused_s: float) -> None:
-        self._is_outage, self._has_refreshed = not self._has_refreshed, False
+        self._is_outage = not self._has_refreshed
+        self._has_refreshed = False
         self._refreshed_s = self._loop.time()
         if self._refresh is not None:
             self._refresh.cancel()

@@ -209,7 +209,9 @@ class LiveService:
 
         ``query`` must not filter by health, because the pool applies its own health filter.
         """
-        self._client_loop, self.live_view, self.query = client_loop, live_view, query
+        self._client_loop = client_loop
+        self.live_view = live_view
+        self.query = query
         self._open_source = certificate_source
         self._source: CertificateSource | None = None
         self.certificate: Certificate | None = None
@@ -386,7 +388,8 @@ class LiveService:
     @never_raises
     def open_stream(self, started: "StartedCall", latency_ns: int | None) -> None:
         """Record that a call has succeeded so far, and may stay open for a long time."""
-        traffic, instance = self.traffic, started.instance
+        traffic = self.traffic
+        instance = started.instance
         if traffic is not None and SITE_KEY not in instance.meta:
             bucket = bucket_for("", latency_ns)
             status = "" if started.page_part is None else PAGE_PART
@@ -408,7 +411,8 @@ class LiveService:
         ``STATUSES``, or "" if the attempt has succeeded or was no longer needed. ``request`` has
         the method and the target, if they are known.
         """
-        traffic, instance = self.traffic, started.instance
+        traffic = self.traffic
+        instance = started.instance
         if traffic is None:
             return
         traffic.unanswered.discard(started)
@@ -468,7 +472,8 @@ class LiveService:
     def _report_first_call(self, traffic: TrafficReporter, *, has_failed: bool) -> None:
         self._first_attempts += 1
         if not has_failed or self._first_attempts >= FIRST_ATTEMPTS_MAX:
-            self._reported_run, self._first_attempts = traffic.run, 0
+            self._reported_run = traffic.run
+            self._first_attempts = 0
         traffic.report_now()
 
     def end_block(self, started: "StartedCall", error: BaseException | None) -> None:
@@ -514,7 +519,8 @@ class LiveService:
         ``has_response`` states that the instance has responded, although the call may have failed.
         """
         started.stop()
-        elapsed_ns, endpoint = self.learn(started, outcome), started.endpoint
+        elapsed_ns = self.learn(started, outcome)
+        endpoint = started.endpoint
         if endpoint.is_out and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(partial(self.live_view.suspects.skip, endpoint.record))
@@ -631,7 +637,8 @@ class LiveService:
         # A static instance has no tags or version, and stands in for all instances.
         records = tuple(registered if is_static else select(registered, self.query))
         self.traffic = None if is_static else self._reporter
-        rule, suspects = self.live_view.rule, self.live_view.suspects
+        rule = self.live_view.rule
+        suspects = self.live_view.suspects
         suspects.update()
         candidates = suspects.marked((*records, *select(suspects.lost.values(), self.query)))
         candidates, why_fewer = self._reachable(candidates)
@@ -649,7 +656,8 @@ class LiveService:
             # Another thread takes either attribute as a sign that the pool is filled.
             is_settled = self.is_ready or self._source is None or self._source.is_settled.is_set()
             is_ready = is_settled and self.live_view.view.source is not None
-            self.records, self.is_ready = records if is_settled else (), is_ready
+            self.records = records if is_settled else ()
+            self.is_ready = is_ready
         in_use = [each.record for each in self.pool.endpoints if each.record.suspect]
         self.live_view.suspects_in_use[self] = in_use
 
@@ -706,7 +714,8 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
 
     def count_overdue(self) -> None:
         """Count the call as overdue for the pool and the next traffic report."""
-        service, instance = self.service, self.instance
+        service = self.service
+        instance = self.instance
         service.note_overdue(self)
         if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
             status = "" if self.page_part is None else PAGE_PART
@@ -725,7 +734,8 @@ class ServiceCall:
     __slots__ = ("_key", "_service", "_started")
 
     def __init__(self, service: LiveService, key: AffinityKey | None) -> None:
-        self._service, self._key = service, key
+        self._service = service
+        self._key = key
         self._started: StartedCall | None = None
 
     async def __aenter__(self) -> Instance:

@@ -408,7 +408,8 @@ class ServiceCache:
             self._complain(f"Cannot write the service cache to {self._directory}: {error}")
 
     def _write_one(self, entry: CachedService) -> None:
-        path, old = self._path(entry.service), self._read(entry.service)
+        path = self._path(entry.service)
+        old = self._read(entry.service)
         if old is not None and entry.as_of_ms > _modified_at(path) * 1000 + RESET_AFTER_MS:
             old, entry = None, _with_rule_of(old, entry)
         known = _successor(old, entry)

@@ -61,7 +61,8 @@ class Suspects:
     """The suspect instances of one view. Only the client loop may use this class."""
 
     def __init__(self, view: View, on_change: Callable[[], None]) -> None:
-        self._view, self._on_change = view, on_change
+        self._view = view
+        self._on_change = on_change
         self.dropped: dict[Target, int] = {}
         """The Unix time in milliseconds after which each dropped instance must be heard."""
         self.lost: dict[Target, Record] = {}
@@ -192,7 +193,8 @@ class Suspects:
         skipped = {each: end for each, end in self._skipped.items() if now_s < end}
         lost = self.lost if now_s < self._lost_until_s else {}
         if (skipped, lost) != (self._skipped, self.lost):
-            self._skipped, self.lost = skipped, lost
+            self._skipped = skipped
+            self.lost = lost
             self._on_change()
 
     def _count_deferred(self) -> None:
@@ -224,7 +226,8 @@ def _failed(record: Record) -> Record:
 
 async def _fails(instance: Instance, names: HostNames) -> bool:
     """Return True if a connection to the instance fails. A slow name lookup is no failure."""
-    loop, began_s = asyncio.get_running_loop(), None
+    loop = asyncio.get_running_loop()
+    began_s = None
     try:
         addresses = await names.resolve(instance.host)
         began_s = loop.time()

@@ -70,7 +70,9 @@ class TrafficReporter:
         self.is_scheduled = False
         self.run = 0
         """The number of pauses of this process. Each service has one first call per run."""
-        self._channel, self._client_loop, self._pid = channel, client_loop, os.getpid()
+        self._channel = channel
+        self._client_loop = client_loop
+        self._pid = os.getpid()
         self._loop = client_loop.loop
         self._timer: asyncio.TimerHandle | None = None
         self._began_s = self._loop.time()

@@ -62,7 +62,8 @@ class View:
         changes = self._become(records, 0)
         # Leave the revision at 0 so that the next watch starts with a full snapshot. The cached
         # records may be incomplete, because they can omit unhealthy instances.
-        self.cluster, self.source = cluster, source
+        self.cluster = cluster
+        self.source = source
         return changes
 
     def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
@@ -76,7 +77,9 @@ class View:
             elif _key(record) in self.held:
                 self._deferred[_key(record)] = record
         changes = self._become(records, revision)
-        self.cluster, self.revision, self.source = cluster, revision, "follower"
+        self.cluster = cluster
+        self.revision = revision
+        self.source = "follower"
         return changes
 
     def apply(self, revision: Revision, changes: Iterable[Change]) -> list[Change]:
@@ -128,8 +131,10 @@ class View:
         An instance is stale if its provider did not register it again after the registry lost its
         data. If the registry lists it as unconfirmed, that record replaces the view's own.
         """
-        held, deferred = self.held, self._deferred
-        self.held, self._deferred = set(), {}
+        held = self.held
+        deferred = self._deferred
+        self.held = set()
+        self._deferred = {}
         current = (deferred.get(key) if key in held else own for key, own in self.records.items())
         return self._become(list(filter(None, current)), self.revision)
 

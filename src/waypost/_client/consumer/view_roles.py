@@ -24,7 +24,8 @@ class ViewRoles:
 
         The view must already have the changes, and the new rules of the ``rerouted`` services.
         """
-        names, changed = dict.fromkeys(rerouted), set[Key]()
+        names = dict.fromkeys(rerouted)
+        changed = set[Key]()
         for change in changes:
             name, instance_id = key = change.record.instance.service, change.record.instance.id
             self.services[name].put(instance_id, None if change.kind == "down" else change.record)

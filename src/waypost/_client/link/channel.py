@@ -494,7 +494,8 @@ class Channel:
             self.leave()
 
     def _use(self, connection: NodeConnection) -> None:
-        self._connection, self._failed_searches = connection, 0
+        self._connection = connection
+        self._failed_searches = 0
         if connection.welcome.cluster != self.cluster:
             if self.cluster:
                 log.warning(
@@ -545,7 +546,8 @@ class Channel:
 
     def _spread(self, fresh: list[Address]) -> None:
         """Switch to each discovered node with probability 1/n, to spread clients over n nodes."""
-        index, connection = int(self._random() * len(self._failover.others)), self.connection
+        index = int(self._random() * len(self._failover.others))
+        connection = self.connection
         if connection is None or connection.address in fresh or self._leave.done():
             return  # The client is already changing nodes, or has done so.
         if index < len(fresh):

@@ -253,7 +253,8 @@ class NodeConnection(asyncio.Protocol):
         """Discard the recommendation of another node, and return True if there was one."""
         if not self.redirect_address:
             return False
-        self.redirect_address, self.is_going_away = "", False
+        self.redirect_address = ""
+        self.is_going_away = False
         return True
 
     def was_only_slow(self) -> None:
@@ -405,7 +406,8 @@ class NodeConnection(asyncio.Protocol):
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        prepare, self._prepare = self._prepare, _nothing
+        prepare = self._prepare
+        self._prepare = _nothing
         prepare()
         self._is_flush_due = False
         transport = self._transport

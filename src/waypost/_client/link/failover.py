@@ -116,15 +116,18 @@ class NodeFailover:
         wanted = self._given.union(nodes)
         first = _shuffled([each for each in others if each in wanted] + fresh, self._random)
         last = [each for each in others if each not in wanted]
-        self._order, self._at = [at, *first, *last[: max(0, ADDRESSES_MAX - 1 - len(first))]], 0
+        self._order = [at, *first, *last[: max(0, ADDRESSES_MAX - 1 - len(first))]]
+        self._at = 0
         return fresh
 
     def next(self) -> Attempt:
         """Return the next connection attempt."""
         count = len(self._order)
-        cap_ms, jitter = BACKOFF.cap_ms, self._random()
+        cap_ms = BACKOFF.cap_ms
+        jitter = self._random()
         if self._was_refused:
-            cap_ms, jitter = REFUSED_CAP_MS, _narrow(jitter)
+            cap_ms = REFUSED_CAP_MS
+            jitter = _narrow(jitter)
         backoff = msgspec.structs.replace(BACKOFF, cap_ms=min(cap_ms, self._hurry_ms))
         wait_ms = backoff.wait_ms(self._failures - count + 1, jitter)
         doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
@@ -147,7 +150,8 @@ class NodeFailover:
     def lost(self, address: Address, why: str, lived_ms: int) -> None:
         """Record that a connection was lost after ``lived_ms`` milliseconds."""
         if lived_ms >= LIVED_MS:
-            self._failures, self._was_busy = 0, False
+            self._failures = 0
+            self._was_busy = False
             self._whys.clear()
             self._whys[address] = why
             self._leave(address)

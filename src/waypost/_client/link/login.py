@@ -65,7 +65,8 @@ class Login:
         connection.closed.add_done_callback(lambda _: task.cancel())
 
     async def _renew(self, connection: LoginConnection, file: Path) -> None:
-        loop, ends_at = asyncio.get_running_loop(), self._ends_at
+        loop = asyncio.get_running_loop()
+        ends_at = self._ends_at
         while True:
             left_s = ends_at - loop.time()
             if left_s < 0:  # The node has no quorum, or it would have closed the connection.

@@ -107,7 +107,8 @@ class WriteWindow(Generic[_T]):
     def take(self) -> list[WriteBatch[_T]]:
         """Pack queued commands into batches, as far as the window allows, and return them."""
         taken: list[WriteBatch[_T]] = []
-        waiting, at = self._waiting, 0
+        waiting = self._waiting
+        at = 0
         while at < len(waiting) and self._has_room():
             end = _end_of_batch(waiting, at)
             body = wire.encode([msgspec.Raw(command) for command, _, _ in waiting[at:end]])
@@ -139,7 +140,8 @@ class WriteWindow(Generic[_T]):
 
 
 def _end_of_batch(waiting: list[tuple[bytes, _T, int]], start: int) -> int:
-    size, cost = _HEAD_BYTES, 0
+    size = _HEAD_BYTES
+    cost = 0
     for end in range(start, len(waiting)):
         size += len(waiting[end][0])
         cost += waiting[end][2]
@@ -316,7 +318,8 @@ class WriteSender:
             self._send_batch(batch)
 
     def _resend_refused(self) -> None:
-        refused, self._refused = self._refused, {}
+        refused = self._refused
+        self._refused = {}
         self._window.forget(_is_pending)
         for batch in refused.values():
             if self._window.find(batch.id) is batch:

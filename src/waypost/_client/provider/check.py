@@ -120,7 +120,9 @@ def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
 
 def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> CheckDefinition:
     """Complete a relative target, so that a probe addresses the instance as a call does."""
-    target, headers, called = check.target, check.headers, host_of(instance.service)
+    target = check.target
+    headers = check.headers
+    called = host_of(instance.service)
     # The registration does not say whether another port uses TLS. TCP has no named port.
     if target.startswith(":") or check.kind == "tcp":
         instance = replace(instance, meta={}, ports={})

@@ -228,7 +228,8 @@ class DesiredState:
 
     def qualify_again(self, qualify: Callable[[str], str]) -> None:
         """Correct the services of the instances, none of which may have been sent yet."""
-        instances, self._instances = self._instances.values(), {}
+        instances = self._instances.values()
+        self._instances = {}
         for desired in instances:
             try:
                 if desired.short_name:
@@ -244,7 +245,8 @@ class DesiredState:
         The caller sends the change to the registry in a separate request, such as a drain.
         """
         self._check(desired)
-        desired.health, desired.why = health, why
+        desired.health = health
+        desired.why = why
 
     def leave(self, desired: DesiredInstance) -> None:
         """Mark an instance for deregistration, unless its registration has already ended."""

@@ -102,7 +102,8 @@ def default_host(connection: NodeConnection, port: int) -> str:
 async def address_towards(connection: NodeConnection | None, nodes: Sequence[Address]) -> str:
     """Return the IP address of this machine for the registry's clients, even in an outage."""
     if connection is not None:
-        local, public = connection.local_host, connection.welcome.public_host
+        local = connection.local_host
+        public = connection.welcome.public_host
         if not (public and is_loopback(local) and may_be_local(public)):
             return local
         return public if is_ip_address(public) else routed_address("ipv4") or local
@@ -142,7 +143,8 @@ def _global_ipv6_addresses() -> list[str]:
 
 
 def _host_for_registry(connection: NodeConnection, port: int) -> str:
-    local, public = connection.local_host, connection.welcome.public_host
+    local = connection.local_host
+    public = connection.welcome.public_host
     if not public or local not in ("127.0.0.1", "::1"):
         return local
     if is_ip_address(public):

@@ -307,7 +307,8 @@ class RegistrationRequest:
         """
         validate_types(ttl=ttl, grace=grace, wait=wait)
         validate_choice("health", health, HEALTHS)
-        self._ttl_ms, self._grace_ms = round(ttl * 1000), round(grace * 1000)
+        self._ttl_ms = round(ttl * 1000)
+        self._grace_ms = round(grace * 1000)
         validate_ttl(self._ttl_ms)
         if wait is not None and wait < 0:
             raise Invalid(
@@ -418,7 +419,8 @@ class RegistrationRequest:
         If the registry is unreachable, raise ``Unavailable``. If background registration is
         allowed, log a warning and return False instead.
         """
-        channel, wait_s = self._session.channel, self._wait_s
+        channel = self._session.channel
+        wait_s = self._wait_s
         try:
             async with asyncio.timeout(wait_s or self._session.timeout_s):
                 await channel.connected(insist=bool(wait_s))

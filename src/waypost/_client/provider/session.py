@@ -141,7 +141,8 @@ class ClientSession:
         """
         self._requests.check_open()
         desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
-        desired.name, desired.has_default_id = name, has_default_id
+        desired.name = name
+        desired.has_default_id = has_default_id
         self.desired_state.add(desired)
         self._complete(desired)
         if not self.registers:
@@ -283,7 +284,8 @@ class ClientSession:
     async def _verify(self, desired: DesiredInstance) -> None:
         while desired.state == "pending":
             await self._changed.wait()
-        instance, connection = desired.instance, self._connection
+        instance = desired.instance
+        connection = self._connection
         # A node on another machine cannot test a loopback address.
         if connection and is_loopback(instance.host) and not is_loopback(connection.local_host):
             warn_about_loopback(instance.host, instance.port)
@@ -374,7 +376,8 @@ class ClientSession:
             await asyncio.wait([self._attaching], timeout=GOODBYE_S)
         if not await self._report_crashes():
             self._is_attached = False  # The lease expires instead, which is a crash too.
-        connection, was_attached = self._connection, self._is_attached
+        connection = self._connection
+        was_attached = self._is_attached
         self.disconnected()
         if connection is not None and was_attached:
             with suppress(TimeoutError, WaypostError):
@@ -403,7 +406,8 @@ class ClientSession:
     def _shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
         before = self._lease_ms
         if before is not None:
-            ttl_ms, grace_ms = min(before[0], ttl_ms), min(before[1], grace_ms)
+            ttl_ms = min(before[0], ttl_ms)
+            grace_ms = min(before[1], grace_ms)
         self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
         if (ttl_ms, grace_ms) != before:
             self._lease_ms = ttl_ms, grace_ms

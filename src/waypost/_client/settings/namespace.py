@@ -74,7 +74,8 @@ class DefaultNamespace:
         """Whether the client has connected, so that no name can change any more."""
         self.on_final: list[Callable[[], None]] = []
         """Callbacks that run on the client loop at the first connection."""
-        self._remembered, self._ignored = remembered, ""
+        self._remembered = remembered
+        self._ignored = ""
         recalled = remembered.recall(registry)
         name = recalled if name is None else name
         self.name = UNKNOWN if name is None else name

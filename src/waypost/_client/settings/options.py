@@ -102,7 +102,8 @@ def connect_options(
         )
     registry = parse_connection_string(address)
     if namespace is None and registry.namespace:
-        namespace, source = registry.namespace, "connection string"
+        namespace = registry.namespace
+        source = "connection string"
     _import_early(has_tls=bool(registry.fingerprint))
     if cache_dir == "auto":
         directory = directory_default(registry.file)

@@ -63,7 +63,8 @@ class Accounts:
 
     async def confirm(self, request: Request, timeout_s: float) -> None:
         """Look up a request's token if it is new. A lookup continues after the timeout."""
-        token_hash, sender = self.hash_of(request), request.sender
+        token_hash = self.hash_of(request)
+        sender = request.sender
         if not self._is_new(token_hash):
             return
         with contextlib.suppress(TimeoutError):

@@ -85,7 +85,8 @@ class Agent:
         """The ``host:port`` of the "http", "dns" and "xds" listeners."""
         self._config = config
         self._default_token, of_default = _read_token(config.default_token_file)
-        self._journal, cache = Journal(config.name, config.data_dir), Cache(config.data_dir)
+        self._journal = Journal(config.name, config.data_dir)
+        cache = Cache(config.data_dir)
         namespace = config.namespace or config.registry.namespace or of_default
         namespace = namespace and validate_namespace(namespace)
         own_names = names_of_this_machine()
@@ -139,7 +140,9 @@ class Agent:
             OSError: A port or the data directory is unavailable.
             WaypostError: A current node rejects the agent's token, which has not merely expired.
         """
-        config, session, cache = self._config, self.session, self._lookups.cache
+        config = self._config
+        session = self.session
+        cache = self._lookups.cache
         try:
             await self._journal.save()
         except OSError as error:
@@ -163,7 +166,8 @@ class Agent:
 
         A node catches up before it handles the first report, but not before it checks a token.
         """
-        session, until_s = self.session, time.monotonic() + LAG_S
+        session = self.session
+        until_s = time.monotonic() + LAG_S
         if isinstance(session.refusal, Unauthenticated):
             while not session.is_in_sync and time.monotonic() < until_s:
                 await session.wait_for_change(until_s - time.monotonic())

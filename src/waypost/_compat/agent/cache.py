@@ -203,7 +203,8 @@ class Cache:
 
     def _least_valuable(self) -> Iterator[Key]:
         """Yield the keys in the order of their eviction. The caller must drop each of them."""
-        entries, abandoned_s = self._entries.values(), time.monotonic() - ABANDONED_S
+        entries = self._entries.values()
+        abandoned_s = time.monotonic() - ABANDONED_S
         unused = takewhile(lambda each: each.used_s < abandoned_s, entries)
         yield from [each.key for each in unused if not self.can_refresh(each)]
         while keys := self._groups.get((_WITHOUT_TOKEN, 0)):
@@ -258,7 +259,8 @@ class Cache:
         entries = [each for each in self._entries.values() if each.is_saved]
         content = msgspec.msgpack.encode(_Saved(time.time(), now_s, entries, self.origin))
         self._has_changed, self._next_save_s = False, now_s + len(content) / WRITE_BYTES_PER_S
-        has_revoked, self._has_revoked = self._has_revoked, False
+        has_revoked = self._has_revoked
+        self._has_revoked = False
         self._saving = asyncio.get_running_loop().run_in_executor(
             None, self._write, self._file, content, has_revoked
         )
@@ -301,5 +303,6 @@ def _load(file: Path) -> _Saved | None:
     for entry in saved.entries:
         entry.fetched_s += shift_s - max(0, time.time() - saved.wall_s)
         entry.used_s += shift_s  # A wrong clock must not make an entry look unused.
-        entry.stamp, entry.attempted_s = b"", 0.0
+        entry.stamp = b""
+        entry.attempted_s = 0.0
     return saved

@@ -75,7 +75,8 @@ class LocalChecks:
 
     def update(self, by_account: Mapping[str, list[CheckState]]) -> None:
         """Run exactly these checks of these accounts, and note the catalog's results for them."""
-        before, self._running = self._running, {}
+        before = self._running
+        self._running = {}
         for account, state in ((a, each) for a, states in by_account.items() for each in states):
             key = state.service, state.id, state.node, state.check.id
             old = before.get(key)
@@ -127,7 +128,8 @@ class LocalChecks:
             if each.result is not None
             and (each.may_differ or each.listed != (each.stored.status, each.stored.output))
         ]
-        batch, size = list[ReportCheck](), 0
+        batch = list[ReportCheck]()
+        size = 0
         for _, result in in_turns(unsent, lambda each: each[0], lambda each: _size_of(each[1])):
             batch.append(result)
             self._running[_key_of(result)].is_unsure = True
@@ -200,13 +202,17 @@ class _RunningCheck:
 
     async def _run(self) -> None:
         ACCOUNT.set(self.account)
-        check, clock = self.stored.check, asyncio.get_running_loop().time
+        check = self.stored.check
+        clock = asyncio.get_running_loop().time
         # A program often registers shortly before it listens, so a new check gets a grace period.
         appears_by_s = clock() + (0 if self.stored.output else check.interval_ms / 1000)
-        is_first, streak, skipped_s = True, 0, math.inf
+        is_first = True
+        streak = 0
+        skipped_s = math.inf
         await asyncio.sleep(random() * SOON_S)
         while True:
-            began_s, delay_s = clock(), next_s(check, random())
+            began_s = clock()
+            delay_s = next_s(check, random())
             found = await self._probe()
             status = self.status
             skipped_s = min(skipped_s, began_s) if found.is_busy else math.inf
@@ -222,7 +228,8 @@ class _RunningCheck:
             else:
                 has_changed, streak = judge(check, status, found.status, streak)
                 if has_changed or is_first or self._has_new_cause(found):
-                    is_first, streak = False, 0
+                    is_first = False
+                    streak = 0
                     self._publish(found)
                 elif abs(streak) == 1:
                     delay_s = second_s(check)

@@ -157,7 +157,8 @@ def agent(server: str, verbose: bool, **options: Any) -> int:
 
 
 async def _run(config: AgentConfig) -> None:
-    running, stopping = Agent(config), asyncio.Event()
+    running = Agent(config)
+    stopping = asyncio.Event()
     signals.on_signals(signals.STOP, lambda _: stopping.set())
     for number in signals.HANGUP:
         signal.signal(number, signal.SIG_IGN)
@@ -172,7 +173,8 @@ async def _run(config: AgentConfig) -> None:
 
 
 def _ready_line(running: Agent) -> str:
-    session, addresses = running.session, running.addresses
+    session = running.session
+    addresses = running.addresses
     if not sys.stdout.isatty():
         state = {"name": session.name, "address": session.address, "problem": session.problem}
         state |= {"namespace": session.namespace.name}

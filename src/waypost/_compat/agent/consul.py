@@ -124,7 +124,8 @@ class ConsulProxy:
         check_head(http.head)
         # The node removes segments such as "..", so all rules must apply to the resulting path.
         raw_path = canonical_path(http.head.raw_path.decode("latin-1")).encode("latin-1")
-        path, headers = path_of(raw_path), http.headers
+        path = path_of(raw_path)
+        headers = http.headers
         if path in ("/healthz", "/readyz"):
             problem = self._session.problem if path == "/readyz" else ""
             return BufferedResponse.of(
@@ -224,7 +225,8 @@ class ConsulProxy:
     async def _write(self, path: str, request: Request) -> BufferedResponse:
         """Send a write to a node, or add it to the journal if no node responds in time."""
         await pause(Priority.INPUT)  # Many bodies can end together, and each takes time to decode.
-        session, began_s = self._session, time.monotonic()
+        session = self._session
+        began_s = time.monotonic()
         entry = entry_of(path, request)
         if entry is not None:
             entry.account = session.accounts.of(request)

@@ -73,15 +73,18 @@ class ConsulReads:
 
     async def read(self, path: str, request: Request, query: ConsulQuery) -> BufferedResponse:
         """Return a node's response, or a cached one if no node responds in time."""
-        session, failed_s = self._session, time.monotonic()
+        session = self._session
+        failed_s = time.monotonic()
         is_blocking = is_blocking_query(query)
         ends_s = failed_s + (query.wait_s if is_blocking else 0)
         is_stale = _allows_stale(query)
         while True:
             await pause(Priority.INPUT)  # A failover wakes all reads together.
-            sent_s, key = time.monotonic(), self._key_of(request)
+            sent_s = time.monotonic()
+            key = self._key_of(request)
             fetch = partial(self._fetch, path, request, is_stale=is_stale)
-            response, failure = None, session.problem
+            response = None
+            failure = session.problem
             try:
                 if (cached := self._find(path, key, query)) is None:
                     response, is_usable = await fetch()
@@ -103,7 +106,8 @@ class ConsulReads:
                 ):
                     failed_s = time.monotonic()  # The node was serving this query until now.
 
-            left_s, delay_s = ends_s - time.monotonic(), forwarding.RETRY_S
+            left_s = ends_s - time.monotonic()
+            delay_s = forwarding.RETRY_S
             if (cached := self._find(path, self._key_of(request), query)) is None:
                 if response is not None:
                     return response
@@ -124,7 +128,8 @@ class ConsulReads:
         if token is None:
             return
         request = Request("GET", entry.request, token, sender=entry.account)
-        key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
+        key = self._key_of(request)
+        stamp = stamp_of(self._session.changes, entry.counters)
         path = path_of(entry.subject)
         response, is_usable = await self._fetch(path, request, BACKGROUND, is_stale=True)
         if _is_refusal(response):
@@ -146,8 +151,11 @@ class ConsulReads:
         self, path: str, request: Request, account: str | None = None, *, is_stale: bool
     ) -> tuple[BufferedResponse, bool]:
         """Send a read, and cache the response. Return it, with False if the cache is preferable."""
-        session, lookups = self._session, self._lookups
-        key, changes, cluster = self._key_of(request), session.changes, session.cluster
+        session = self._session
+        lookups = self._lookups
+        key = self._key_of(request)
+        changes = session.changes
+        cluster = session.cluster
         is_current = session.has_current_node
         response = await self._forward(path, request, account)
         status = response.status_code

@@ -106,7 +106,8 @@ class _Place:
     """The queue in which a client's query counts as waiting."""
 
     def __init__(self, queue: _Queue, account: str) -> None:
-        self.queue, self.account = queue, account
+        self.queue = queue
+        self.account = account
         self._is_counted = False
 
     def take(self) -> bool:
@@ -120,7 +121,8 @@ class _Place:
             return False
         was_counted = self._is_counted  # A late request or a refresh has no waiting client.
         self.leave()
-        self.queue, self.account = queue, account
+        self.queue = queue
+        self.account = account
         return not was_counted or self.take()
 
     def leave(self) -> None:
@@ -149,7 +151,8 @@ class DnsProxy:
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Listen on TCP and UDP, and return the bound host and port."""
-        loop, listener = asyncio.get_running_loop(), listen(host, port)
+        loop = asyncio.get_running_loop()
+        listener = listen(host, port)
         address: tuple[str, int] = listener.getsockname()[:2]
         rate = ReplyRate(time.monotonic, random)
         for each in (listener, *listen_on_loopback(*address)):
@@ -254,11 +257,14 @@ class DnsProxy:
         cached: Entry | None,
     ) -> bytes | None:
         """Return the node's reply and cache its answer, or return None to use the cache."""
-        session, lookups = self._session, self._lookups
+        session = self._session
+        lookups = self._lookups
         if (connection := session.connection) is None:
             return None
-        changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
-        cluster, is_current = connection.welcome.cluster, session.has_current_node
+        changes = session.changes
+        digest = dict(cached.headers if cached else ()).get(_DIGEST, b"")
+        cluster = connection.welcome.cluster
+        is_current = session.has_current_node
         query = partial(
             agent_wire.AgentQuery,
             session.name,

@@ -199,7 +199,8 @@ class Journal:
                     f"The file {self._file} is damaged ({error}). Delete it, and restart the "
                     "programs that register through this agent."
                 ) from None
-            self._session, self._namespace = saved.session, saved.namespace
+            self._session = saved.session
+            self._namespace = saved.namespace
             for entry in saved.entries:
                 entry.confirmed = 0
                 self._insert(entry)
@@ -288,7 +289,8 @@ class Journal:
             return
         entry.confirmed, tenant = self.mark(), tenant_of(entry.account)
         if entry.kind != "status":
-            self._changed[tenant], self._is_saved = entry.confirmed, False
+            self._changed[tenant] = entry.confirmed
+            self._is_saved = False
         content = entry.request.target, entry.request.body
         for other in self._about(entry.kind, entry.id):
             if other.position > entry.position:
@@ -355,7 +357,8 @@ class Journal:
         Skip the ``held`` tokens, and the entries that wait for a successor of the default token
         with this hash.
         """
-        entries, accounts = list[Entry](), dict[str, str]()
+        entries = list[Entry]()
+        accounts = dict[str, str]()
         for token in self._pending:
             if token not in held and (own := list(self._sendable(token, default_hash))):
                 account = account_of(own[0].request)
@@ -372,7 +375,8 @@ class Journal:
 
         Return True if the session is new, so that the registry may have lost registrations.
         """
-        entries, instances = list(self._entries.values()), set(listed.instances)
+        entries = list(self._entries.values())
+        instances = set(listed.instances)
 
         def is_listed(entry: Entry) -> bool:
             if entry.kind == "check":
@@ -386,7 +390,8 @@ class Journal:
 
         self._changed = {tenant: at for tenant, at in self._changed.items() if at > mark}
         if session != self._session:
-            self._session, self._is_saved = session, False
+            self._session = session
+            self._is_saved = False
             added = {(e.kind, e.id) for e in entries if not e.is_removal}
             for entry in entries:
                 may_return = entry.is_inline or (entry.kind, entry.id) in added
@@ -425,7 +430,8 @@ class Journal:
             # The status of a TTL check changes often, and is outdated after a restart.
             entries = [each for each in self._entries.values() if each.kind != "status"]
             saved = _Saved(self._session, entries, self._namespace)
-            content, self._is_saved = msgspec.msgpack.encode(saved), True
+            content = msgspec.msgpack.encode(saved)
+            self._is_saved = True
             try:
                 await asyncio.to_thread(replace_private, self._file, content)
             except OSError:

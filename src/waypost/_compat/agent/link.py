@@ -44,7 +44,8 @@ class Link:
 
     def close(self) -> None:
         """Fail the requests in progress. The next request opens a new connection."""
-        opening, self._opening = self._opening, None
+        opening = self._opening
+        self._opening = None
         if self._idle is not None:
             self._idle.cancel()
         if opening is not None and not opening.cancel() and (connection := _connection_of(opening)):

@@ -88,7 +88,8 @@ class Lookups:
 
     def _protected(self, key: Key) -> Entry | None:
         """Return an entry if it predates the end of an outage that is current or very recent."""
-        session, entry = self._session, self.cache.get(key)
+        session = self._session
+        entry = self.cache.get(key)
         if entry is None or session.refusal is not None:
             return None
         is_recent = entry.fetched_s < session.synced_s > time.monotonic() - SETTLE_S
@@ -142,17 +143,22 @@ class Lookups:
 
     async def keep_current(self, refresh: Refresh) -> None:
         """Pass each outdated entry to ``refresh`` until the task is canceled."""
-        session, scanned, scanned_s = self._session, (b"", ""), 0.0
+        session = self._session
+        scanned = (b"", "")
+        scanned_s = 0.0
         outdated: list[Entry] = []
         while True:
             await asyncio.sleep(TICK_S)
-            state, now_s = (session.changes, session.default_token()), time.monotonic()
+            state = (session.changes, session.default_token())
+            now_s = time.monotonic()
             if not session.is_in_sync:
                 continue
             if outdated or state != scanned or now_s - scanned_s > SCAN_S:
                 if state[1] != scanned[1]:
                     self._outdate_default_token(is_replaced=bool(scanned[1]))
-                outdated, scanned, scanned_s = self._outdated(now_s), state, now_s
+                outdated = self._outdated(now_s)
+                scanned = state
+                scanned_s = now_s
             retry_s = now_s - RETRY_TICKS * TICK_S
             due = [each for each in outdated if not each.attempted_s > retry_s]
             for entry in due[:REFRESHES_PER_TICK]:
@@ -175,7 +181,8 @@ class Lookups:
         The accounts take turns, so one tenant cannot delay the others, and a revocation is noticed
         soon. Of the entries that are merely old, only one is returned.
         """
-        changes, cache = self._session.changes, self.cache
+        changes = self._session.changes
+        cache = self.cache
         changed: list[Entry] = []
         old: list[Entry] = []
         for entry in sorted(cache, key=lambda each: (each.is_disposable, each.checked_s)):

@@ -19,7 +19,9 @@ class AgentNamespace:
         """``token_hash`` is that of the agent's token, whose identity has the fallback."""
         self.name = self._configured = configured
         """The namespace, or "" if the agent has none or no node has reported it yet."""
-        self._token_hash, self._cache, self._journal = token_hash, cache, journal
+        self._token_hash = token_hash
+        self._cache = cache
+        self._journal = journal
         self._has_warned = False
         if configured:
             self.learn("")

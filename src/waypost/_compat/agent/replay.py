@@ -54,7 +54,8 @@ class Replay:
         self._default_token = default_token
         self._on_progress = on_progress
         self._is_due = asyncio.Event()
-        self._listed, self._listed_mark = AgentEntries([], {}, {}), 0
+        self._listed = AgentEntries([], {}, {})
+        self._listed_mark = 0
         self._held: dict[str, tuple[float, int]] = {}
         """The tokens that wait until a time, and for a listing from after a journal position."""
         self._rejections = LogLimit(LOGGED_MAX, 60)

@@ -103,7 +103,9 @@ class AgentSession:
         self._needed_apis = needed_apis
         self.missing_apis: tuple[str, ...] = ()
         """The ``needed_apis`` that the current node lacks."""
-        self._why_missing, self._logged_missing, self._next_search_s = "", set[str](), 0.0
+        self._why_missing = ""
+        self._logged_missing = set[str]()
+        self._next_search_s = 0.0
         self.namespace = namespace
         self.name = name
         self.address = self._advertise = advertise
@@ -119,7 +121,9 @@ class AgentSession:
         self.default_token = default_token
         self.is_leaving = False
         self.has_left = asyncio.Event()
-        self._key, self._run, self._accepted_by = key, secrets.token_hex(8), ""
+        self._key = key
+        self._run = secrets.token_hex(8)
+        self._accepted_by = ""
         self._leaves_s = math.inf
         self._writes = 0
         """The number of forwarded writes in progress."""
@@ -217,7 +221,8 @@ class AgentSession:
 
     def leave(self) -> None:
         """Refuse further writes, and remove the machine as soon as the registry responds."""
-        self.is_leaving, self._is_open = True, False
+        self.is_leaving = True
+        self._is_open = False
         self._leaves_s = min(self._leaves_s, time.monotonic() + LAST_WRITES_S)
         self._lose_sync(_LEAVING)
         self.report_soon()
@@ -263,13 +268,17 @@ class AgentSession:
         """Record that the registry may miss some changes, until the next report succeeds."""
         if self.is_in_sync:
             self._lost_s = time.monotonic()
-        self.is_in_sync, self._why, self._reconciled_s = False, why, None
+        self.is_in_sync = False
+        self._why = why
+        self._reconciled_s = None
 
     # ChannelListener
 
     def connected(self, connection: NodeConnection) -> None:
         self._close_tunnels()
-        self._state, self._is_open, self.refusal = None, False, None
+        self._state = None
+        self._is_open = False
+        self.refusal = None
         self._returns_s = time.monotonic() + RETURN_S
         connection.lease_ms = SESSION_TTL_MS
         self.address = self._advertise or connection.local_host
@@ -279,7 +288,8 @@ class AgentSession:
         self.report_soon()
 
     def disconnected(self) -> None:
-        self._is_open, self.missing_apis = False, ()
+        self._is_open = False
+        self.missing_apis = ()
         self._close_tunnels()
         self._lose_sync("The agent has lost its connection to the registry.")
 
@@ -380,7 +390,8 @@ class AgentSession:
         )
 
     async def _report(self, connection: NodeConnection) -> None:
-        mark, now_s = self._journal.mark(), time.monotonic()
+        mark = self._journal.mark()
+        now_s = time.monotonic()
         failing_s = now_s - min(self._failing_s.values(), default=now_s)
         if failing_s > LOST_CHECKS_S / 3:
             self._channel.leave()
@@ -402,11 +413,9 @@ class AgentSession:
             return
         if connection is not self._channel.connection:
             return  # The old node may not have the writes that were sent to the new one.
-        self._state, self._state_mark, self.refusal = (
-            agent_wire.decode_agent_state(body),
-            mark,
-            None,
-        )
+        self._state = agent_wire.decode_agent_state(body)
+        self._state_mark = mark
+        self.refusal = None
         self.changes, self._is_open = self._state.changes, not self.is_leaving
         self._accepted_by = connection.welcome.cluster
         self.namespace.learn(self._state.namespace)
@@ -430,13 +439,15 @@ class AgentSession:
                 self._channel.leave()
         else:
             self._logged_missing.clear()
-        self.missing_apis, self._why_missing = missing, message
+        self.missing_apis = missing
+        self._why_missing = message
 
     # Checks
 
     async def _about_checks(self, link: Link, kind: int, request: object) -> bytes | None:
         """Send a request about the checks. Return the response, or None after a failure."""
-        began_s, is_failing = time.monotonic(), kind in self._failing_s
+        began_s = time.monotonic()
+        is_failing = kind in self._failing_s
         self._failing_s.setdefault(kind, began_s)
         try:
             body = await link.request(kind, wire.encode(request))
@@ -465,11 +476,16 @@ class AgentSession:
 
     async def _keep_reconciling(self) -> None:
         """After each report, list the machine's entries if they have changed, and compare them."""
-        link, listed, version = self.new_link(), agent_wire.AgentEntries([], {}, {}), b""
+        link = self.new_link()
+        listed = agent_wire.AgentEntries([], {}, {})
+        version = b""
         while True:
             await self._is_state_new.wait()
             self._is_state_new.clear()
-            state, mark, connection, body = self._state, self._state_mark, self.connection, None
+            state = self._state
+            mark = self._state_mark
+            connection = self.connection
+            body = None
             if state is None:
                 continue
             if state.version != version:
@@ -478,14 +494,16 @@ class AgentSession:
                     continue
                 if (latest := agent_wire.decode_agent_entries(body)).session != state.session:
                     continue  # The machine was removed meanwhile, which must not empty the journal.
-                listed, version = latest, state.version
+                listed = latest
+                version = state.version
                 self._checks.update(listed.probed)
                 self._has_listing = True
                 self._are_results_due.set()  # A restored registry can have outdated results.
             if self._journal.reconcile(state.session, listed, mark) and self._has_pending():
                 self._lose_sync(_CATCHING_UP)
             if self._is_open and self._reconciled_s is None:
-                self._reconciled_s, self._why = time.monotonic(), _CATCHING_UP
+                self._reconciled_s = time.monotonic()
+                self._why = _CATCHING_UP
             self.replay.resume(listed, mark)
             self._update_sync()
             listing_s = len(body or b"") / LISTED_BYTES_PER_S
@@ -500,5 +518,6 @@ class AgentSession:
             return
         now_s = time.monotonic()
         if now_s - self._reconciled_s >= CATCH_UP_S or not self._has_pending():
-            self.is_in_sync, self.synced_s = True, now_s
+            self.is_in_sync = True
+            self.synced_s = now_s
             self._notify()

@@ -201,7 +201,8 @@ class _Tunnel(asyncio.Protocol):
 
     def __init__(self, received: SharedLimit) -> None:
         self.account = ""
-        self._received, self._counted = received, 0
+        self._received = received
+        self._counted = 0
         self.hello: agent_wire.AgentTunnel | None = None
         self.used_s = 0.0
         self._transport: asyncio.Transport | None = None
@@ -217,7 +218,8 @@ class _Tunnel(asyncio.Protocol):
 
     async def send(self, request: Request, token: str) -> BufferedResponse:
         """Send an HTTP request with a token, and return the response."""
-        headers, method = list(request.headers), request.method.encode()
+        headers = list(request.headers)
+        method = request.method.encode()
         if token not in ("", NO_TOKEN):
             headers.append((b"x-consul-token", token.encode()))
         if request.body or method != b"GET":
@@ -228,7 +230,8 @@ class _Tunnel(asyncio.Protocol):
 
     async def exchange(self, message: bytes) -> BufferedResponse:
         """Send a message and return the response, which is empty for the native frame."""
-        transport, loop = self._open_transport(), asyncio.get_running_loop()
+        transport = self._open_transport()
+        loop = asyncio.get_running_loop()
         self._response = loop.create_future()
         transport.write(message)
         try:
@@ -238,7 +241,8 @@ class _Tunnel(asyncio.Protocol):
 
     def as_stream(self) -> Stream:
         """Stop parsing HTTP, and return the connection's reader and writer."""
-        transport, loop = self._open_transport(), asyncio.get_running_loop()
+        transport = self._open_transport()
+        loop = asyncio.get_running_loop()
         protocol = QuietStreamProtocol(reader := asyncio.StreamReader())
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
@@ -252,7 +256,8 @@ class _Tunnel(asyncio.Protocol):
     def release(self) -> None:
         """Drop the latest response, and stop counting it toward the account."""
         self._received.add(self.account, -self._counted)
-        self._body, self._counted = [], 0
+        self._body = []
+        self._counted = 0
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -301,7 +306,8 @@ class _Tunnel(asyncio.Protocol):
             self.abort()
 
     def _add_to_body(self, body: bytes) -> None:
-        received, account = self._received, self.account
+        received = self._received
+        account = self.account
         if self._response is None or self._response.done():
             return
         # One response may have any size, as it may on a node.
@@ -326,7 +332,8 @@ class _Tunnel(asyncio.Protocol):
         else:
             headers = [(name.lower(), value) for name, value in without(head.headers, _OWN_HEADERS)]
             self._finish(BufferedResponse(head.status, headers, b"".join(self._body)))
-        self._head, self._body = None, []
+        self._head = None
+        self._body = []
         if not head.keeps_alive:
             self.abort()
 

@@ -77,7 +77,10 @@ class XdsProxy:
     ) -> None:
         self._cache = XdsCache(session, cache)
         self.refresh = self._cache.refresh
-        self._session, self._tracker, self._clients, self._host = session, tracker, clients, host
+        self._session = session
+        self._tracker = tracker
+        self._clients = clients
+        self._host = host
         self._front: Front
         self._at_stop = contextlib.AsyncExitStack()
         self._is_stopping = False
@@ -120,7 +123,8 @@ class XdsProxy:
         self, context: _Context, client: FrontClient
     ) -> AsyncGenerator[tuple[Request, ClientInfo]]:
         """Choose the token of a stream, and count the stream toward that token's account."""
-        address, is_exposed = client.client_info.address, client.client_info.is_exposed
+        address = client.client_info.address
+        is_exposed = client.client_info.is_exposed
         token = self._clients.token_of_stream(metadata_of(context), address, is_exposed)
         request = Request("", b"", token, sender=account_at(self._tracker.network_of(address)))
         if self._session.tunnels is not None:
@@ -154,7 +158,10 @@ class _Relay:
         method: str,
         admitted: tuple[Request, ClientInfo],
     ) -> None:
-        self._session, self._cache, self._context, self._method = session, cache, context, method
+        self._session = session
+        self._cache = cache
+        self._context = context
+        self._method = method
         self._request, self._client_info = admitted
         self._token = self._current_token()
         self._is_cacheable = method == _CACHED_METHOD
@@ -174,7 +181,8 @@ class _Relay:
         ``is_cut_off`` tests whether the stream is ending against the client's will. The node must
         then not hear that the client has left, or a running drain would succeed without it.
         """
-        session, began_s = self._session, time.monotonic()
+        session = self._session
+        began_s = time.monotonic()
         while True:
             try:
                 return await self._attempt(is_cut_off)
@@ -220,7 +228,8 @@ class _Relay:
 
     async def _wait_for_node(self) -> Status:
         """Wait until another attempt may succeed, and return a status that causes one."""
-        session, failed = self._session, self._session.tunnels
+        session = self._session
+        failed = self._session.tunnels
         while session.tunnels in (None, failed) and not session.is_revoked:
             await session.wait_for_change(forwarding.HOLD_S)
             if session.is_in_sync:
@@ -229,7 +238,8 @@ class _Relay:
 
     async def _read(self) -> bytes | None:
         """Return the client's next request, or None if the client has closed its side."""
-        data, self._first = self._first, None
+        data = self._first
+        self._first = None
         if data is None:
             self._client_info.hold(UNFINISHED, 0)
             if not isinstance(received := cast("object", await self._context.read()), bytes):

@@ -46,7 +46,8 @@ class XdsCache:
     """The xDS entries in an agent's cache."""
 
     def __init__(self, session: AgentSession, lookups: Lookups) -> None:
-        self._session, self._lookups = session, lookups
+        self._session = session
+        self._lookups = lookups
         self._followed = Counter[Key]()
         """The number of open streams that have received the resources of each entry."""
 
@@ -54,10 +55,13 @@ class XdsCache:
         self, response: bytes, namespace: str, request: Request, followed: set[Key]
     ) -> None:
         """Store a state-of-the-world response, and add the keys to a stream's ``followed``."""
-        message, owner = parse(SOTW_RESPONSE, response), self._lookups.owner_of(request.token)
-        kind, version = message.type_url, message.version_info
+        message = parse(SOTW_RESPONSE, response)
+        owner = self._lookups.owner_of(request.token)
+        kind = message.type_url
+        version = message.version_info
         bodies: Iterable[bytes] = message.resources
-        account, is_default = self._session.accounts.of(request), not request.token
+        account = self._session.accounts.of(request)
+        is_default = not request.token
         async for body in cooperatively(bodies):
             name = _unpack(body).cluster_name if kind == EDS else _unpack(body).name
             key = _key_of(owner, namespace, name)
@@ -84,7 +88,9 @@ class XdsCache:
         self, token: str, namespace: str, kind: Kind, names: Iterable[str]
     ) -> tuple[Response, str]:
         """Return a response with the cached resources of these names, and its version."""
-        owner, resources, version = self._lookups.owner_of(token), list[Resource](), ""
+        owner = self._lookups.owner_of(token)
+        resources = list[Resource]()
+        version = ""
         self._lookups.honor_revocation()
         async for name in cooperatively(names):
             entry = self._lookups.cache.use(_key_of(owner, namespace, name))
@@ -95,7 +101,9 @@ class XdsCache:
 
     def honor_refusal(self, token: str, status: Status) -> None:
         """Drop the entries of a token if the node's status shows that it was revoked."""
-        session, stored, owner = self._session, self._lookups.cache, self._lookups.owner_of(token)
+        session = self._session
+        stored = self._lookups.cache
+        owner = self._lookups.owner_of(token)
         if status.has_expired_token:
             stored.tokens.pop(owner, None)
         elif status.code == "UNAUTHENTICATED" and session.has_current_node:
@@ -106,8 +114,10 @@ class XdsCache:
 
     async def refresh(self, entry: Entry) -> None:
         """Replace the resources of an entry with the current ones."""
-        session, stored = self._session, self._lookups.cache
-        stamp, is_default = stamp_of(session.changes, entry.counters), entry.uses_default_token
+        session = self._session
+        stored = self._lookups.cache
+        stamp = stamp_of(session.changes, entry.counters)
+        is_default = entry.uses_default_token
         token = "" if is_default else stored.tokens.get(entry.owner)
         if entry.key in self._followed and time.monotonic() - entry.fetched_s < PUSHED_S:
             entry.stamp = stamp  # Otherwise, each change would cost every agent a handshake.
@@ -201,7 +211,9 @@ async def _fetch(
     for kind, subscribed in names.items():
         request = {"node": node, "type_url": kind, "resource_names_subscribe": subscribed}
         await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, request))
-    resources, pending, version = dict(cached), set(cached), ""
+    resources = dict(cached)
+    pending = set(cached)
+    version = ""
     while True:
         if not pending:  # Otherwise, a running drain would count this client as unconfirmed.
             await tunnel.write(frames.HALF_CLOSE)
@@ -210,7 +222,8 @@ async def _fetch(
             status = await tunnel.read_status(size)
             return status if pending else (resources, version)
         response = parse(DELTA_RESPONSE, await tunnel.read_body(size))
-        kind, version = response.type_url, response.system_version_info
+        kind = response.type_url
+        version = response.system_version_info
         for each in response.resources:
             resources[kind, each.name] = each.resource
             pending.discard((kind, each.name))

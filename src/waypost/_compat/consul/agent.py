@@ -152,7 +152,8 @@ class Agent:
     @property
     def address(self) -> str:
         """The node's address from the catalog, or the client's address if the catalog has none."""
-        call, hosts = self._call, self._server_hosts
+        call = self._call
+        hosts = self._server_hosts
         if call.agent is not None:
             return call.agent.address
         return (
@@ -210,7 +211,8 @@ class Agent:
         To keep the lookup fast, it iterates over the smaller of two sets: the instances on the node
         or the instances of the service.
         """
-        catalog, service = self._call.reads.catalog, service_of(name, self.namespace)
+        catalog = self._call.reads.catalog
+        service = service_of(name, self.namespace)
         records = (catalog.service(service) if catalog.shows(service) else None) or {}
         keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
         if len(keys) > len(records):
@@ -286,7 +288,8 @@ def _require_own_node(call: Call) -> None:
 
 async def self_(call: Call) -> BufferedResponse:
     """Return the agent's configuration, built from its node and this server."""
-    agent, state = Agent(call), call.state
+    agent = Agent(call)
+    state = call.state
     shown = agent.nodes.shown(agent.node, agent.address)
     leader = dict(state.servers()).get(call.reads.leader, "")
     config = {
@@ -328,7 +331,8 @@ async def self_(call: Call) -> BufferedResponse:
 
 async def members(call: Call) -> Response:
     """Return the servers and the agents."""
-    catalog, datacenter = call.reads.catalog, call.state.datacenter
+    catalog = call.reads.catalog
+    datacenter = call.state.datacenter
     servers = dict(call.state.servers())
 
     def of_agent(entry: NodeEntry) -> dict[str, Any] | None:
@@ -361,7 +365,9 @@ async def checks(call: Call) -> Response:
     """Return the node's own checks and those of its services, keyed by check id."""
     _require_own_node(call)
     test = call.filter(CHECK_FIELDS)
-    agent, view, catalog = Agent(call), call.view(), call.reads.catalog
+    agent = Agent(call)
+    view = call.view()
+    catalog = call.reads.catalog
     originals: dict[str, CheckState | None] = {}
 
     def for_nomad(record: Record) -> list[dict[str, Any]]:
@@ -373,10 +379,8 @@ async def checks(call: Call) -> Response:
                 copied.add(check_id)
         return [each for each in view.own_checks(record) if each["CheckID"] not in copied]
 
-    own, of_node = (
-        map(for_nomad if agent.is_nomad else view.own_checks, await agent.records()),
-        [[each for each in view.stored_node_checks(agent.node) if each["CheckID"] != ALIVE]],
-    )
+    own = map(for_nomad if agent.is_nomad else view.own_checks, await agent.records())
+    of_node = [[each for each in view.stored_node_checks(agent.node) if each["CheckID"] != ALIVE]]
     is_node_first = catalog.shows_checks("") and not agent.is_nomad
     found = chain(of_node, own) if is_node_first else chain(own, of_node)
     return await _keyed_by(call, "CheckID", found, test)
@@ -396,7 +400,8 @@ async def service(call: Call) -> BufferedResponse:
         return found
 
     record = find()
-    known, left_s = call.query.one("hash"), remaining(call.query.wait_s)
+    known = call.query.one("hash")
+    left_s = remaining(call.query.wait_s)
     shown = _hashed(call, record)
     while known == shown["ContentHash"] and (seconds := left_s()) > 0:
         name = record.instance.service
@@ -513,7 +518,8 @@ async def register_service(call: Call) -> BufferedResponse:
 
 
 async def _register_service(call: Call, agent: Agent, want: WantedService) -> None:
-    catalog, address = call.reads.catalog, agent.address
+    catalog = call.reads.catalog
+    address = agent.address
     instance_id = agent.instance_id(want.service, want.service_id)
     instance = want.instance(instance_id, agent.node, address)
     forms = inline_checks(want.service_id, want.form)
@@ -576,7 +582,8 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     record = await _require_record(call)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
-    key, overrides = (instance.service, instance.id), call.features.overrides
+    key = (instance.service, instance.id)
+    overrides = call.features.overrides
     # A provider can only call the agent of its own machine.
     own_addresses = instance.host, call.view().nodes.known_address(node_of(instance))
     is_own_machine = "node" not in call.query or call.client_address in own_addresses
@@ -620,7 +627,8 @@ async def node_maintenance(call: Call) -> BufferedResponse:
 
 async def _require_record(call: Call) -> Record:
     """Return the instance whose service id is in the path, or raise a 404 error."""
-    agent, service_id = Agent(call), call.rest
+    agent = Agent(call)
+    service_id = call.rest
     record = await agent.find_latest(service_id)
     if record is None:
         shared = f" Containers share their services only through an agent. {USE_AGENT}."
@@ -742,12 +750,17 @@ async def register_check(call: Call) -> BufferedResponse:
     if not form.name:
         raise ConsulError(400, "Missing check name")
     agent = Agent(call)
-    service, instance_id, node, record = "", "", agent.node, None
+    service = ""
+    instance_id = ""
+    node = agent.node
+    record = None
     if form.serviceid:
         record = await agent.find_latest(form.serviceid)
         if record is None:
             raise ConsulError(404, f'ServiceID "{form.serviceid[:200]}" does not exist')
-        service, instance_id, node = record.instance.service, record.instance.id, ""
+        service = record.instance.service
+        instance_id = record.instance.id
+        node = ""
     check_id = form.check_id
     check = _probed_check(call, agent, form, check_id, form.name)
     commands: list[Command] = []

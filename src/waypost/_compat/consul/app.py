@@ -67,7 +67,8 @@ class ConsulApi(HttpApi[Route[Handler]]):
     ) -> None:
         """Create the API. ``address`` is the native address that this node advertises."""
         super().__init__(Router(ROUTES, {"rest": ".*"}), reads)
-        self._features, self._allows_query_token = features, allows_query_token
+        self._features = features
+        self._allows_query_token = allows_query_token
         former_owners = FormerOwners(features.registry.node)
         self.state = ConsulState(self.reads, address, datacenter, former_owners)
 
@@ -90,7 +91,8 @@ class ConsulApi(HttpApi[Route[Handler]]):
             or (is_passing := _PLAIN.get(request.query_string)) is None
         ):
             return None
-        reads, name = self.reads, path[len(_HEALTH_PREFIX) :]
+        reads = self.reads
+        name = path[len(_HEALTH_PREFIX) :]
         if request.namespace:
             name = service_of(name, request.namespace)
         if self.state.sites and (name in self.state.timed_indexes or not reads.is_local(name)):
@@ -110,7 +112,8 @@ class ConsulApi(HttpApi[Route[Handler]]):
 
     def path_of(self, request: Request) -> str:
         """Return the path without the ``/v1/`` prefix. Raise ``Moved`` if it is not canonical."""
-        path, query = request.head.raw_path.decode(), request.query_string
+        path = request.head.raw_path.decode()
+        query = request.query_string
         clean = canonical_path(path)
         if clean == path:
             return request.path.removeprefix(PREFIX)

@@ -147,7 +147,8 @@ class Waits:
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
             wait_s += random() * wait_s / JITTER
-        slices, is_time_up = scheduler(), False
+        slices = scheduler()
+        is_time_up = False
         wakeup = Wakeup(slices)
 
         def wake(_: object = None) -> None:
@@ -611,7 +612,8 @@ class DigestTable(Table):
 
 async def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     """Return the service's display name and the sorted tags of all its instances."""
-    tags, oldest = set[str](), list[Record]()
+    tags = set[str]()
+    oldest = list[Record]()
     async for record in cooperatively(catalog.records(name)):
         tags.update(listed_tags(record))
         if not oldest or record.instance.incarnation < oldest[0].instance.incarnation:

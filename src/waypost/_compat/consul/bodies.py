@@ -623,8 +623,10 @@ class WantedService(msgspec.Struct, frozen=True):
 
     def instance(self, instance_id: str, node: str, node_address: str) -> Instance:
         """Build the instance to register, or raise ``ConsulError`` if a field is invalid."""
-        form, port = self.form, self.port if self.form.ports else self.form.port
-        weights, locality = form.weights, form.locality or _NO_LOCALITY
+        form = self.form
+        port = self.port if self.form.ports else self.form.port
+        weights = form.weights
+        locality = form.locality or _NO_LOCALITY
         is_derived = instance_id in (self.service_id, f"{self.service_id}@{node}")
         ports = {each.name: each.port for each in form.ports} if form.ports else {}
         tagged: dict[str, ServiceAddress] = {}

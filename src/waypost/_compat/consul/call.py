@@ -146,7 +146,8 @@ class Call(msgspec.Struct):
         """
         query = self.query
         self.check_datacenter()
-        since, wait_s = query.index, query.wait_s
+        since = query.index
+        wait_s = query.wait_s
         await self._make_fresh()
         if self.reads.revision == 0:
             # Nothing has been written yet, but clients reject an index of 0. Reporting 1 instead
@@ -173,10 +174,8 @@ class Call(msgspec.Struct):
             raise ConsulError(500, f"No cluster leader: {RECENT}")
         if query.datacenter or not reads.catalog.shows(name) or reads.catalog.service(name):
             return await self._read_service(name)
-        consumers, account = (
-            self.features.registry.node.observers.consumers,
-            identity_name(PRINCIPAL.get()),
-        )
+        consumers = self.features.registry.node.observers.consumers
+        account = identity_name(PRINCIPAL.get())
         consumers.note_lookup(name, account)
         # A blocking query is a watch, which may last for minutes.
         consumers.add(
@@ -188,7 +187,8 @@ class Call(msgspec.Struct):
             consumers.remove(name, consumer)
 
     async def _read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        state, query = self.state, self.query
+        state = self.state
+        query = self.query
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
         across = self.reads.across_sites()
@@ -225,7 +225,8 @@ class Call(msgspec.Struct):
         return await self.state.waits.hold(topic, since, wait_s, self.request)
 
     async def _make_fresh(self) -> None:
-        reads, consistency = self.reads, self.query.consistency
+        reads = self.reads
+        consistency = self.query.consistency
         if consistency == "consistent":
             await self.make_certain()
         elif consistency == "stale":

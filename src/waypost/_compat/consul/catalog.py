@@ -93,7 +93,8 @@ async def _all_services(call: Call) -> list[bytes]:
 async def _matching_services(call: Call, test: Test) -> list[bytes]:
     await call.state.tags.refresh()
     rows = cast("dict[str, tuple[str, object]]", call.state.tags.rows)
-    view, catalog = call.view(), call.reads.catalog
+    view = call.view()
+    catalog = call.reads.catalog
     listed: dict[str, list[str]] = {}
     async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
         if name != OWN_SERVICE and not call.lists(name):
@@ -126,7 +127,8 @@ async def nodes(call: Call) -> Response:
     index = await call.read_digests(call.state.nodes)
 
     async def build() -> list[bytes]:
-        view, meta = call.view().nodes, wanted_meta(call.query)
+        view = call.view().nodes
+        meta = wanted_meta(call.query)
         return await encode_array(
             each if has_pairs(each["Meta"], meta) and test(each) else None
             for each in starmap(view.shown, await view.all())
@@ -171,7 +173,8 @@ async def _on_node(
 ) -> tuple[dict[str, Any] | None, Iterable[tuple[str, msgspec.Raw]]]:
     """Return the requested node, or None if it is unknown, and its matching services by id."""
     call.require_rest("node name")
-    name, view = call.rest, call.view()
+    name = call.rest
+    view = call.view()
     records = await call.state.on_node(name)
     if not records and not call.state.has_node(name):
         return None, ()
@@ -310,7 +313,9 @@ async def _check_commands(
     check_id = form.check_id
     if not check_id:
         raise ConsulError(400, "The check needs a CheckID or a Name.")
-    service, instance, of_node = "", "", node
+    service = ""
+    instance = ""
+    of_node = node
     if form.serviceid:
         if form.serviceid not in placed:
             held = await call.state.on_node(node, form.serviceid)

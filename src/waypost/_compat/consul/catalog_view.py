@@ -138,9 +138,11 @@ class NodesView:
         ranks = dict.fromkeys(found, -1)
         records = chain.from_iterable(map(catalog.records, catalog.service_names()))
         async for record in cooperatively(records):
-            name, rank = node_of(record.instance), rank_of(catalog, record)
+            name = node_of(record.instance)
+            rank = rank_of(catalog, record)
             if name not in ranks or rank < ranks[name]:
-                found[name], ranks[name] = record.instance.host, rank
+                found[name] = record.instance.host
+                ranks[name] = rank
         return await sorted_cooperatively(found.items())
 
 
@@ -254,7 +256,9 @@ class CatalogView:
             return []
         # Sort the encoded rows, because freeing many decoded records at once blocks the event loop.
         places: list[tuple[str, str, Row]] = []
-        rule, rows, has_suspect = self._catalog.routing(service), self._catalog.rows(service), False
+        rule = self._catalog.routing(service)
+        rows = self._catalog.rows(service)
+        has_suspect = False
         async for row in cooperatively(rows):
             record = unpack(row)
             has_suspect |= record.suspect
@@ -269,7 +273,8 @@ class CatalogView:
         if not record.suspect:
             return False
         if service not in self.offers:
-            rule, records = self._catalog.routing(service), self._catalog.records(service)
+            rule = self._catalog.routing(service)
+            records = self._catalog.records(service)
             self.offers[service] = Offers(rule, records)
         return self.offers[service].serves(record)
 
@@ -285,7 +290,8 @@ class CatalogView:
 
     def health_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
         """Render an instance for ``health/service``, with its node and its checks."""
-        node, service = self.nodes.of(record.instance), self.service(record, weight, is_lookup=True)
+        node = self.nodes.of(record.instance)
+        service = self.service(record, weight, is_lookup=True)
         return {"Node": node, "Service": service, "Checks": self.checks(record)}
 
     def catalog_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
@@ -421,8 +427,10 @@ class CatalogView:
 
         With ``without_node``, the result does not rely on a silent node check to show a failure.
         """
-        node, states = node_of(record.instance), self.stored(record)
-        is_called, is_doubted = self.is_fallback(record), record.suspect
+        node = node_of(record.instance)
+        states = self.stored(record)
+        is_called = self.is_fallback(record)
+        is_doubted = record.suspect
         shown = [check(each, node, record, self.namespace, is_called=is_called) for each in states]
         if record.suspect or record.health == "critical":
             if any(each.is_silent for each in states):

@@ -48,7 +48,8 @@ class FormerOwners:
         return self._checks.get((machine, check_id))
 
     def _note_check(self, command: PutCheck) -> None:
-        catalog, key = self._node.catalog, (command.service, command.id)
+        catalog = self._node.catalog
+        key = (command.service, command.id)
         record = catalog.find(command.service, command.id)
         if record is None or (place := (record.instance.node, command.check.id)) in self._checks:
             return

@@ -58,7 +58,8 @@ async def node(call: Call) -> Response:
     index = await call.read(call.state.checks)
 
     async def build() -> list[bytes]:
-        view, name = call.view(), call.rest
+        view = call.view()
+        name = call.rest
         records = await call.state.on_node(name)
         if not records and not call.state.has_node(name):
             return [b"[]"]
@@ -96,7 +97,8 @@ async def state(call: Call) -> Response:
         return _encoded((each for each in checks if wanted in ("any", each["Status"])), test)
 
     async def build() -> list[bytes]:
-        view, catalog = call.view(), call.reads.catalog
+        view = call.view()
+        catalog = call.reads.catalog
         of_nodes: list[_Encoded] = []
         others: list[_Encoded] = []
         if wanted in ("critical", "warning"):
@@ -107,7 +109,8 @@ async def state(call: Call) -> Response:
                     others += encoded(view.own_checks(record))
         else:
             # Fabio reads the whole list, and drops every instance on a node that has failed.
-            is_whole, called = wanted == "any", set[str]()
+            is_whole = wanted == "any"
+            called = set[str]()
             async for name in cooperatively(filter(call.lists, catalog.service_names())):
                 async for record in cooperatively(await view.records(name)):
                     others += encoded(view.own_checks(record, without_node=is_whole))
@@ -132,7 +135,8 @@ def _touched(check: Datum, rules_revision: int) -> Datum:
 
 def _check_test(call: Call) -> Test:
     """Return a test of a check for the ``node-meta`` parameters and the filter."""
-    test, meta = call.filter(CHECK_FIELDS), wanted_meta(call.query)
+    test = call.filter(CHECK_FIELDS)
+    meta = wanted_meta(call.query)
     reads = call.reads
     return lambda check: (not meta or has_meta(reads.catalog, check["Node"], meta)) and test(check)
 

@@ -56,7 +56,8 @@ def pair_view(pair: Pair) -> PairView:
 
 async def get(call: Call) -> Response:
     """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
-    query, prefix = call.query, call.full_key(call.rest)
+    query = call.query
+    prefix = call.full_key(call.rest)
     call.features.keys.note_read(prefix)
     if "keys" in query or "recurse" in query:
         index = await call.read(PrefixTopic(call.reads, prefix))
@@ -82,7 +83,8 @@ async def put(call: Call) -> BufferedResponse:
     key = _key_of(call)
     call.check_datacenter()
     _check_conflict(query, "cas", "acquire", "release")
-    flags, cas = _number(query, "flags", 0), _number(query, "cas", -1)
+    flags = _number(query, "flags", 0)
+    cas = _number(query, "cas", -1)
     for name in ("acquire", "release"):
         if name in query and not query.one(name):
             raise ConsulError(400, "missing session")
@@ -92,8 +94,10 @@ async def put(call: Call) -> BufferedResponse:
             413,
             f"Request body({len(value)} bytes) too large, max size: {VALUE_BYTES_MAX} bytes",
         )
-    holder, former = query.one("acquire"), query.one("release")
-    acquire, release = holder and call.full_key(holder), former and call.full_key(former)
+    holder = query.one("acquire")
+    former = query.one("release")
+    acquire = holder and call.full_key(holder)
+    release = former and call.full_key(former)
     command = PutKey(key, value, flags, cas, acquire, release)
     try:
         revision, done = await call.features.keys.put(command)

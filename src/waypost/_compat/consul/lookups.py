@@ -58,7 +58,9 @@ class Lookup(msgspec.Struct, frozen=True):
 
     async def encode(self, test: Test, *, only_passing: bool = False) -> list[bytes]:
         """Return the JSON array of the listed instances that pass ``test``."""
-        call, name, sites = self.call, self.name, self.sites
+        call = self.call
+        name = self.name
+        sites = self.sites
 
         def encoded(entry: Datum) -> bytes:
             is_wanted = (not only_passing or is_passing(entry)) and test(entry)
@@ -70,9 +72,11 @@ class Lookup(msgspec.Struct, frozen=True):
         weights: Mapping[tuple[str, InstanceId], int] = {}
         if len(sites) > 1:
             location = call.reads.across_sites().locate(name)
-            rule, weights = location.rule, location.weights
+            rule = location.rule
+            weights = location.weights
         views = [site.view(call.namespace) for site in sites]
-        selected, candidates = list[_Selected](), list[Candidate]()
+        selected = list[_Selected]()
+        candidates = list[Candidate]()
         for site, view in zip(sites, views, strict=True):
             async for record, entry in cooperatively(await self._entries(site, view)):
                 if not (json := encoded(entry)) and not _lacks_only_health(entry, test):
@@ -103,7 +107,8 @@ class Lookup(msgspec.Struct, frozen=True):
         self, site: ConsulState, view: CatalogView
     ) -> Iterable[tuple[Record, Datum]]:
         """Render the instances at one site. Filtered queries share those of a small service."""
-        name, rows = self.name, site.reads.catalog.rows(self.name)
+        name = self.name
+        rows = site.reads.catalog.rows(self.name)
 
         async def rendered() -> Iterable[tuple[Record, Datum]]:
             return ((each, self.render(view, each, None)) for each in await view.records(name))

@@ -62,7 +62,8 @@ def originality(features: Features, catalog: CatalogReader, record: Record) -> t
     Only the owner's trust rule is evidence. Without it, prefer a service whose name is in its id,
     which is ``_nomad-task-ALLOCATION-TASK-NAME-PORT`` for a job.
     """
-    instance, stored = record.instance, features.registry.node.catalog
+    instance = record.instance
+    stored = features.registry.node.catalog
     rule = stored.identities.rules.get(rule_name_of(stored.owners.owner_of(key_of(record))))
     is_from_nomad = rule is not None and _SERVICE_CLAIM in dict(rule.globs)
     has_name = f"-{shown_name(instance)}-".lower() in service_id_of(instance).lower()
@@ -71,7 +72,8 @@ def originality(features: Features, catalog: CatalogReader, record: Record) -> t
 
 def original_check(call: Call, node: NodeName, check_id: str) -> CheckState | None:
     """Return the check that Nomad sees among those with this id on a node's services, or None."""
-    features, catalog = call.features, call.reads.catalog
+    features = call.features
+    catalog = call.reads.catalog
     first = call.state.former_owners.first_with_check(node, check_id)
     found = [
         (record, state)
@@ -118,7 +120,8 @@ def cleaning_up(
 
 def restoring(call: Call, node: NodeName, instance: Instance) -> AbstractContextManager[None]:
     """Return a context in which a ``nomad`` grant permits writing as the job of an instance."""
-    principal, service_id = PRINCIPAL.get(), service_id_of(instance)
+    principal = PRINCIPAL.get()
+    service_id = service_id_of(instance)
     if principal is None or not service_id.startswith(_SERVICE_PREFIX):
         return nullcontext()
     name = call.state.former_owners.owner_of((instance.service, qualified_id(service_id, node)))

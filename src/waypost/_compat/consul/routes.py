@@ -102,7 +102,8 @@ def canonical_path(raw_path: str) -> str:
     found = _WITH_REST.fullmatch(raw_path)
     if found is None or clean in _PLAIN_PATHS:
         return clean
-    start, rest = _normalized(found[1]), found[2]
+    start = _normalized(found[1])
+    rest = found[2]
     return f"{start}/{rest if start.startswith('/v1/agent/') else rest.lstrip('/')}"
 
 

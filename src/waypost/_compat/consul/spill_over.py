@@ -68,7 +68,8 @@ class SpillTopic:
     def index(self) -> Revision:
         if not self._is_timed():
             return self._here.index()
-        found, cached = self._reads.locate(self._name), self._timed_indexes
+        found = self._reads.locate(self._name)
+        cached = self._timed_indexes
         checks = self._reads.catalog.checks.revision_of(found.service)
         state = (found.version, checks) if found.instances else None
         before, index, _ = cached.get(self._name, (None, TIMED, 0.0))
@@ -85,7 +86,8 @@ class SpillTopic:
         return _next_with(index, max(index, self._since))
 
     def _remember(self, state: object, index: Revision) -> None:
-        cached, now_s = self._timed_indexes, time.monotonic()
+        cached = self._timed_indexes
+        now_s = time.monotonic()
         if not cached:
             asyncio.get_running_loop().call_later(UNUSED_S, _expire, cached)
         cached[self._name] = state, index, now_s

@@ -175,11 +175,13 @@ def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
 
 
 def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnService:
-    form, node = step.service, step.node
+    form = step.service
+    node = step.node
     verb, cas = _verb(step.verb, "Service", form.modifyindex)
     require_node(node)
     validate_node_name(node)
-    service_id, instance = form.service_id, None
+    service_id = form.service_id
+    instance = None
     if verb == "set":
         want = wanted_in_catalog(form, namespace)
         instance = want.instance(
@@ -193,7 +195,8 @@ def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnS
 def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
     form = step.check
     verb, cas = _verb(step.verb, "Check", form.modifyindex)
-    check_id, node = form.check_id, form.node
+    check_id = form.check_id
+    node = form.node
     require_node(node)
     if not check_id:
         raise Invalid("The check needs a CheckID or a Name.")
@@ -370,7 +373,8 @@ def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
 
     If the entry is invalid, return an error message instead.
     """
-    key, index = full_key(step.key, namespace), step.index
+    key = full_key(step.key, namespace)
+    index = step.index
     session = step.session and full_key(step.session, namespace)
     if not step.key and step.verb not in ("delete-tree", "get-tree"):
         return "Must provide key"

@@ -170,7 +170,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return self._view.variant(frozenset(), request.namespace)
 
     async def _applications_response(self, what: What, request: Request) -> Response:
-        form, gzip = _form(request), _accepts_gzip(request)
+        form = _form(request)
+        gzip = _accepts_gzip(request)
         # Reject delta requests if this node has no quorum. Its data may be stale, and the client
         # would apply the stale delta on top of newer data from another node.
         if what == "delta":
@@ -251,7 +252,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return BufferedResponse.of()
 
     async def _refresh(self, request: Request, app: str, instance: str) -> None:
-        service, own_id = _service_of(request, app), id_of(instance)
+        service = _service_of(request, app)
+        own_id = id_of(instance)
         require(SetHealth(service, own_id, "passing"))
         if self.registry.is_connected(service, own_id):
             # A native client has taken over this instance id. Report success anyway, because a 404
@@ -272,15 +274,18 @@ class EurekaApi(HttpApi[Route[Handler]]):
             )
 
     async def _cancel(self, request: Request, app: str, instance: str) -> Response:
-        service, own_id = _service_of(request, app), id_of(instance)
+        service = _service_of(request, app)
+        own_id = id_of(instance)
         require(Deregister(service, own_id))
         if not self.registry.is_connected(service, own_id):
             await self.registry.deregister(service, own_id)
         return BufferedResponse.of()
 
     async def _override(self, request: Request, app: str, instance: str) -> Response:
-        key, query = (_service_of(request, app), id_of(instance)), _query(request)
-        status, overrides = read_status(query.get("value", ""), "value"), self.features.overrides
+        key = (_service_of(request, app), id_of(instance))
+        query = _query(request)
+        status = read_status(query.get("value", ""), "value")
+        overrides = self.features.overrides
         require(SetHealth(*key, "passing"))
         await self.reads.make_fresh(_LATEST)
         record = self.reads.catalog.find(*key)

@@ -245,10 +245,8 @@ def read_info(fields: Fields) -> InstanceInfo:
     renewal_s = _number(lease, "renewalIntervalInSecs", RENEWAL_S)
     overridden = _text(fields, "overriddenstatus") or _text(fields, "overriddenStatus")
     texts = {name: _text(fields, name) for name in TEXTS}
-    status, metadata = (
-        read_status(_text(fields, "status") or "UP", "status"),
-        _pairs(fields, "metadata"),
-    )
+    status = read_status(_text(fields, "status") or "UP", "status")
+    metadata = _pairs(fields, "metadata")
     if metadata.pop(SPARE_KEY, "") and status == "UNKNOWN":  # The instance was copied from a list.
         status = "UP"
     return InstanceInfo(
@@ -437,7 +435,8 @@ def instance_of(info: InstanceInfo) -> Instance:
 
 
 def _ports_in(info: InstanceInfo) -> tuple[int, dict[str, int]]:
-    port, secure = info.port.number or NO_PORT, info.secure_port.number or NO_PORT
+    port = info.port.number or NO_PORT
+    secure = info.secure_port.number or NO_PORT
     if not info.secure_port.enabled:
         return port, {}
     return port if info.port.enabled else secure, {SECURE: secure}

@@ -135,7 +135,8 @@ class ApplicationView:
     def add(self, record: Record, info: InstanceInfo, before: "ApplicationView | None") -> None:
         """Add an instance, and reuse its encodings if ``before`` has the same ``info``."""
         key = record.instance.id
-        self.records[key], self.infos[key] = record, info
+        self.records[key] = record
+        self.infos[key] = info
         self.counts[info.status] += 1
         if before is not None and before.infos.get(key) is info:
             for form, encoded in before._encoded.items():
@@ -247,7 +248,8 @@ class CatalogView:
         self._reads = reads.across_sites(regions)
         self._variants: dict[tuple[frozenset[str], str], CatalogView] = {(regions, namespace): self}
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
-        self._regions, self._namespace = regions, namespace.removeprefix("/")
+        self._regions = regions
+        self._namespace = namespace.removeprefix("/")
         self._listed = namespace
         self._whole = whole
         self._audience = object()
@@ -294,18 +296,17 @@ class CatalogView:
         return await self._cache.responses.get(key, version, build, key)
 
     async def _all(self, form: Form) -> list[bytes]:
-        revision, counts, parts = (
-            self._reads.catalog.revision,
-            Counter[Status](),
-            list[list[bytes]](),
-        )
+        revision = self._reads.catalog.revision
+        counts = Counter[Status]()
+        parts = list[list[bytes]]()
         async for _, shown in self._each():
             counts.update(shown.counts)
             parts.append(await shown.application(form))
         return await applications(revision, counts, parts, form)
 
     async def _delta(self, form: Form) -> list[bytes]:
-        revision, counts = self._reads.catalog.revision, Counter[Status]()
+        revision = self._reads.catalog.revision
+        counts = Counter[Status]()
         everything: dict[ServiceName, ApplicationView] = {}
         async for service, view in self._each():
             everything[service] = view
@@ -380,16 +381,15 @@ class CatalogView:
         an empty list, because an error response would cause clients to keep their outdated list.
         """
         self._reads.require_providers()
-        revision, counts, parts = (
-            self._reads.catalog.revision,
-            Counter[Status](),
-            list[list[bytes]](),
-        )
+        revision = self._reads.catalog.revision
+        counts = Counter[Status]()
+        parts = list[list[bytes]]()
         names = set(await _services(self._by_address, full_address(address, self._namespace)))
         # Instances registered through other APIs use their service name as the VIP address.
         names |= {full_name(each, self._namespace) for each in (written_name(address), address)}
         async for _, shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
-            instances, app = list[bytes](), ""
+            instances = list[bytes]()
+            app = ""
             async for key, info in cooperatively(shown.infos.items()):
                 if address in info.texts.get(field, "").split(","):
                     counts[info.status] += 1
@@ -422,12 +422,14 @@ class CatalogView:
         """Return a view that is at least as recent as this call, or None without instances."""
         catalog = self._reads.catalog
         shown = self._cache.applications(self._regions, self._is_short(service))
-        revision, before = catalog.service_revision(service), shown.get(service)
+        revision = catalog.service_revision(service)
+        before = shown.get(service)
         if revision is None:
             return None
         if before is not None and before.revision >= revision:
             return before
-        records, candidates = dict[InstanceId, Record](), list[Candidate]()
+        records = dict[InstanceId, Record]()
+        candidates = list[Candidate]()
         rule = catalog.routing(service)
         weights: Mapping[tuple[str, InstanceId], int] = (
             self._reads.locate(service).weights if catalog.spans_sites else {}
@@ -448,7 +450,8 @@ class CatalogView:
             is_weightless = record.instance.weight == 0 == weights.get((record.site, key))
             is_weightless &= record.health in ("passing", "warning")
             if is_spare := is_weightless or (role == "spare" and not record.suspect):
-                status, view.whole_until_ms = "UNKNOWN", math.inf
+                status = "UNKNOWN"
+                view.whole_until_ms = math.inf
             if before and before.records.get(key) == record and before.infos[key].status == status:
                 view.add(before.records[key], before.infos[key], before)
             else:
@@ -464,7 +467,8 @@ class CatalogView:
         return view
 
     def _info(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:
-        catalog, shown = self._reads.catalog, record
+        catalog = self._reads.catalog
+        shown = record
         if self._is_short(service := record.instance.service):
             instance = replace(record.instance, service=short_name(service, self._namespace))
             instance = with_addresses(instance, short_address, self._namespace)

@@ -57,7 +57,8 @@ def element(name: str, value: object) -> str:
     fields: Fields = value  # pyright: ignore[reportUnknownVariableType]
     if name == METADATA:
         return _metadata(fields)
-    attributes, content = "", ""
+    attributes = ""
+    content = ""
     for key, inner in fields.items():
         if key.startswith("@"):
             attributes += f' {key[1:]}="{_escaped(str(inner), _IN_ATTRIBUTE)}"'

@@ -35,7 +35,8 @@ _CLUSTER_SETTINGS: Final[_Fields] = {
     "useInstancePortForCheck": True,
     "metadata": {},
 }
-_GLOBAL_NAMESPACE, _CUSTOM_NAMESPACE = 0, 2
+_GLOBAL_NAMESPACE = 0
+_CUSTOM_NAMESPACE = 2
 
 
 class AdminRoutes:

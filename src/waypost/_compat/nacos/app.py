@@ -59,10 +59,12 @@ _Route = Route[Callable[[NacosParameters], Awaitable[object]]]
 _LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
 _WITHOUT_ENVELOPE: Final = (*_LOGINS, "/v2/ns/instance/beat")
 """The paths that have the response format of version 1 in every version."""
-_BEAT_OK, _BEAT_UNKNOWN = 10_200, 20_404
+_BEAT_OK = 10_200
+_BEAT_UNKNOWN = 20_404
 _CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
 """The version 3 error code for each HTTP status."""
-_INSTANCE_NOT_FOUND, _SERVER_ERROR = 21_003, 30_000
+_INSTANCE_NOT_FOUND = 21_003
+_SERVER_ERROR = 30_000
 _STATUSES: Final[dict[type[WaypostError], int]] = {
     Unauthenticated: 403,
     NoConfig: 404,
@@ -233,7 +235,8 @@ class NacosApi(HttpApi[_Route]):
         If authentication is not enforced, any password is accepted. Clients that migrate from a
         Nacos server can then keep their existing credentials.
         """
-        principal, token_hash = PRINCIPAL.get(), sha256_of(given.password)
+        principal = PRINCIPAL.get()
+        token_hash = sha256_of(given.password)
         return {
             "accessToken": login_token(self._node, given.username, token_hash),
             "tokenTtl": LOGIN_S,
@@ -259,7 +262,8 @@ class NacosApi(HttpApi[_Route]):
         return _LongArray(hosts.hosts(given.cluster_name, given.healthy_only))
 
     async def _host(self, given: NacosParameters) -> object:
-        name, given = given.name(), await self._located(given)
+        name = given.name()
+        given = await self._located(given)
         wanted = id_of(name, given.host())
         async for host in cooperatively(await self._admin.hosts(given)):
             if id_of(name, host) == wanted:
@@ -306,7 +310,8 @@ class NacosApi(HttpApi[_Route]):
     async def _update(self, given: NacosParameters) -> object:
         """Set an operator's values. Unlike Nacos, keep the values that the request omits."""
         given = await self._located(given)
-        name, host = given.name(), given.host()
+        name = given.name()
+        host = given.host()
         before = await self._registrations.find_latest(name, host)
         # An operator may enable an instance again while its provider is restarting.
         key = key_of(before) if before else self._registrations.retained_override(name, host)
@@ -323,16 +328,19 @@ class NacosApi(HttpApi[_Route]):
         """Add or remove an operator's metadata pairs, for the listed instances or for all."""
         if not given.metadata:
             raise Invalid("The metadata parameter is required.", field="metadata")
-        name, pairs = given.name(), without_additions(meta_of(given.pairs()))
+        name = given.name()
+        pairs = without_additions(meta_of(given.pairs()))
         updated: list[str] = []
         for record in await self._registrations.find_all(name, given.hosts()):
-            key, host = key_of(record), host_of(name, record)
+            key = key_of(record)
+            host = host_of(name, record)
             if given.request.method == "DELETE":
                 held = self._node.catalog.overrides.values_of(key).meta
                 values = OperatorValues(meta={k: v for k, v in held.items() if k not in pairs})
                 reset: tuple[OverrideField, ...] = ("meta",)
             else:
-                values, reset = OperatorValues(meta=pairs), ()
+                values = OperatorValues(meta=pairs)
+                reset = ()
             try:
                 await self.features.overrides.change(*key, values, reset)
             except (UnknownInstance, UnknownService):
@@ -342,7 +350,8 @@ class NacosApi(HttpApi[_Route]):
         return {"updated": updated}
 
     async def _beat(self, given: NacosParameters) -> object:
-        name, host = given.name(), given.host()
+        name = given.name()
+        host = given.host()
         record = await self._registrations.renew(name, host, given.sender)
         if record is None and given.beat:
             await self._registrations.register_address(name, host, given.sender)

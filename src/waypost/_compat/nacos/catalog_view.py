@@ -237,7 +237,8 @@ class HostList:
 
     def query_response(self, clusters: str, healthy_only: bool) -> bytes:
         self._refresh()
-        key, period = (clusters, healthy_only), self._wall_ms() // _RESTAMP_MS
+        key = (clusters, healthy_only)
+        period = self._wall_ms() // _RESTAMP_MS
         made_in, payload = self._payloads.get(key, (-1, b""))
         if made_in != period:
             info = self.service_info(clusters, healthy_only)
@@ -291,8 +292,10 @@ class HostList:
             at_once(self._encode_changes())
 
     def _encode_changes(self) -> Steps[None]:
-        catalog, candidates = self.reads.catalog, dict[Row, Candidate]()
-        began, revision = catalog.revision, self.reads.revision
+        catalog = self.reads.catalog
+        candidates = dict[Row, Candidate]()
+        began = catalog.revision
+        revision = self.reads.revision
         revisions = [catalog.service_revision(each) for each in self.services]
         rule = next(filter(None, map(catalog.routing, self.services)), None)
         for batch in batches(self._rows()):
@@ -313,8 +316,12 @@ class HostList:
             yield
         if self._catalog_revision > began:
             return  # The service has shrunk meanwhile, and a reader has encoded it.
-        self._catalog_revision, self.revision, self._revisions = began, revision, revisions
-        self._candidates, self._encoded, self._rule = candidates, encoded, rule
+        self._catalog_revision = began
+        self.revision = revision
+        self._revisions = revisions
+        self._candidates = candidates
+        self._encoded = encoded
+        self._rule = rule
         if (hosts := list(filter(None, encoded.values()))) != self._hosts:
             self._hosts, self._push_id = hosts, next(push_ids)
             # Advance the timestamp, so that two changes in the same millisecond get different
@@ -341,7 +348,8 @@ class HostList:
                 host = replace(host, metadata={**listed, **pairs})
             elif offer.must_state_weight:
                 host = replace(host, metadata={**listed, **default_weight(listed)})
-        meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
+        meta = record.instance.meta
+        cluster = host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and is_dubbo(meta):
             # Omit an unhealthy Dubbo host, because Dubbo 3.3 ignores the health flag and would
             # still call the host.
@@ -411,7 +419,8 @@ class CatalogView:
 
         Raise ``Denied`` if the principal is not allowed to resolve the service.
         """
-        services, kind = _visible(principal, name), HostList
+        services = _visible(principal, name)
+        kind = HostList
         if self._across is not self._reads:
             kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
             services += tuple(each + AT_SITE + site for each in _visible(principal, bare) if site)

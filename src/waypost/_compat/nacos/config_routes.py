@@ -40,7 +40,8 @@ _EARLY_MS: Final = 500
 _WAIT_MS_MAX: Final = 120_000
 """The longest wait of a listener. Clients request 30 s by default."""
 _RESOURCE_NOT_FOUND: Final = 20_004
-_END_OF_CONFIG, _END_OF_FIELD = "\x01", "\x02"
+_END_OF_CONFIG = "\x01"
+_END_OF_FIELD = "\x02"
 
 
 class ConfigRoutes:
@@ -92,7 +93,8 @@ class ConfigRoutes:
         return _details(_config_of(given), fields)
 
     async def _query(self, given: NacosParameters) -> dict[str, object]:
-        config, principal = _config_of(given), PRINCIPAL.get()
+        config = _config_of(given)
+        principal = PRINCIPAL.get()
         try:
             return configs.query(self._features, config, principal)
         except NoConfig:
@@ -100,7 +102,8 @@ class ConfigRoutes:
             return configs.query(self._features, config, principal)
 
     async def publish(self, given: NacosParameters) -> object:
-        config, headers = _config_of(given), given.request.headers
+        config = _config_of(given)
+        headers = given.request.headers
         if not given.content:
             raise Invalid("The content parameter is required.", field="content")
         request = ConfigPublishRequest(
@@ -124,11 +127,13 @@ class ConfigRoutes:
 
     async def listen(self, given: NacosParameters) -> object:
         """Wait until a configuration differs from the client's copy, and name those that do."""
-        principal, request = PRINCIPAL.get(), given.request
+        principal = PRINCIPAL.get()
+        request = given.request
         known = {
             configs.key_of(each, principal): each async for each in cooperatively(_listened(given))
         }
-        reads, woken = self._registry.view(principal), asyncio.Event()
+        reads = self._registry.view(principal)
+        woken = asyncio.Event()
         changed: list[KnownConfig] = []
 
         async def compare() -> None:

@@ -71,7 +71,8 @@ def fields_of(pair: Pair) -> dict[str, object]:
 
 
 async def publish(features: Features, request: ConfigPublishRequest) -> None:
-    key, additions = key_of(request, PRINCIPAL.get()), request.addition_map or {}
+    key = key_of(request, PRINCIPAL.get())
+    additions = request.addition_map or {}
     require(PutKey(key, b""))
     for field in _NOT_SERVED:
         if additions.get(field):
@@ -79,7 +80,8 @@ async def publish(features: Features, request: ConfigPublishRequest) -> None:
                 f"Waypost does not support gray releases or encryption. Omit {field}.",
                 field=field,
             )
-    revision, is_expected = -1, True
+    revision = -1
+    is_expected = True
     if request.cas_md5:
         reads = features.registry.view(PRINCIPAL.get())
         await reads.barrier()

@@ -224,7 +224,8 @@ class ConnectedClient(GrpcConnection):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        is_broken, self.is_closed = not self.is_closed, True
+        is_broken = not self.is_closed
+        self.is_closed = True
         self.was_reset = exc is not None
         has_unsent_data = self._is_paused or self._http2.queued_body_size() > 0
         self.client_info.note_end(exc, has_unsent_data=has_unsent_data)
@@ -299,7 +300,8 @@ class ConnectedClient(GrpcConnection):
         if token == known and node.wall_ms() < ends_ms:
             return principal
         token_hash, ends_ms = token_hash_of(node, token)
-        self._login, principal = ("", 0, None), None
+        self._login = ("", 0, None)
+        principal = None
         try:
             principal = self._admit(self.client_info.authenticate("", [token_hash] * bool(token)))
         finally:
@@ -365,7 +367,8 @@ class ConnectedClient(GrpcConnection):
     # Unary calls
 
     def call_received(self, call: int, message: bytes) -> None:
-        kind, principal = Message, None
+        kind = Message
+        principal = None
         try:
             header, body = payloads.split_payload(message)
             kind = header.kind
@@ -463,7 +466,8 @@ class ConnectedClient(GrpcConnection):
                 await self._deregister(request.name(principal), request.host())
                 return {"type": request.type}
             case InstanceRequest():
-                name, host = request.name(principal), request.host()
+                name = request.name(principal)
+                host = request.host()
                 session = await self._session_of(principal) if host.ephemeral else ""
                 # As in Nacos, a registration replaces the connection's other hosts in the service.
                 if clients.registrations.holds_others(name, host, session):
@@ -475,7 +479,8 @@ class ConnectedClient(GrpcConnection):
                     self._standby.forget_service(name, but={id_of(name, host)})
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
-                name, hosts = request.name(principal), request.instances or []
+                name = request.name(principal)
+                hosts = request.instances or []
                 await clients.registrations.replace_all(
                     name, hosts, await self._session_of(principal), self.client_info.address
                 )
@@ -510,7 +515,8 @@ class ConnectedClient(GrpcConnection):
         if client is None or self.is_closed:
             raise payloads.NotSetUp("Connection is unregistered.")
         clusters = request.clusters or ""
-        info, key = hosts.service_info(clusters), (hosts.name, clusters)
+        info = hosts.service_info(clusters)
+        key = (hosts.name, clusters)
         if request.subscribe:
             hosts.require_complete()
             self._node.admit("watch")
@@ -596,10 +602,12 @@ class ConnectedClient(GrpcConnection):
     def _offer(self, call: int, request: Message, principal: Principal | None) -> bool:
         if type(request) is not InstanceRequest:
             return False
-        session, host = self._sessions.get(principal), request.instance
+        session = self._sessions.get(principal)
+        host = request.instance
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
-        name, registrations = request.name(principal), self._clients.registrations
+        name = request.name(principal)
+        registrations = self._clients.registrations
         if (
             self._standby is not None
             or name in self._offered.values()
@@ -616,7 +624,8 @@ class ConnectedClient(GrpcConnection):
             principal.require(commands)
             principal.offer(commands, self, call)
         self._writes.offers += 1
-        self._offered[call], self._offered_by[call] = name, principal
+        self._offered[call] = name
+        self._offered_by[call] = principal
         return True
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
@@ -646,7 +655,8 @@ class ConnectedClient(GrpcConnection):
         clients that never register an instance.
         """
         if principal not in self._sessions:
-            node, lease_ms = self._node, self._lease_ms
+            node = self._node
+            lease_ms = self._lease_ms
             session = (
                 self._id if principal is None else session_of(principal.identity.name, self._id)
             )

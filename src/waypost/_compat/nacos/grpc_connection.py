@@ -94,7 +94,8 @@ class Stages:
     def _handle_some(self, account: str) -> None:
         received = self._received[account]
         while received:
-            group, size = list[tuple[GrpcConnection, bytes]](), 0
+            group = list[tuple[GrpcConnection, bytes]]()
+            size = 0
             while received and len(group) < _BATCH_SIZE and size < _PARSED_AT_ONCE:
                 group.append(received.popleft())
                 size += len(group[-1][1])
@@ -109,7 +110,8 @@ class Stages:
         del self._received[account]
 
     def _send_all(self) -> None:
-        sending, self._sending = self._sending, {}
+        sending = self._sending
+        self._sending = {}
         for connection, data in [(each, each.serialize()) for each in sending]:
             connection.write(data)
 

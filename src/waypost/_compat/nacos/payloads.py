@@ -32,9 +32,12 @@ from waypost.errors import (
     repr_without,
 )
 
-_METADATA, _BODY = 2, 3
-_TYPE, _HEADERS = 3, 7
-_KEY, _VALUE = 1, 2
+_METADATA = 2
+_BODY = 3
+_TYPE = 3
+_HEADERS = 7
+_KEY = 1
+_VALUE = 2
 _METADATA_BYTES_MAX: Final = 8_192
 """The maximum size of a payload's metadata.
 

@@ -73,7 +73,8 @@ class Registrations:
         self._checks = features.checks
 
     def find(self, name: NacosName, host: Host) -> Record | None:
-        instance_id, by_name = id_of(name, host), self._node.catalog.services.by_name
+        instance_id = id_of(name, host)
+        by_name = self._node.catalog.services.by_name
         for each in (name.plain, name.hashed):
             if each in by_name and (row := by_name[each].rows.get(instance_id)):
                 record = unpack(row)
@@ -153,10 +154,12 @@ class Registrations:
 
     def holds_others(self, name: NacosName, host: Host, session: SessionId) -> bool:
         """Return True if the session may hold a different host in the same service."""
-        opened, services = self._node.catalog.sessions.find(session), (name.plain, name.hashed)
+        opened = self._node.catalog.sessions.find(session)
+        services = (name.plain, name.hashed)
         if opened is None or (name.plain not in opened.held and name.hashed not in opened.held):
             return False
-        own_id, by_name = id_of(name, host), self._node.catalog.services.by_name
+        own_id = id_of(name, host)
+        by_name = self._node.catalog.services.by_name
         return any(
             session.encode() in by_name[service].rows.get(instance_id, b"")
             for service, instance_id in zip(opened.held[::2], opened.held[1::2], strict=True)
@@ -235,7 +238,8 @@ class Registrations:
         retained = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
         if hosts and not self._service_of(name):
             await self.register(name, hosts[0], session, "")
-        service, catalog = self._service_of(name) or name.plain, self._node.catalog
+        service = self._service_of(name) or name.plain
+        catalog = self._node.catalog
         commands: list[Command] = []
         async for host in cooperatively(hosts):
             commands += _commands(name, host, service, self.find(name, host), session)
@@ -324,7 +328,8 @@ class Registrations:
     async def _put(
         self, name: NacosName, host: Host, service: ServiceName, session: SessionId, sender: str
     ) -> None:
-        before, registry = self.find(name, host), self._registry
+        before = self.find(name, host)
+        registry = self._registry
         if session:
             await self._write(_commands(name, host, service, before, session))
             return
@@ -344,7 +349,8 @@ class Registrations:
             # Ignore the health that the client reported. A TCP check determines the health of a
             # persistent host.
             host = replace(host, healthy=True)
-            ttl_ms, checks = 0, self._checks.checks_from(sender, [_check_of(name, host)])
+            ttl_ms = 0
+            checks = self._checks.checks_from(sender, [_check_of(name, host)])
         instance, (health, why, cause) = instance_of(name, host, service), health_of(host)
         await registry.register(
             instance,

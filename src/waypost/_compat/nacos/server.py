@@ -53,7 +53,8 @@ class NacosServer:
         if listener is None:
             return None
         address: tuple[str, int] = listener.getsockname()[:2]
-        loop, make = asyncio.get_running_loop(), partial(ConnectedClient, self.clients)
+        loop = asyncio.get_running_loop()
+        make = partial(ConnectedClient, self.clients)
         for each in (listener, *listen_on_loopback(*address)):
             self._listeners.append(await loop.create_server(make, sock=each, backlog=BACKLOG))
         return address
@@ -66,10 +67,8 @@ class NacosServer:
             "the certificate printed by 'waypost ca'."
         )
         if listener := self._listen_or_warn(https_port):
-            context, make = (
-                partial(certificate.context, "h2"),
-                partial(ConnectedClient, self.clients),
-            )
+            context = partial(certificate.context, "h2")
+            make = partial(ConnectedClient, self.clients)
             for each in (listener, *listen_on_loopback(*listener.getsockname()[:2])):
                 self._listeners.append(TlsListener(each, handshakes, context, make))
 

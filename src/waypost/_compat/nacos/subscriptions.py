@@ -52,7 +52,8 @@ class Pusher:
 
     async def _run(self) -> None:
         while self._due:
-            due, self._due = self._due, {}
+            due = self._due
+            self._due = {}
             async for subscription in cooperatively(due):
                 await subscription.prepare()
                 subscription.client.send(subscription)

@@ -44,7 +44,8 @@ class Backend(ABC):
 
     def __init__(self, location: Location) -> None:
         self.location = location
-        self.name, self.backend_type = location.name, location.backend_type
+        self.name = location.name
+        self.backend_type = location.backend_type
         self.is_named = True
         """True once ``name`` is final. Some backends must first fetch the name from the server."""
         self.services: Services = {}
@@ -106,7 +107,9 @@ class Backend(ABC):
         found: Services = {}
         for entry in entries:
             found.setdefault(entry.instance.service, {})[entry.key] = entry
-        before, self.services, self.is_current = self.services, found, True
+        before = self.services
+        self.services = found
+        self.is_current = True
         self._notify([name for name in before | found if before.get(name) != found.get(name)])
 
     def show(self, old: Iterable[BackendEntry], new: Iterable[BackendEntry]) -> None:

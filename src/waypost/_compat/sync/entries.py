@@ -127,7 +127,8 @@ def read_instance(
         key: value if isinstance(value, str) else msgspec.json.encode(value).decode()
         for key, value in pairs.items()
     }
-    service, shown = validate_service(name), written_name(name)
+    service = validate_service(name)
+    shown = written_name(name)
     instance = Instance(
         service,
         meta.pop(ID_KEY, instance_id) if MARK in meta else instance_id,

@@ -214,11 +214,9 @@ class Sync:
             await asyncio.sleep(RETRY.wait_ms(failures, 0.5 + random()) / 1000)
 
     async def _copy(self, source: Backend, target: Backend) -> None:
-        reconciler, changed, wake = (
-            Reconciler(source, target, self._hold_s),
-            set[str](),
-            asyncio.Event(),
-        )
+        reconciler = Reconciler(source, target, self._hold_s)
+        changed = set[str]()
+        wake = asyncio.Event()
         undone: dict[ServiceName, list[SyncStep]] = {}
         attempts = (0, 0)
 
@@ -305,7 +303,8 @@ class Sync:
         reasons: dict[ServiceName, str] = {}
         for step in steps:
             reasons.setdefault(step.entry.instance.service, step.why)
-        before, self._skipped[target] = self._skipped.get(target, {}), reasons
+        before = self._skipped.get(target, {})
+        self._skipped[target] = reasons
         text = ""
         if steps:
             first = steps[0].entry.instance
@@ -340,7 +339,8 @@ class Sync:
 
         An empty ``text`` clears the warning.
         """
-        before, text = self._warnings.pop((topic, backend), ""), text[:WARNING_CHARS_MAX]
+        before = self._warnings.pop((topic, backend), "")
+        text = text[:WARNING_CHARS_MAX]
         if text:
             self._warnings[topic, backend] = text
         if text != before:
@@ -356,7 +356,8 @@ async def _apply_steps(
     puts = [step for step in steps if step.copy]
     removals = [step for step in steps if step.action == "remove"]
     refused: list[SyncStep] = []
-    done, reported_s = Counter[str](), time.monotonic()
+    done = Counter[str]()
+    reported_s = time.monotonic()
     # Write additions before removals, so that a service is not temporarily left without instances.
     for group in (puts, removals):
         for start in range(0, len(group), STEPS_PER_WRITE):

@@ -55,7 +55,9 @@ async def get_each(
     """
     fields = {"Host": base.netloc.decode(), **headers}
     ending = "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
-    root, has_tls, done = base.raw_path.decode(), base.scheme == "https", 0
+    root = base.raw_path.decode()
+    has_tls = base.scheme == "https"
+    done = 0
     while ahead := paths[done : done + AHEAD_MAX]:
         async with asyncio.timeout(TIMEOUT_S + lookup_allowance_s(base.host)):
             reader, writer = await asyncio.open_connection(
@@ -64,7 +66,9 @@ async def get_each(
                 ssl=tls if has_tls else None,
                 limit=_READ_BYTES,
             )
-        first, responses, response = done, ResponseReader(), PipelinedResponse()
+        first = done
+        responses = ResponseReader()
+        response = PipelinedResponse()
         for _ in ahead:
             responses.expect(b"GET")
         try:

@@ -153,7 +153,9 @@ class Reconciler:
     """Computes the writes that bring a target registry in line with a source registry."""
 
     def __init__(self, source: BackendView, target: BackendView, hold_s: float) -> None:
-        self._source, self._target, self._hold_s = source, target, hold_s
+        self._source = source
+        self._target = target
+        self._hold_s = hold_s
         self._services: dict[ServiceName, _ServiceState] = {}
         self._spellings: dict[ServiceName, str] = {}
         """The target registry's spelling of each service name."""
@@ -166,7 +168,8 @@ class Reconciler:
         self._outdated: set[ServiceName] = set()
         """The services that must be compared again because the target just rejected an update."""
         self._disappearances = Disappearances()
-        self._is_first, self._source_was_away = True, False
+        self._is_first = True
+        self._source_was_away = False
 
     @property
     def is_waiting(self) -> bool:
@@ -189,7 +192,8 @@ class Reconciler:
         instances have disappeared in total.
         """
         names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
-        names, self._outdated = names | self._outdated, set()
+        names = names | self._outdated
+        self._outdated = set()
         for name in names:
             self._read(name, now_s)
             yield None
@@ -224,7 +228,8 @@ class Reconciler:
 
     def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
         """Record the result of a write, so that the same write is not repeated immediately."""
-        name, key = step.entry.instance.service, step.entry.key
+        name = step.entry.instance.service
+        key = step.entry.key
         service = self._services[name]
         written = _Written(step, now_s + (RETRY_S if refusal else self._target.lag_s), refusal)
         if step.action == "update" and not refusal and service.lost.get(key, 0) >= LOST_WRITES_MIN:
@@ -256,12 +261,15 @@ class Reconciler:
 
     def _read(self, name: ServiceName, now_s: float) -> None:
         service = self._services.setdefault(name, _ServiceState())
-        service.copies, service.others = {}, {}
+        service.copies = {}
+        service.others = {}
         for key, entry in self._target.services.get(name, {}).items():
             is_ours = entry.source == self._source.name
             (service.copies if is_ours else service.others)[key] = entry
         spelling = self._spelling(name, service)
-        before, service.prepared, service.unusable = service.prepared, {}, []
+        before = service.prepared
+        service.prepared = {}
+        service.unusable = []
         for key, entry in self._source.services.get(name, {}).items():
             known = before.get(key)
             if entry.problem:
@@ -305,7 +313,8 @@ class Reconciler:
         return known
 
     def _prepare(self, entry: BackendEntry, spelling: str) -> _Prepared:
-        copy, backend_type = copy_of(entry, self._source.name, spelling), self._target.backend_type
+        copy = copy_of(entry, self._source.name, spelling)
+        backend_type = self._target.backend_type
         try:
             for name in entry.path:
                 if backend_type != self._source.backend_type and name.startswith(
@@ -327,14 +336,17 @@ class Reconciler:
         return _Prepared(entry, copy, stored)
 
     def _wait_of_deletions(self, now_s: float) -> float:
-        services, counts = self._services.values(), self._disappearances
+        services = self._services.values()
+        counts = self._disappearances
         moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
-        was_away, self._source_was_away = self._source_was_away, False
+        was_away = self._source_was_away
+        self._source_was_away = False
         # On the first run, there is no earlier count of source instances to compare with. Use the
         # number of instances that a previous sync wrote to the target. That sync may have been
         # delaying their removal after an outage of the source, so assume that there was one.
         if self._is_first:
-            self._is_first, was_away = False, True
+            self._is_first = False
+            was_away = True
             counts.note(sum(len(each.copies) for each in services), moved, now_s)
         counts.note(sum(len(each.prepared) for each in services), moved, now_s)
         if counts.is_mass(now_s, after_outage=was_away):
@@ -342,7 +354,8 @@ class Reconciler:
         return min(self._hold_s, DOUBT_S) if counts.is_in_doubt(now_s) else 0.0
 
     def _compare(self, service: _ServiceState, wait_s: float, now_s: float) -> Iterator[SyncStep]:
-        source, wanted = self._source.name, _wanted(service)
+        source = self._source.name
+        wanted = _wanted(service)
         yield from _skipped(service)
         for key, (stored, copy) in wanted.items():
             present = service.copies.get(key)
@@ -350,7 +363,8 @@ class Reconciler:
                 yield SyncStep("add", stored, f"it exists only in {source}", copy)
             elif present != stored:
                 yield SyncStep("update", stored, _what_differs(present, stored), copy)
-        before, service.gone = service.gone, {}
+        before = service.gone
+        service.gone = {}
         unwanted = sorted(service.copies.keys() - wanted.keys())
         ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
         if service.arrivals >= len(unwanted):
@@ -359,7 +373,8 @@ class Reconciler:
             # without delay.
             wait_s = 0.0
         for key in unwanted:
-            entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
+            entry = service.copies[key]
+            gone = before.get(key) or _Gone(now_s, wait_s)
             if entry.instance.id in ids:
                 yield SyncStep("remove", entry, f"it changed in {source} or is unhealthy")
             elif gone.since_s + gone.wait_s <= now_s:
@@ -400,7 +415,8 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
             rivals.setdefault((path[0], address_of(entry.instance)), []).append((len(path), path))
     wanted: dict[str, tuple[BackendEntry, BackendEntry]] = {}
     for each in service.prepared.values():
-        stored, copy = each.stored, each.copy
+        stored = each.stored
+        copy = each.copy
         if stored is None or stored.key in service.others:
             continue
         if rivals:
@@ -457,7 +473,8 @@ def _called_at(entry: BackendEntry) -> str:
 
 
 def _what_differs(present: BackendEntry, wanted: BackendEntry) -> str:
-    old, new = present.instance, wanted.instance
+    old = present.instance
+    new = wanted.instance
     pairs: list[tuple[str, object, object]] = [("health", present.health, wanted.health)]
     pairs += [(name, getattr(old, name), getattr(new, name)) for name in _FIELDS]
     pairs += [(f"meta {key}", old.meta.get(key), new.meta.get(key)) for key in old.meta | new.meta]

@@ -114,7 +114,8 @@ class AccessLogs(ReportReader):
             if key not in targets:
                 targets[key] = yield from _uncharged(self._find(*key))
                 cost += _LOOKUP_COST + len(key[0]) // CHARS_PER_ENTRY
-            kind, target = common.access_log_type, targets[key]
+            kind = common.access_log_type
+            target = targets[key]
             if kind == _DOWNSTREAM_END:
                 self._count_call(target, common, entry.response)
                 if target is None:
@@ -166,7 +167,9 @@ class AccessLogs(ReportReader):
     def _count_open_stream(self, target: _Target, common: Any, response: Any) -> None:
         if _status_of(response):
             return
-        served, attempt, now_s = self._served, hash((target, common.start_time)), monotonic()
+        served = self._served
+        attempt = hash((target, common.start_time))
+        now_s = monotonic()
         if served.pop(attempt, None) is None:
             if len(served) >= STREAMS_MAX:
                 if now_s - served[oldest := next(iter(served))] < STREAM_S:
@@ -183,7 +186,8 @@ class AccessLogs(ReportReader):
                 del self._overdue[next(iter(self._overdue))]
 
     def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
-        cause, calls = _cause_of(common), self.tally.calls
+        cause = _cause_of(common)
+        calls = self.tally.calls
         if target is None:
             # Envoy logs no cluster for a call that has found no instance.
             route = common.route_name if cause == _NO_INSTANCE else ""
@@ -215,7 +219,8 @@ class AccessLogs(ReportReader):
 
     def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:
         """Match the abandoned attempts with the timeouts, and return the reports."""
-        attempts, timeouts = self.tally.attempts, self._timeouts
+        attempts = self.tally.attempts
+        timeouts = self._timeouts
         without_response_first = sorted(self._abandoned, key=lambda key: key[1] != CANCELED)
         for key in without_response_first:
             (target, status, bucket), count = key, self._abandoned[key]

@@ -92,7 +92,8 @@ def xds_bootstrap(
         waypost xds-bootstrap > bootstrap.json
         GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # connects to xds:///orders
     """
-    files, namespace = None, namespace and validate_namespace(namespace)
+    files = None
+    namespace = namespace and validate_namespace(namespace)
     if folder is not None:
         if language not in (None, *_WITH_CERTIFICATES):
             raise click.UsageError(

@@ -29,7 +29,9 @@ class XdsConsumer:
         principal: Principal | None,
         client_info: ClientInfo,
     ) -> None:
-        self._registry, self._stream, self._client_info = registry, stream, client_info
+        self._registry = registry
+        self._stream = stream
+        self._client_info = client_info
         self._principal = principal
         self._identity = identity_name(principal)
         self._name = ""

@@ -103,7 +103,9 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                 subscription.dirty[name] = None
 
     def _compose(self, subscription: _DeltaSubscription) -> Response | None:
-        changed, gone, size = list[Resource](), list[str](), 0
+        changed = list[Resource]()
+        gone = list[str]()
+        size = 0
         for name in subscription.due():
             if size > RESPONSE_BYTES_MAX:
                 break

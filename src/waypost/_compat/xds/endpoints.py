@@ -84,7 +84,8 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
         endpoint = _endpoint_of(record.instance, address[0], weight, taken)
         groups.setdefault(group, []).append(endpoint)
         yield
-    bare, localities = _commonest(groups), list[Locality]()
+    bare = _commonest(groups)
+    localities = list[Locality]()
     for site, zone, own, version in sorted(groups):
         members = tuple(groups[site, zone, own, version])
         if version:
@@ -115,7 +116,8 @@ def _by_address(
     records: Iterable[Record], rule: RoutingRule | None
 ) -> Steps[dict[tuple[str, int], Record]]:
     """Return the serving instance that has changed last at each IP address, ordered by id."""
-    by_id, candidates = dict[str, Record](), list[Candidate]()
+    by_id = dict[str, Record]()
+    candidates = list[Candidate]()
     for record in records:
         by_id[record.instance.id] = record
         candidates.append(candidate_of(record))

@@ -56,7 +56,8 @@ class FrontClient:
         self.certificate = certificate
         """The client's DER certificate, or empty bytes if it presented none."""
         self._streams = 0
-        self._reader, self._is_aborted = reader, False
+        self._reader = reader
+        self._is_aborted = False
 
     @property
     def is_cut_off(self) -> bool:

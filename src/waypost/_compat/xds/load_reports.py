@@ -44,7 +44,8 @@ class LoadReports(ReportReader):
                 "load_stats_config, and configure the access log service instead."
             )
         self._identify(message)
-        self.age_s, cost = 0.0, 0
+        self.age_s = 0.0
+        cost = 0
         for cluster in message.cluster_stats:
             name = cluster.cluster_name
             if service := self._service_of(name):
@@ -64,7 +65,8 @@ class LoadReports(ReportReader):
         yield cost
 
     def _count(self, service: ServiceName, stats: Any) -> None:
-        tally, sub_zone = self.tally, stats.locality.sub_zone
+        tally = self.tally
+        sub_zone = stats.locality.sub_zone
         # The figures of a site cover only its own instances.
         is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
         counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}

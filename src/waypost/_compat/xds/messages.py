@@ -49,7 +49,8 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
     stream.
     """
     message = parse(DELTA_REQUEST, data)
-    subscribe, unsubscribe = message.resource_names_subscribe, message.resource_names_unsubscribe
+    subscribe = message.resource_names_subscribe
+    unsubscribe = message.resource_names_unsubscribe
     validate_count(max(len(subscribe) + len(unsubscribe), len(message.initial_resource_versions)))
     request = DeltaRequest(
         kind=message.type_url,

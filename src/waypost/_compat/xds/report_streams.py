@@ -81,7 +81,8 @@ class ReportBudget:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._second, self._spent = 0, SharedLimit(CPU_US_PER_S)
+        self._second = 0
+        self._spent = SharedLimit(CPU_US_PER_S)
         self._paid_us = 0.0
         """The CPU time of the process up to which the reports have been charged."""
         self._streams = SharedLimit(STREAMS_MAX)
@@ -145,7 +146,9 @@ class ReportStream:
     ) -> None:
         """``check_access`` raises an error once the client must authenticate again."""
         self._reader = kind(self._addresses_of, namespace)
-        self._traffic, self._addresses, self._budget = features.traffic, features.addresses, budget
+        self._traffic = features.traffic
+        self._addresses = features.addresses
+        self._budget = budget
         self._principal, self._client_info = admitted
         self._check_access = check_access
         self._clock = asyncio.get_running_loop().time
@@ -189,7 +192,9 @@ class ReportStream:
             raise Unavailable("The interval between load reports has changed. Reconnect.")
 
     async def _receive(self, data: bytes) -> None:
-        budget, account, size = self._budget, self._client_info.account, len(data)
+        budget = self._budget
+        account = self._client_info.account
+        size = len(data)
         if size > REPORT_BYTES_MAX:
             raise Invalid(
                 f"The message has {size} bytes, but the limit is {REPORT_BYTES_MAX}. In Envoy, "
@@ -235,11 +240,14 @@ class ReportStream:
                 self._report()
 
     def _report(self) -> None:
-        began_s, self._began_s = self._began_s, None
+        began_s = self._began_s
+        self._began_s = None
         self._has_counts.clear()
         if began_s is None:
             return
-        principal, is_partial, self._is_partial = self._principal, self._is_partial, False
+        principal = self._principal
+        is_partial = self._is_partial
+        self._is_partial = False
         consumer = identity_name(principal) or self._reader.client[:CONSUMER_CHARS_MAX]
         period_ms = round((self._clock() - began_s) * 1000)
         for report in self._reader.take_reports(consumer, period_ms):

@@ -155,7 +155,8 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> Messag
     routes: list[Message] = []
     for path, headers, variant, action in routes_of(assignments.calls):
         cluster = name_of(service, variant)
-        match, route = {**path, "headers": headers}, {"cluster": cluster, **action}
+        match = {**path, "headers": headers}
+        route = {"cluster": cluster, **action}
         # Only the route's name shows for which cluster Envoy has found no instance.
         routes.append({"name": ROUTE_PREFIX + cluster, "match": match, "route": route})
     everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
@@ -359,7 +360,8 @@ class ResourceCache:
         return bool(service and self._missing_sites(service))
 
     def _assignments(self, kind: Kind, name: str) -> Assignments:
-        catalog, service = self._catalog(), service_of(name)
+        catalog = self._catalog()
+        service = service_of(name)
         if catalog.service(service) is None or not _uses_instances(kind, name):
             return _EMPTY
         if service in self._prepared and is_large(catalog.rows(service)):
@@ -368,7 +370,8 @@ class ResourceCache:
         if service not in self._current:
             records = (catalog.service(service) or {}).values()
             self._warn_unreachable(service, [record.instance.host for record in records])
-            rule, calls = catalog.routing(service), catalog.call_settings(service)
+            rule = catalog.routing(service)
+            calls = catalog.call_settings(service)
             self._current[service] = at_once(assignments_of(records, rule, calls))
         return self._current[service]
 
@@ -378,7 +381,8 @@ class ResourceCache:
 
     def lists(self, name: str) -> bool:
         """Return True if the name is the canonical name of a cluster that has instances."""
-        service, catalog = service_of(name), self._catalog()
+        service = service_of(name)
+        catalog = self._catalog()
         # Envoy would request the endpoints of an overlong name, which would end its stream.
         is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
         is_known = is_valid and self._is_known(service)

@@ -40,7 +40,8 @@ class Route(NamedTuple):
 
 def envoy_routes(calls: CallSettings) -> list[Route]:
     """Return Envoy's routes. The request decides the protocol, as few instances declare theirs."""
-    attempts, timeout_ms = calls.max_attempts or DEFAULT_MAX_ATTEMPTS, calls.attempt_timeout_ms
+    attempts = calls.max_attempts or DEFAULT_MAX_ATTEMPTS
+    timeout_ms = calls.attempt_timeout_ms
     if calls.deadline_ms:
         # A route's timeout would cut off a streaming response, but an attempt's timeout ends with
         # the headers. The deadline therefore allows only the attempts that fit into it.

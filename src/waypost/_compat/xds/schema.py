@@ -33,7 +33,8 @@ def _load_classes() -> dict[str, Any]:
     data = (Path(__file__).parent / "vendor/envoy.binpb").read_bytes()
     envoy = _protobuf("descriptor_pb2").FileDescriptorSet.FromString(data)
     files += [file.SerializeToString() for file in envoy.file]
-    pool, messages = _protobuf("descriptor_pool").DescriptorPool(), list[Any]()
+    pool = _protobuf("descriptor_pool").DescriptorPool()
+    messages = list[Any]()
     for file in files:
         messages.extend(pool.AddSerializedFile(file).message_types_by_name.values())
     for message in messages:

@@ -292,15 +292,18 @@ class XdsServer:
 
         The stream counts toward the principal's limit for ``what`` until the context exits.
         """
-        metadata, call = metadata_of(context), cast("object", context)
+        metadata = metadata_of(context)
+        call = cast("object", context)
         with contextlib.ExitStack() as at_end:
-            front_client, shown = None, b""
+            front_client = None
+            shown = b""
             if isinstance(call, TunneledCall):
                 host, is_exposed = call.address, call.is_exposed
             elif not is_behind_front:
                 host, is_exposed = _peer_of(context, self._host)
             elif self._front is not None:
-                front_client, is_exposed = self._front.client_of(context.peer()), False
+                front_client = self._front.client_of(context.peer())
+                is_exposed = False
                 host, shown = front_client.client_info.address, front_client.certificate
             else:
                 raise Unavailable("The xDS server is starting. Try again.")
@@ -324,7 +327,8 @@ class XdsServer:
 
     def namespace_of(self, context: _Context, client_info: ClientInfo) -> str:
         """Return the default namespace of an admitted stream, unless its client selects one."""
-        call, token = cast("object", context), sent_token(metadata_of(context))
+        call = cast("object", context)
+        token = sent_token(metadata_of(context))
         agent = call.agent.default if isinstance(call, TunneledCall) else NO_AGENT
         return default_namespace(self._node.catalog.identities, client_info.principal, token, agent)
 
@@ -489,7 +493,8 @@ class _StreamHandler:
             if request.version:
                 await self._server.make_fresh(request.version)
             await pause(Priority.INPUT)
-            kind, refusal = request.kind, stream.receive(request)
+            kind = request.kind
+            refusal = stream.receive(request)
         else:
             delta, client = decode_delta(data)
             self._select(delta.namespace)
@@ -498,7 +503,8 @@ class _StreamHandler:
             if delta.initial:
                 await self._server.make_certain()
             await pause(Priority.INPUT)
-            kind, refusal = delta.kind, stream.receive(delta)
+            kind = delta.kind
+            refusal = stream.receive(delta)
         self._client_info.hold_more(WATCHED, stream.size - self._size)
         self._size = stream.size
         self._client = self._view.client = self._client or client
@@ -542,7 +548,8 @@ class _StreamHandler:
 
     async def _take(self) -> Response | None:
         """Encode the pending resources in time slices, and return the next response."""
-        cache, namespace = self._server.streams.cache, self._view.namespace
+        cache = self._server.streams.cache
+        namespace = self._view.namespace
         prepared: set[Kind] = set()
         # An ACK that arrives meanwhile can make the resources of another kind due.
         while pending := [each for each in self.stream.due() if each[0] not in prepared]:

@@ -107,7 +107,8 @@ class SotwStream(XdsStream[_SotwSubscription]):
         return bool(dropped or added) or is_wild != was_wild
 
     def _compose(self, subscription: _SotwSubscription) -> Response | None:
-        is_whole, sent = subscription.kind in FULL_STATE_KINDS, subscription.sent
+        is_whole = subscription.kind in FULL_STATE_KINDS
+        sent = subscription.sent
         changed: list[Resource] = []
         size = 0
         for name in subscription.due():

@@ -131,7 +131,8 @@ class Receipt:
         self.unread = self.names.copy()
         """The names whose resources have not been looked up since the request."""
         self.is_confirmed = False
-        self._pending, self._done = pending, done
+        self._pending = pending
+        self._done = done
         pending.add(self)
 
     def confirm(self) -> None:
@@ -238,7 +239,8 @@ class Subscription(Generic[_Sent]):
 
     def take_service_changes(self) -> dict[ServiceName, bool]:
         """Return the services whose endpoints were added (True) or dropped since the last call."""
-        changes, self._service_changes = self._service_changes, {}
+        changes = self._service_changes
+        self._service_changes = {}
         return changes
 
     def _note_service(self, service: ServiceName, *, is_subscribed: bool) -> None:
@@ -363,7 +365,8 @@ class Subscription(Generic[_Sent]):
         if self.dirty:
             self._postponed = self._postponed or {}
             return False
-        self.dirty, self._postponed = self._postponed or {}, None
+        self.dirty = self._postponed or {}
+        self._postponed = None
         return True
 
     def refresh(self, source: Source, name: str) -> Resource | None:
@@ -478,7 +481,8 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
         If the result is None and ``due`` is not empty, call this method again.
         """
-        clusters, routes = self._subscriptions.get(CDS), self._subscriptions.get(RDS)
+        clusters = self._subscriptions.get(CDS)
+        routes = self._subscriptions.get(RDS)
         if clusters and clusters.replaced and not clusters.owes:
             self._repeat_endpoints(clusters)
         if clusters and clusters.is_idle:

@@ -134,7 +134,8 @@ class XdsStreams:
         # The first call may return the result of one that began before the change.
         for _ in range(2):
             await self.cache.prepare(EDS, name_of(service))
-        receipts, confirmations = list[Receipt](), asyncio.Semaphore(0)
+        receipts = list[Receipt]()
+        confirmations = asyncio.Semaphore(0)
         try:
             async for each in cooperatively(list(self._open)):
                 if receipt := each.consumer.request_receipt(service, confirmations.release):
@@ -226,8 +227,11 @@ class XdsStreams:
             self._loop.call_soon(scheduler().run, self._round())
 
     def _round(self) -> Iterator[None]:
-        services, self._changed, self._is_touched = self._changed, {}, False
-        to_wake, self._to_wake = self._to_wake, {}
+        services = self._changed
+        self._changed = {}
+        self._is_touched = False
+        to_wake = self._to_wake
+        self._to_wake = {}
         for each in list(self._open):
             yield
             if each.stream.touch(services):

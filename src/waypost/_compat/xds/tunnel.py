@@ -124,11 +124,13 @@ class TunneledCall:
         self, tunnel: Tunnel, token: str, agent: ClientInfo, forwarder: ForwardingAgent
     ) -> None:
         self.agent = forwarder
-        self.address, self.is_exposed = agent.address, agent.is_exposed
+        self.address = agent.address
+        self.is_exposed = agent.is_exposed
         self.client_info = agent
         """The client that unfinished messages count toward, which the server replaces."""
         self.status = Status()
-        self._tunnel, self._token = tunnel, token
+        self._tunnel = tunnel
+        self._token = token
         self._has_expired_token = False
 
     def invocation_metadata(self) -> list[tuple[str, str]]:
@@ -183,7 +185,10 @@ class TunnelProtocol(QuietStreamProtocol):
     ) -> None:
         """``handle`` serves a method. ``tasks`` contains the handler's task while that runs."""
         super().__init__(asyncio.StreamReader(), self._connected)
-        self._handle, self._tracker, self._agent, self._tasks = handle, tracker, agent, tasks
+        self._handle = handle
+        self._tracker = tracker
+        self._agent = agent
+        self._tasks = tasks
         self._serving: asyncio.Task[None]
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -38,7 +38,8 @@ class ElectionTimeout:
 
     def __init__(self, election: Ns, planned: Ns = 0) -> None:
         """``planned`` is subtracted from each gap, so that rare heartbeats delay no failover."""
-        self._election, self._planned = election, planned
+        self._election = election
+        self._planned = planned
         self._worst: Ns = 0
         self._before: Ns = 0
         self._until: Ns = 0
@@ -51,7 +52,8 @@ class ElectionTimeout:
             return  # Ignore the gap, because it indicates an outage rather than a pause.
         silence -= self._planned
         if now >= self._until:
-            self._before, self._worst = self._worst, 0
+            self._before = self._worst
+            self._worst = 0
             self._until = now + SAMPLES_MAX * self._election
         elif silence <= self._worst:
             return

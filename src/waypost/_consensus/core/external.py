@@ -147,7 +147,8 @@ class ExternalCore:
             # request to append it.
             self._outbox = [request for request in self._outbox if request.number != self._opening]
             self._settle(self._opening, "refused")
-        requests, self._outbox = self._outbox, []
+        requests = self._outbox
+        self._outbox = []
         return requests
 
     def entry(self, now: Ns, index: Index, kind: int, payload: bytes, number: int = 0) -> None:
@@ -379,7 +380,8 @@ class ExternalCore:
 
     def ready(self) -> Ready | None:
         """Return the pending work for the driver, or None if there is none."""
-        write, log = self._next_write(), self._log
+        write = self._next_write()
+        log = self._log
         is_due = (
             self._send
             or self._done
@@ -401,7 +403,8 @@ class ExternalCore:
             status=self.status if self._status_is_due else None,
         )
         self._handed = log.last
-        self._restore, self._status_is_due = None, False
+        self._restore = None
+        self._status_is_due = False
         for each in (self._send, self._done, self._reads, self._reads_failed):
             each.clear()
         return ready

@@ -154,7 +154,8 @@ class Follower:
 
     def _ack(self) -> Ack:
         state = self._state
-        hint, self._hint = self._hint, None
+        hint = self._hint
+        self._hint = None
         # A node whose disk may have lost data must not count toward a quorum, so it reports zero
         # for its match index and heartbeat round.
         journal = state.journal

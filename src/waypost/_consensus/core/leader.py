@@ -167,7 +167,8 @@ class Leader:
 
     def tick(self) -> bool:
         """Send heartbeats if they are due. Return False if the leader must step down."""
-        state, now = self._state, self._state.now
+        state = self._state
+        now = self._state.now
         election = state.settings.election
         if now < self.next_heartbeat:
             return True
@@ -216,7 +217,8 @@ class Leader:
         The transfer takes place once that node has caught up with the log.
         """
         state = self._state
-        self.target, self._handed_over = to, False
+        self.target = to
+        self._handed_over = False
         self.target_until = state.now + state.settings.election
         self._peers[to].is_due = True
 
@@ -280,7 +282,8 @@ class Leader:
         self._confirm()
 
     def _confirm(self) -> None:
-        state, rounds = self._state, self._rounds
+        state = self._state
+        rounds = self._rounds
         acked = [peer.acked_round for peer in self._peers.values()]
         acked.append(rounds.newest)
         round_ = reached(acked, state.quorum)
@@ -335,7 +338,8 @@ class Leader:
             peer.sent(end, size)
 
     def _append(self, peer: Progress, frames: tuple[bytes, ...]) -> None:
-        state, rounds = self._state, self._rounds
+        state = self._state
+        rounds = self._rounds
         log = state.log
         prev = max(peer.next - 1, log.base)
         knows_time = rounds.confirmed > 0 and state.commit >= self.barrier

@@ -134,7 +134,8 @@ class Log:
                     f"Entry {entry.index} of ballot {entry.ballot} does not follow entry "
                     f"{index - 1} of ballot {ballot}. The sender's log is damaged."
                 )
-            chain, ballot = entry.chain, entry.ballot
+            chain = entry.chain
+            ballot = entry.ballot
         if first <= self.last:
             self.truncate(first)
         assert first == self.last + 1, f"Expected entry {self.last + 1}, got {first}."

@@ -196,7 +196,8 @@ class MemberState:
             return
         self.snap = snap
         self.journal.mark(snap)
-        settings, log = self.settings, self.log
+        settings = self.settings
+        log = self.log
         log.drop(snap.index - settings.trailing_entries)
         log.drop(log.bytes_behind(snap.index, settings.trailing_bytes) - 1)
 

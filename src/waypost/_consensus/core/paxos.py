@@ -88,10 +88,12 @@ class PaxosCore(ReplicatedCore):
         """
         state = self._state
         promises = campaign.promises.values()
-        best, giver = self._credentials(), None
+        best = self._credentials()
+        giver = None
         for promise in promises:
             if not promise.withheld and (promise.accepted, promise.last) > best:
-                best, giver = (promise.accepted, promise.last), promise
+                best = (promise.accepted, promise.last)
+                giver = promise
         # Ignore voters that have newer entries but did not send them. If their promises were
         # counted, the new leader could be missing committed entries.
         counted = [each for each in promises if (each.accepted, each.last) <= best]

@@ -30,7 +30,8 @@ class RaftCore(ReplicatedCore):
     def _on_prepare(self, src: Nid, message: Prepare) -> None:
         journal = self._state.journal
         ballot = message.ballot
-        current_term, voted_for = journal.promised.round, journal.promised.node
+        current_term = journal.promised.round
+        voted_for = journal.promised.node
         # 1. Reply false if term < currentTerm. Also deny the vote while the current leader is alive
         #    (section 6 of the Raft paper).
         may_vote = self._admits(ballot) and (message.force or not self._is_loyal_against(src))

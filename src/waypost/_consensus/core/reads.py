@@ -116,7 +116,8 @@ class FollowerReads:
         """
         if self._requested or not self._request_ids:
             return 0
-        self._requested, self._request_ids = self._request_ids, []
+        self._requested = self._request_ids
+        self._request_ids = []
         self._number += 1
         self.until = until
         return self._number
@@ -128,14 +129,17 @@ class FollowerReads:
         """
         if number != self._number:
             return []
-        requested, self._requested = self._requested, []
+        requested = self._requested
+        self._requested = []
         self.until = FOREVER
         return requested
 
     def give_up(self) -> list[RequestId]:
         """Remove and return all waiting reads so that the caller can fail them."""
         waiting = self._requested + self._request_ids
-        self._requested, self._request_ids, self.until = [], [], FOREVER
+        self._requested = []
+        self._request_ids = []
+        self.until = FOREVER
         return waiting
 
 
@@ -163,7 +167,8 @@ class Freshness:
         if commit <= self._applied:
             self.at = max(self.at, timestamp)
         elif not self._offered:
-            self._offered, self._commit = timestamp, commit
+            self._offered = timestamp
+            self._commit = commit
 
     def applied(self, index: Index) -> None:
         """Record that the state machine has applied all entries up to ``index``."""

@@ -79,7 +79,8 @@ class DiskRepair:
 
     def has_caught_up(self, follower: Follower) -> bool:
         """Return True if this node has recovered every entry that it may have acknowledged."""
-        state, target = self._state, self._target
+        state = self._state
+        target = self._target
         if target is None or self.forgotten is None or state.log.faulty or state.repaired_from:
             return False
         ballot, last = target

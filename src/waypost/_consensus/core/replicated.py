@@ -35,7 +35,8 @@ class ReplicatedCore(Roles):
     @property
     def status(self) -> Status:
         """The current role and log progress."""
-        state, leader = self._state, self._leader
+        state = self._state
+        leader = self._leader
         return Status(
             role=self._role,
             ballot=self._ballot,
@@ -120,8 +121,10 @@ class ReplicatedCore(Roles):
 
     def _append(self, now: Ns, kind: int, payload: bytes, request_id: RequestId) -> None:
         self._set_time(now)
-        state, leader = self._state, self._leader
-        proposals, size = state.proposals, len(payload)
+        state = self._state
+        leader = self._leader
+        proposals = state.proposals
+        size = len(payload)
         if leader is None:
             proposals.refuse(request_id, self._follower.leader)
         elif leader.target:
@@ -232,7 +235,8 @@ class ReplicatedCore(Roles):
         """
         if self._leader is not None and ok != self._state.has_space:
             self._leader.retry_space = 0
-        self._state.has_space, self._state.has_reserve = ok, has_reserve
+        self._state.has_space = ok
+        self._state.has_reserve = has_reserve
 
     # Recovery
 
@@ -242,7 +246,9 @@ class ReplicatedCore(Roles):
         The node first promises the highest ballot that its peers have reported. It resumes voting
         once it has caught up with the leader.
         """
-        state, healing, follower = self._state, self._repair, self._follower
+        state = self._state
+        healing = self._repair
+        follower = self._follower
         forgotten = healing.forgotten
         if forgotten is None:
             return

@@ -166,7 +166,8 @@ class Roles(ABC):
         ids.
         """
         self._set_time(now)
-        state, follower = self._state, self._follower
+        state = self._state
+        follower = self._follower
         if self._leader is not None or follower.leader != nid:
             return
         follower.leader_is_connected = False
@@ -207,7 +208,8 @@ class Roles(ABC):
 
     def _wait_for_peer_disks(self) -> None:
         """Wait as long for the peers' disks as this member has waited for its own disk."""
-        state, journal = self._state, self._state.journal
+        state = self._state
+        journal = self._state.journal
         # Take the shorter of two writes, because a single stall says nothing about other disks.
         self._peers_write_until = state.now + min(journal.waited(state.now), journal.last_latency)
         self._reset_election_timer()
@@ -280,7 +282,8 @@ class Roles(ABC):
             self._status_is_due = True
 
     def _count_promises(self) -> None:
-        campaign, state = self._campaign, self._state
+        campaign = self._campaign
+        state = self._state
         assert campaign is not None
         own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0
         if len(campaign.promises) + own < state.quorum:
@@ -295,7 +298,8 @@ class Roles(ABC):
 
     def _on_handoff(self, src: Nid, message: Handoff) -> None:
         """Start an election immediately, because leadership is being transferred to this node."""
-        follower, state = self._follower, self._state
+        follower = self._follower
+        state = self._state
         is_ours = follower.leader == src and follower.ballot == message.ballot
         if is_ours and self._leader is None and state.has_space and self._may_campaign:
             self._start_campaign(is_pre=False, force=True)
@@ -350,7 +354,8 @@ class Roles(ABC):
         )
         was_sealed = state.sealed
         state.commit = index
-        proposals, sealed = state.proposals, state.sealed
+        proposals = state.proposals
+        sealed = state.sealed
         leader = state.me if self._leader is not None else self._follower.leader
         proposals.committed(min(index, sealed or index))
         proposals.settle(state.log, min(index, sealed or index), leader)
@@ -366,7 +371,8 @@ class Roles(ABC):
             self._state.send(src, ReadAt(message.ballot, message.number, ok=False, index=0))
 
     def _on_hello(self, src: Nid, message: LogHello) -> None:
-        leader, state = self._leader, self._state
+        leader = self._leader
+        state = self._state
         if leader is not None:
             leader.forget(src, message)
         else:
@@ -426,7 +432,8 @@ class Roles(ABC):
 
         If ``soon`` is True, schedule a new election within one heartbeat interval.
         """
-        leader, state = self._leader, self._state
+        leader = self._leader
+        state = self._state
         assert leader is not None
         leader.fail_reads()
         self._leader = None

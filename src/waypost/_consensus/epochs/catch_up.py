@@ -86,13 +86,15 @@ class CatchUp:
             return
         self._sent = now
         self.deadline = now + self._election
-        known, commit = log.known, log.learner_log.commit
+        known = log.known
+        commit = log.learner_log.commit
         fetch = Fetch(known.lineage, known.number, commit, now, log.may_have_voted, known.coming)
         self._outbox.send(self._target, fetch)
 
     def on_fetched(self, now: Ns, src: Nid, message: Fetched) -> None:
         """Add the fetched entries to the log, and send the next ``Fetch`` request."""
-        log, learner_log = self._log, self._log.learner_log
+        log = self._log
+        learner_log = self._log.learner_log
         known = log.known
         if learner_log is None or known.newest is None:
             return  # Ignore the late response, because this node has stopped fetching.

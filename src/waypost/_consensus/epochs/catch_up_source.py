@@ -79,7 +79,9 @@ class CatchUpSource:
             return  # Ignore this outdated request, because a newer one has already arrived.
         learner.commit, learner.echo = fetch.commit, fetch.sent
         learner.number, learner.has_voted = fetch.number, fetch.has_voted
-        learner.last_contact, learner.due, learner.has_response = now, due, False
+        learner.last_contact = now
+        learner.due = due
+        learner.has_response = False
         if fetch.commit >= learner.snapshot:
             learner.snapshot = 0
 
@@ -106,7 +108,8 @@ class CatchUpSource:
                 self._outbox.send(nid, self._build_response(now, learner, leader, fresh))
 
     def _build_response(self, now: Ns, learner: Learner, leader: Nid, fresh: Ns) -> Fetched:
-        log, known = self._log, self._log.known
+        log = self._log
+        known = self._log.known
         frames: tuple[bytes, ...] = ()
         if log.snap.index <= learner.commit < log.handed:
             frames = self._frames_after(learner.commit)

@@ -111,7 +111,8 @@ class Handover:
         designated first leader.
         """
         self._now = now
-        known, epoch = self.known, self.known.started
+        known = self.known
+        epoch = self.known.started
         is_lost = known.newest is None and bool(boot.entries)
         if is_lost:
             # The log has entries, but the record of the current epoch is unreadable. This node
@@ -231,7 +232,9 @@ class Handover:
         If a recipient has not sent a message in this epoch yet, the envelope includes the epoch's
         definition.
         """
-        epoch, lineage, active = self.known.started, self.known.lineage, self._active_members
+        epoch = self.known.started
+        lineage = self.known.lineage
+        active = self._active_members
         return tuple(
             [
                 (nid, InEpoch(lineage, message, None if nid in active else epoch))
@@ -241,7 +244,8 @@ class Handover:
 
     def receive(self, src: Nid, number: int, message: CoreMessage) -> None:
         """Pass a message to the core, unless ``number`` differs from the core's epoch number."""
-        epoch, core = self.known.started, self.core
+        epoch = self.known.started
+        core = self.core
         if core is None or epoch is None or epoch.number != number or src not in epoch.members:
             return
         self._active_members.add(src)
@@ -249,7 +253,8 @@ class Handover:
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
         """Pass the result of a snapshot transfer to the core, if the recipient is a voter."""
-        epoch, core = self.known.started, self.core
+        epoch = self.known.started
+        core = self.core
         if core is not None and epoch is not None and to in epoch.members:
             core.snapshot_sent(self._now, to, index, ok)
 
@@ -307,7 +312,8 @@ class Handover:
     def _leave_if_sealed(self) -> None:
         """Move to the next epoch if the last entry of the current epoch has been delivered."""
         if self._sealed_by is not None:
-            epoch, self._sealed_by = self._sealed_by, None
+            epoch = self._sealed_by
+            self._sealed_by = None
             if epoch.number > self.known.number:
                 self._leave_for(epoch)
 
@@ -350,7 +356,8 @@ class Handover:
             self.learn(self._awaited)
 
     def _leave_for(self, epoch: Epoch) -> None:
-        self._awaited, self.deadline = None, FOREVER
+        self._awaited = None
+        self.deadline = FOREVER
         self.known.coming = epoch
         self._outbox.status_is_due = True
         self._stop_core()
@@ -382,7 +389,8 @@ class Handover:
 
     def _try_start(self) -> bool:
         """Start the next epoch if the log has all earlier entries. Return True if it started."""
-        epoch, learner_log = self.known.coming, self.learner_log
+        epoch = self.known.coming
+        learner_log = self.learner_log
         assert epoch is not None
         assert learner_log is not None
         if not learner_log.holds_up_to(epoch):
@@ -393,7 +401,8 @@ class Handover:
         if self.known.is_member(epoch):
             accepted = Ballot(epoch.number, 0, 0)
             hard = HardState(epoch.first_ballot, accepted, learner_log.commit, self.hard.suspect)
-        self.known.started, self.known.coming = epoch, None
+        self.known.started = epoch
+        self.known.coming = None
         self._outbox.status_is_due = True
         self._write(Write(self._seq, hard, cut, epoch=epoch))
         self._outbox.close_gate()
@@ -424,7 +433,8 @@ class Handover:
         Once that entry is committed, a quorum of the new members is known to have the whole log.
         Removed members can then shut down safely.
         """
-        epoch, status = self.known.started, core.status
+        epoch = self.known.started
+        status = core.status
         assert epoch is not None
         is_empty = status.last < epoch.first and epoch.number > self.known.released
         if is_empty and status.role == "leader":
@@ -436,7 +446,8 @@ class Handover:
         """Append entries fetched from a peer, switching epochs at each epoch boundary."""
         while entries and (learner_log := self.learner_log) is not None:
             count = count_before(entries, self.known.started, self.known.coming)
-            part, entries = entries[:count], entries[count:]
+            part = entries[:count]
+            entries = entries[count:]
             cut, new = learner_log.take(part)
             self._write(Write(self._seq, learner_log.with_commit(self.hard), cut, new))
             self._log_grew(learner_log)

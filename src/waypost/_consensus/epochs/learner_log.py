@@ -95,7 +95,8 @@ class LearnerLog:
 
     def _check(self, entries: Sequence[Entry]) -> None:
         """Raise ``CorruptData`` unless ``entries`` directly follow the last committed entry."""
-        index, chain = self.commit, self.at(self.commit).chain
+        index = self.commit
+        chain = self.at(self.commit).chain
         for entry in entries:
             header = header_at(entry.frame)
             assert header is not None, "Entries must be parsed before they are added."
@@ -104,7 +105,8 @@ class LearnerLog:
                     f"Entry {entry.index} does not follow committed entry {index}, so the sender "
                     "has a different log. Stop that node and check its data directory."
                 )
-            index, chain = entry.index, header.crc
+            index = entry.index
+            chain = header.crc
 
     def cut(self, start: Index) -> None:
         """Remove the entries from ``start`` onward."""
@@ -118,7 +120,8 @@ class LearnerLog:
         Return the index at which to truncate the on-disk log, or None if no truncation is needed.
         """
         assert snap.index > self.commit, f"Index {snap.index} is already committed."
-        begin, first = self.snap.index, self.commit + 1
+        begin = self.snap.index
+        first = self.commit + 1
         cut = None
         if snap.index <= self.last:
             if self.entries[snap.index - begin - 1].ballot == snap.ballot:

@@ -134,18 +134,28 @@ class Member:
     @property
     def status(self) -> MemberStatus:
         """The current role and log progress."""
-        log, known = self._log, self._known
-        core, learner_log = log.core, log.learner_log
+        log = self._log
+        known = self._known
+        core = log.core
+        learner_log = log.learner_log
         learners = tuple((nid, learner.commit) for nid, learner in self._source.learners.items())
         if core is not None:
             of_core = core.status
-            role, ballot, leader = of_core.role, of_core.ballot, of_core.leader
-            last, durable, fresh = of_core.last, of_core.durable, of_core.fresh
+            role = of_core.role
+            ballot = of_core.ballot
+            leader = of_core.leader
+            last = of_core.last
+            durable = of_core.durable
+            fresh = of_core.fresh
             matches = of_core.matches + learners
         else:
             assert learner_log is not None
-            role, ballot, leader = "learner", log.hard.promised, self._catch_up.leader
-            last, durable, fresh = learner_log.last, log.durable, self._catch_up.fresh
+            role = "learner"
+            ballot = log.hard.promised
+            leader = self._catch_up.leader
+            last = learner_log.last
+            durable = log.durable
+            fresh = self._catch_up.fresh
             matches = learners
         return MemberStatus(
             role=role,
@@ -243,7 +253,8 @@ class Member:
         and ``Unavailable`` if the cluster is not ready for the change yet.
         """
         self._set_time(now)
-        core, epoch = self._log.core, self._known.started
+        core = self._log.core
+        epoch = self._known.started
         if core is None or epoch is None or (status := core.status).role != "leader":
             self._outbox.done.append(Done(request_id, "refused", 0, self._leader))
             return
@@ -375,7 +386,8 @@ class Member:
         """
         if self._source.is_due:
             self._serve_learners()
-        known, has_core = self._known, self._log.core is not None
+        known = self._known
+        has_core = self._log.core is not None
         newest = (known.number, has_core)
         if newest != self._acted_on:
             if known.number > self._acted_on[0] and not known.is_released:

@@ -173,7 +173,8 @@ class PendingRequests:
 
     def _release_held(self, core: Core | None, now: Ns, hint: Nid) -> None:
         """Propose or reject the batches that were held back during an epoch change."""
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         self._held_bytes = 0
         self._seal = None
         for payload, request_id in held:

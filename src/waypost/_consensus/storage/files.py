@@ -23,7 +23,10 @@ if sys.platform == "win32":
     from ctypes import wintypes
 
     # The numbers are from the documentation of CreateFileW.
-    _READ, _WRITE, _SHARE_ALL, _BACKUP_SEMANTICS = 0x80000000, 0x40000000, 7, 0x02000000
+    _READ = 0x80000000
+    _WRITE = 0x40000000
+    _SHARE_ALL = 7
+    _BACKUP_SEMANTICS = 0x02000000
     _DISPOSITIONS: Final = {os.O_CREAT | os.O_EXCL: 1, 0: 3, os.O_CREAT: 4}
     _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
     _create_file = _kernel.CreateFileW

@@ -53,7 +53,8 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
 
 def encode_head(head: SegmentHead) -> bytes:
     """Encode a segment header. The result contains two identical copies for redundancy."""
-    hard, snap = head.hard, head.snap
+    hard = head.hard
+    snap = head.snap
     data = _HEAD.pack(
         _HEAD_MAGIC,
         VERSION,

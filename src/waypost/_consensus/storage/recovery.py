@@ -92,7 +92,8 @@ def replay(segments: Iterable[Segment]) -> ReplayedLog:
 
 def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
     """Replay a segment's batches up to its recorded end or its last valid batch."""
-    data, file = segment.data, segment.file
+    data = segment.data
+    file = segment.file
     at = BODY_START
     while segment.end is None or at < segment.end:
         header = batch_at(data, at, segment.head.segment)

@@ -249,7 +249,9 @@ class ReplayedLog:
         """Mark entries as faulty if an unreadable record may have replaced them."""
         if self._replaced is None:
             return
-        commit, last, where = self._replaced.commit, self._replaced.last, self._replaced.where
+        commit = self._replaced.commit
+        last = self._replaced.last
+        where = self._replaced.where
         for index in range(max(commit + 1, self.first), min(last, self.last) + 1):
             self.entries[index - self.first] = _hole(index)
             self.faulty[index] = where

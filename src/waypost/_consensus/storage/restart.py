@@ -127,7 +127,8 @@ def recover_directory(
         if faulty:
             log.cut(faulty[0])
         reach = max(log.last, snap.index)
-        doubts, faulty = [], []
+        doubts = []
+        faulty = []
     elif not has_peers and faulty:
         raise _refusal(log.faulty[faulty[0]], faulty[0])
     elif not has_peers and doubts:
@@ -159,7 +160,8 @@ def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
     left: Epoch | None = None
     for epoch in (log.left, snap_epoch):
         if epoch is not None and epoch.number > number:
-            left, number = epoch, epoch.number
+            left = epoch
+            number = epoch.number
     return left
 
 
@@ -185,7 +187,8 @@ def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
     size = notes = 0
     if log.low < first:
         frames.append(encode_truncate(log.low))
-        size, notes = len(frames[0]), 1
+        size = len(frames[0])
+        notes = 1
     last = log.low - 1
     for entry in log.entries[log.low - log.first :]:
         frame = entry.frame or encode_hole(entry.index)
@@ -195,7 +198,9 @@ def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
         last = entry.index
         if size >= _BATCH_BYTES:
             yield StoredBatch(frames, size, last, notes)
-            frames, size, notes = [], 0, 0
+            frames = []
+            size = 0
+            notes = 0
     if frames:
         yield StoredBatch(frames, size, last, notes)
 

@@ -132,7 +132,9 @@ class Segments:
 
     def append(self, batch: StoredBatch) -> None:
         """Write a batch without syncing it."""
-        offset, body_bytes, notes = self.end, batch.body_bytes, self._notes + batch.notes
+        offset = self.end
+        body_bytes = batch.body_bytes
+        notes = self._notes + batch.notes
         frames = batch.frames
         header = encode_batch_header(
             self._head.segment,
@@ -173,7 +175,8 @@ class Segments:
             spare = self._take_spare(BODY_START + need)
         if self.durable_end < self.end:
             self.sync()
-        old, head = (self.name, self._head), self._head
+        old = (self.name, self._head)
+        head = self._head
         self._begin(spare, basis, head.number + 1, head.number, self.end, batches)
         self.sealed.append(old)
 
@@ -277,7 +280,8 @@ class Segments:
 
     def _note_newest(self) -> None:
         """Record the name of the active segment. An outdated record is harmless."""
-        disk, name = self._disk, NEWEST + self.name.removesuffix(".log")
+        disk = self._disk
+        name = NEWEST + self.name.removesuffix(".log")
         try:
             if self.marker:
                 disk.rename(self.marker, name)

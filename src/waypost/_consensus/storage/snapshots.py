@@ -386,7 +386,9 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
 def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[bytes]:
     """Yield each chunk after verifying it. Raise ``CorruptData`` if any part is damaged."""
 
-    offset, count, size = begin, 0, 0
+    offset = begin
+    count = 0
+    size = 0
     digest = hashlib.sha256()
     while True:
         head = disk.read(file, offset, _CHUNK.size)

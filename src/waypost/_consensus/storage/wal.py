@@ -147,8 +147,12 @@ class Wal:
         segments = self._segments
         segments.check()
         frames: list[bytes] = []
-        last, chain, hard, mark = self._last, self._chain, self._hard, self._mark
-        epoch, left = self._epoch, self._left
+        last = self._last
+        chain = self._chain
+        hard = self._hard
+        mark = self._mark
+        epoch = self._epoch
+        left = self._left
         entries = 0
         sync = False
         for write in writes:
@@ -160,7 +164,8 @@ class Wal:
                     f"Truncation index {write.truncate} is beyond the log."
                 )
                 frames.append(encode_truncate(write.truncate))
-                last, chain = write.truncate - 1, 0
+                last = write.truncate - 1
+                chain = 0
             if write.entries:
                 for entry in write.entries:
                     last += 1
@@ -172,7 +177,8 @@ class Wal:
                 mark = write.snap
                 frames.append(encode_snapmark(mark))
                 if mark.index > last:
-                    last, chain = mark.index, mark.chain
+                    last = mark.index
+                    chain = mark.chain
             if write.epoch is not None:
                 epoch = write.epoch
                 frames.append(encode_started(epoch))
@@ -200,8 +206,12 @@ class Wal:
                 segments.sync()
         except OSError as error:
             raise segments.failed(f"writing {segments.name}", error) from error
-        self._last, self._chain, self._hard, self._mark = last, chain, hard, mark
-        self._epoch, self._left = epoch, left
+        self._last = last
+        self._chain = chain
+        self._hard = hard
+        self._mark = mark
+        self._epoch = epoch
+        self._left = left
         if sync:
             self._durable_seq = writes[-1].seq
             self._durable_mark = mark.index
@@ -272,7 +282,8 @@ class Wal:
 
 def _start(segments: Segments, found: RecoveredDirectory) -> None:
     """Open a segment for writing, if the disk allows it."""
-    log, segments.marker = found.log, found.marker
+    log = found.log
+    segments.marker = found.marker
     with contextlib.suppress(ReadOnly):
         _copy_newest(segments, found)
     if not (segments.is_open or found.notes or log.is_restarted) and log.tail is not None:
@@ -291,12 +302,17 @@ def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: boo
     """Copy the newest segment to a new file and delete the files that the copy replaces."""
     log = found.log
     if log.is_restarted or not found.chain:
-        first, chain, previous, previous_end = log.first, log.chain_at(log.first - 1), 0, 0
+        first = log.first
+        chain = log.chain_at(log.first - 1)
+        previous = 0
+        previous_end = 0
     else:
         segments.sealed = list(found.chain[:-1])
         head = found.chain[-1][1]
-        first, chain = head.first, head.chain
-        previous, previous_end = head.previous, head.previous_end
+        first = head.first
+        chain = head.chain
+        previous = head.previous
+        previous_end = head.previous_end
     segments.begin(
         LogPosition(first, chain, log.hard, log.mark),
         number=found.number + 1,

@@ -87,7 +87,8 @@ def code_of(error: StreamError) -> str:
 def timeout_of(request: Head) -> float:
     """Return the timeout in seconds, or infinity if it is missing or malformed."""
     value = request.by_name.get(TIMEOUT, b"")
-    digits, unit_s = value[:-1], _UNITS_S.get(value[-1:])
+    digits = value[:-1]
+    unit_s = _UNITS_S.get(value[-1:])
     return (
         int(digits) * unit_s
         if unit_s and len(digits) <= _TIMEOUT_DIGITS and digits.isdigit()
@@ -114,7 +115,8 @@ class LastFrame:
     """
 
     def __init__(self, response: Head, flag: int) -> None:
-        self.content, self._flag = b"", flag
+        self.content = b""
+        self._flag = flag
         self._is_text = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
         self._is_done = response.by_name.get(b"content-encoding", b"identity") != b"identity"
         self._text = b""
@@ -128,7 +130,8 @@ class LastFrame:
         data = self._frame + (self._decode(data) if self._is_text else data)
         start = self._skipped
         while start + _PREFIX_BYTES <= len(data):
-            flags, size = data[start], int.from_bytes(data[start + 1 : start + _PREFIX_BYTES])
+            flags = data[start]
+            size = int.from_bytes(data[start + 1 : start + _PREFIX_BYTES])
             end = start + _PREFIX_BYTES + size
             if not flags & self._flag:
                 start = end

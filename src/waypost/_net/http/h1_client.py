@@ -62,7 +62,8 @@ class Http1Client(BatchedConnection):
     def deliver(self) -> None:
         while self._parts and (stream := self.stream) is not None:
             part = self._parts.popleft()
-            receiver, response = stream.receiver, part.head
+            receiver = stream.receiver
+            response = part.head
             if response is not None and (response.status >= 200 or response.upgrade):
                 stream.response = response
             if part.is_last:
@@ -147,7 +148,8 @@ class _Stream:
     receiver: Receiver[Response]
 
     def __init__(self, connection: Http1Client) -> None:
-        self._connection, self.method = connection, b""
+        self._connection = connection
+        self.method = b""
         self._framing: Framing = "length"
         self.response: Http1Response | None = None
         """The head of the final response."""
@@ -160,7 +162,9 @@ class _Stream:
         return self._connection.is_full
 
     def send(self, part: Part[Request]) -> None:
-        connection, request, data = self._connection, part.head, b""
+        connection = self._connection
+        request = part.head
+        data = b""
         if connection.stream is not self:
             return
         if request is not None:

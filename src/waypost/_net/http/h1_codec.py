@@ -113,7 +113,8 @@ class _Messages(Generic[_H]):
         """The further values of repeated names, until ``join_repeats``."""
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        key, value = name.lower(), value.rstrip()
+        key = name.lower()
+        value = value.rstrip()
         if key in _PER_HOP:
             index = self.per_hop
         else:
@@ -135,7 +136,10 @@ class _Messages(Generic[_H]):
         self.repeats = {}
 
     def forget_headers(self) -> None:
-        self.headers, self.by_name, self.per_hop, self.repeats = [], {}, {}, {}
+        self.headers = []
+        self.by_name = {}
+        self.per_hop = {}
+        self.repeats = {}
         self.field_count = 0
 
     def begin(self, head: _H) -> None:
@@ -144,8 +148,12 @@ class _Messages(Generic[_H]):
             # Without its length, a body would be read as the next message.
             names = {each.strip() for each in options.lower().split(b",")} - {b"content-length"}
             head.headers = without(head.headers, names)
-        self._head, self.is_in_body = head, True
-        self.headers, self.by_name, self.per_hop, self.field_count = [], {}, {}, 0
+        self._head = head
+        self.is_in_body = True
+        self.headers = []
+        self.by_name = {}
+        self.per_hop = {}
+        self.field_count = 0
 
     def on_body(self, data: bytes) -> None:
         if self.is_in_body:
@@ -158,18 +166,22 @@ class _Messages(Generic[_H]):
                 trailers = without(self.headers, (b"content-length",))
                 self.forget_headers()
             self._parts.append(Part(self._head, b"".join(self._chunks), True, trailers))
-            self._head, self._chunks, self.is_in_body = None, [], False
+            self._head = None
+            self._chunks = []
+            self.is_in_body = False
 
     def end_part(self) -> None:
         """Make a part of the head and the data of a message that continues."""
         self._parts.append(Part(self._head, b"".join(self._chunks)))
-        self._head, self._chunks = None, []
+        self._head = None
+        self._chunks = []
 
     def take_parts(self, size: int) -> list[Part[_H]]:
         """Return the parts from a read of this many bytes."""
         if self._head is not None or self._chunks:
             self.end_part()
-        parts, self._parts = self._parts, []
+        parts = self._parts
+        self._parts = []
         self._unfinished_bytes = 0 if parts else self._unfinished_bytes + size
         return parts
 
@@ -201,9 +213,12 @@ class RequestReader(BaseRequestParser):
 
     def __init__(self) -> None:
         self._messages = messages = _Messages[Http1Request]()
-        self.on_header, self.on_body = messages.on_header, messages.on_body
+        self.on_header = messages.on_header
+        self.on_body = messages.on_body
         super().__init__()
-        self.error, self.rejected_method, self._raw_target = "", b"", b""
+        self.error = ""
+        self.rejected_method = b""
+        self._raw_target = b""
         self.unparsed: bytes | None = None
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
@@ -236,7 +251,8 @@ class RequestReader(BaseRequestParser):
 
     def decline_upgrade(self) -> list[Part[Http1Request]]:
         """Read the input after an upgrade offer as HTTP."""
-        unparsed, self.unparsed = self.unparsed or b"", None
+        unparsed = self.unparsed or b""
+        self.unparsed = None
         return self.read(unparsed)
 
     def close(self) -> None:
@@ -244,16 +260,22 @@ class RequestReader(BaseRequestParser):
         del self._parser
 
     def on_headers_complete(self) -> None:
-        parser, messages, per_hop = self._parser, self._messages, self._messages.per_hop
+        parser = self._parser
+        messages = self._messages
+        per_hop = self._messages.per_hop
         if messages.repeats:
             messages.join_repeats()
-        version, method = parser.get_http_version(), self.unknown_method or parser.get_method()
-        is_http_10, host, upgrade = version != "1.1", per_hop.get(b"host", b""), b""
+        version = parser.get_http_version()
+        method = self.unknown_method or parser.get_method()
+        is_http_10 = version != "1.1"
+        host = per_hop.get(b"host", b"")
+        upgrade = b""
         has_coding = b"transfer-encoding" in per_hop
         if parser.should_upgrade():
             if is_http_10 or method == b"CONNECT" or not self._may_upgrade():
                 return
-            upgrade, self.unparsed = per_hop[b"upgrade"], b""
+            upgrade = per_hop[b"upgrade"]
+            self.unparsed = b""
         if has_coding and (is_http_10 or not messages.is_chunked):
             self._fail("The body has no clear end. Send Content-Length, or chunks in HTTP/1.1.")
         elif is_http_10 and version != "1.0":
@@ -297,7 +319,8 @@ class RequestReader(BaseRequestParser):
         return None
 
     def _take_lines_without_upgrade(self) -> list[bytes]:
-        messages, self._url = self._messages, b""
+        messages = self._messages
+        self._url = b""
         messages.per_hop.pop(b"upgrade", None)
         lines = list(map(_join_header, (*messages.headers, *messages.per_hop.items())))
         messages.forget_headers()
@@ -322,7 +345,8 @@ class ResponseReader:
         Its owner must limit the size of the head.
         """
         self._messages = messages = _Messages[Http1Response](inf if is_lenient else FIELDS_MAX)
-        self.on_header, self.on_body = messages.on_header, messages.on_body
+        self.on_header = messages.on_header
+        self.on_body = messages.on_body
         self.on_message_complete = messages.on_message_complete
         self._parser = httptools.HttpResponseParser(self)
         self._parser.set_dangerous_leniencies(
@@ -333,8 +357,10 @@ class ResponseReader:
             lenient_chunked_length=is_lenient,
             lenient_optional_cr_before_lf=is_lenient,
         )
-        self.error, self._reason = "", b""
-        self._is_lenient, self._has_switched = is_lenient, False
+        self.error = ""
+        self._reason = b""
+        self._is_lenient = is_lenient
+        self._has_switched = False
         self._requests = deque[tuple[bytes, bool]]()
 
     def expect(self, method: bytes, offers_upgrade: bool = False) -> None:
@@ -368,7 +394,8 @@ class ResponseReader:
         vars(self).pop("_parser", None)
 
     def _keep_broken_head(self) -> None:
-        messages, status = self._messages, self._parser.get_status_code()
+        messages = self._messages
+        status = self._parser.get_status_code()
         messages.join_repeats()
         has_status_line = self._reason or messages.headers or messages.per_hop
         if has_status_line and status >= 200 and self._requests:
@@ -385,10 +412,12 @@ class ResponseReader:
         self._reason += reason
 
     def on_headers_complete(self) -> None:
-        parser, messages = self._parser, self._messages
+        parser = self._parser
+        messages = self._messages
         if messages.repeats:
             messages.join_repeats()
-        status, keeps_alive = parser.get_status_code(), parser.should_keep_alive()
+        status = parser.get_status_code()
+        keeps_alive = parser.should_keep_alive()
         has_coding = b"transfer-encoding" in messages.per_hop
         if has_coding and not (self._is_lenient or messages.is_chunked):
             raise ValueError("its Transfer-Encoding is not chunked")
@@ -404,7 +433,9 @@ class ResponseReader:
             framing = "length"
         else:
             framing = "chunks" if has_coding else "close"
-        headers, by_name, reason = messages.headers, messages.by_name, self._reason
+        headers = messages.headers
+        by_name = messages.by_name
+        reason = self._reason
         messages.begin(
             Http1Response(
                 headers, by_name, status, reason, not keeps_alive, b"", framing, keeps_alive
@@ -421,7 +452,8 @@ class ResponseReader:
         if status == 101:
             if not self._requests[0][1]:
                 raise ValueError("it switches protocols without an offer")
-            response.upgrade, self._has_switched = messages.per_hop[b"upgrade"], True
+            response.upgrade = messages.per_hop[b"upgrade"]
+            self._has_switched = True
         messages.begin(response)
         messages.is_in_body = False  # llhttp ends the message here, but the response continues.
         if not self._has_switched:

@@ -80,7 +80,9 @@ class Http1Server(BatchedConnection):
 
     def deliver(self) -> None:
         """Start the next stream if there is none, and pass on the input of its request."""
-        parts, error, stream = self._parts, self._reader.error, self.stream
+        parts = self._parts
+        error = self._reader.error
+        stream = self.stream
         if stream is None and (parts or error) and not (self.is_full or self.is_finished):
             head = parts[0].head if parts else None
             request = head or Http1Request([], {}, self._reader.rejected_method, b"", None)
@@ -104,7 +106,8 @@ class Http1Server(BatchedConnection):
 
     def regulate(self) -> None:
         """Pause or resume reading. It continues after a request, to notice a client that leaves."""
-        stream, reader = self.stream, self._reader
+        stream = self.stream
+        reader = self._reader
         is_wanted = stream is None or stream.is_received or stream.is_reading
         has_room = is_wanted and not (self._parts or reader.unparsed or reader.error)
         if has_room != self.is_reading and not self.is_finished:
@@ -119,7 +122,8 @@ class Http1Server(BatchedConnection):
 
     def end_stream(self, stream: "_Stream") -> None:
         """Continue with the next request or close, after a complete response."""
-        request, reader = stream.request, self._reader
+        request = stream.request
+        reader = self._reader
         self._detach(stream)
         if stream.keeps_alive and stream.is_received and not self.has_eof:
             if request.upgrade:
@@ -214,7 +218,9 @@ class _Stream:
     receiver: Receiver[Request]
 
     def __init__(self, connection: Http1Server, request: Http1Request) -> None:
-        self._connection, self.request, self.keeps_alive = connection, request, request.keeps_alive
+        self._connection = connection
+        self.request = request
+        self.keeps_alive = request.keeps_alive
         self.framing: Framing | None = None
         """The framing of the response, or None until the response starts."""
         self.is_received = self.is_sent = False
@@ -225,7 +231,9 @@ class _Stream:
         return self._connection.is_full
 
     def send(self, part: Part[Response]) -> None:
-        connection, response, data = self._connection, part.head, b""
+        connection = self._connection
+        response = part.head
+        data = b""
         if connection.stream is not self:
             return
         if response is not None:

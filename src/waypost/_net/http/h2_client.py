@@ -70,7 +70,8 @@ class Http2Client(Http2Connection):
         ``connect_again`` returns another connection to the server once that has sent its settings.
         """
         super().__init__(open_connections, ngh2.Role.CLIENT)
-        self._scheme, self._unused_s = scheme, unused_s
+        self._scheme = scheme
+        self._unused_s = unused_s
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.streams_max = STREAMS_MAX
         self._silent_s = self._unanswered_s = self._updates = 0
@@ -116,7 +117,8 @@ class Http2Client(Http2Connection):
         if head.accepts_trailers:
             fields.append((b"te", b"trailers"))
         stream.id = self.http2.send_request(self.to_send(fields), end_stream=is_all)
-        self.streams[stream.id], self._may_probe = stream, True
+        self.streams[stream.id] = stream
+        self._may_probe = True
 
     def send_abort(self, stream: Http2Stream) -> None:
         if stream.id:
@@ -143,7 +145,8 @@ class Http2Client(Http2Connection):
     def on_event(self, event: ngh2.Event) -> None:
         if type(event) is ngh2.ResponseReceived:
             if (stream := self.streams.get(event.stream_id)) is not None:
-                stream.has_response, self.changed[stream] = True, None
+                stream.has_response = True
+                self.changed[stream] = None
                 if (fields := self.received(stream, event.headers)) is not None:
                     stream.head, stream.has_last = _response_of(fields), event.end_stream
         elif type(event) is ngh2.InformationalResponseReceived:
@@ -182,7 +185,8 @@ class Http2Client(Http2Connection):
         elif self._unanswered_s:
             self._unanswered_s += 1
         elif self.streams and self._silent_s >= probe_after_s:
-            self._unanswered_s, self._may_probe = 1, False
+            self._unanswered_s = 1
+            self._may_probe = False
             with suppress(NGH2Error):
                 self.http2.update_settings({})
             self.write_soon()

@@ -126,7 +126,8 @@ class Http2Connection(BatchedConnection):
         self.write()
 
     def data_received(self, data: bytes) -> None:
-        http2, start = self.http2, 0
+        http2 = self.http2
+        start = 0
         try:
             while start < len(data) and self.error is None:
                 http2.receive_data(self.filter.read(data[start : (start := start + _PARSED_BYTES)]))
@@ -137,23 +138,27 @@ class Http2Connection(BatchedConnection):
         self.deliver_in_batch()
 
     def _collect(self, events: list[ngh2.Event]) -> None:
-        streams, changed = self.streams, self.changed
+        streams = self.streams
+        changed = self.changed
         for event in events:
             if type(event) is ngh2.DataReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.chunks.append(event.data)
-                    stream.has_last, changed[stream] = event.end_stream, None
+                    stream.has_last = event.end_stream
+                    changed[stream] = None
                 elif event.data:
                     self.acknowledge(event.stream_id, len(event.data))
             elif type(event) is ngh2.StreamClosed:
                 stream = streams.get(event.stream_id)
                 if stream is not None and not (stream.has_last and stream.is_sent):
-                    stream.error, changed[stream] = stream.error or _error_of_close(event), None
+                    stream.error = stream.error or _error_of_close(event)
+                    changed[stream] = None
             elif type(event) is ngh2.TrailersReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
                     changed[stream] = None
                     if (trailers := self.received(stream, event.headers)) is not None:
-                        stream.trailers, stream.has_last = trailers, True
+                        stream.trailers = trailers
+                        stream.has_last = True
                     if len(streams) > UNCOUNTED_STREAMS:
                         self.count_head(stream, event.headers)
             elif type(event) is ngh2.WindowUpdated:
@@ -163,7 +168,8 @@ class Http2Connection(BatchedConnection):
                     self.unblocked[stream] = None
             elif type(event) is ngh2.StreamReset:
                 if (stream := streams.get(event.stream_id)) is not None:
-                    stream.error, changed[stream] = _error_of_reset(event.error_code), None
+                    stream.error = _error_of_reset(event.error_code)
+                    changed[stream] = None
             elif type(event) is ngh2.ConnectionClosed:
                 detail = event.debug_data.decode(errors="replace") or _name_of(event.error_code)
                 self.error = StreamError("broken", detail) if event.error_code else CLOSED
@@ -199,7 +205,8 @@ class Http2Connection(BatchedConnection):
             self.end_for_limit("the headers of its streams use too much memory")
 
     def deliver(self) -> None:
-        changed, self.changed = self.changed, {}
+        changed = self.changed
+        self.changed = {}
         for stream in changed:
             if stream.is_open:
                 stream.deliver()
@@ -235,7 +242,8 @@ class Http2Connection(BatchedConnection):
                 if len(data) == _PING_BYTES and data.startswith(_PING_ACK) and not self._postponed:
                     self._postpone_ack(data)
                 elif not self.transport.is_closing():
-                    data, self._postponed = self._postponed + data, b""
+                    data = self._postponed + data
+                    self._postponed = b""
                     self.transport.write(data)
             if events := self.http2.events():  # Sending closes streams too.
                 self._collect(events)
@@ -290,7 +298,8 @@ class Http2Stream:
     reset_code = ErrorCode.INTERNAL_ERROR
 
     def __init__(self, connection: Http2Connection, stream_id: int) -> None:
-        self._connection, self.id = connection, stream_id
+        self._connection = connection
+        self.id = stream_id
         self.head: Head | None = None
         self.chunks: list[bytes] = []
         self.trailers: Sequence[Header] = ()
@@ -301,10 +310,14 @@ class Http2Stream:
 
     def deliver(self) -> None:
         """Pass on the input, and then the error. Resume a sender that has had to wait."""
-        receiver, head = self.receiver, self.head
+        receiver = self.receiver
+        head = self.head
         if head is not None or self.chunks or self.has_last != self._is_received:
-            data, is_last = b"".join(self.chunks), self.has_last
-            self.head, self.chunks, self._is_received = None, [], is_last
+            data = b"".join(self.chunks)
+            is_last = self.has_last
+            self.head = None
+            self.chunks = []
+            self._is_received = is_last
             self._unacknowledged += len(data)
             if is_last and self.is_sent:
                 self.detach()
@@ -328,7 +341,8 @@ class Http2Stream:
     def send(self, part: Part[Any]) -> None:
         if not self.is_open or self.error:
             return
-        connection, data = self._connection, part.data if self.may_send_body else b""
+        connection = self._connection
+        data = part.data if self.may_send_body else b""
         if not connection.will_write:
             connection.write_soon()
         try:
@@ -347,7 +361,8 @@ class Http2Stream:
             return
         except _TooLargeError:
             self.error = StreamError("too large", f"{connection.head_bytes_max} bytes")
-            self.reset_code, connection.changed[self] = ErrorCode.ENHANCE_YOUR_CALM, None
+            self.reset_code = ErrorCode.ENHANCE_YOUR_CALM
+            connection.changed[self] = None
             return
         if part.is_last:
             self.is_sent = True
@@ -389,7 +404,8 @@ class Http2Stream:
 
     def detach(self) -> None:
         """End the stream for its receiver. The connection discards any further input."""
-        connection, self.is_open = self._connection, False
+        connection = self._connection
+        self.is_open = False
         del self.receiver  # The receiver refers to its stream.
         connection.streams.pop(self.id, None)
         connection.heads_size -= self.heads_size

@@ -26,9 +26,14 @@ _FIELD_BYTES: Final = 32
 _FRAME: Final = struct.Struct("!IB4x")
 """A frame's header. The first number has the length and the type, and the second the flags."""
 _FRAME_BYTES_MAX: Final = 16 << 10
-_HEADERS, _CONTINUATION = 1, 9
-_END_STREAM, _END_HEADERS, _PADDED, _PRIORITY = 0x01, 0x04, 0x08, 0x20
-_MESSAGE, _DETAILS = b"grpc-message", b"grpc-status-details-bin"
+_HEADERS = 1
+_CONTINUATION = 9
+_END_STREAM = 0x01
+_END_HEADERS = 0x04
+_PADDED = 0x08
+_PRIORITY = 0x20
+_MESSAGE = b"grpc-message"
+_DETAILS = b"grpc-status-details-bin"
 _MESSAGE_BYTES_MAX: Final = 2_048
 """The length of a shortened error text, which fits the 8 KiB that gRPC allows by default."""
 _CUT: Final = b" (Waypost's proxy has shortened this text, because it was too long.)"
@@ -79,8 +84,10 @@ class HeaderFilter:
                 self._held += data
                 if (released := self._release()) is None:
                     return passed
-                passed, data = passed + released[0], released[1]
-            start, size = self._skipped, len(data)
+                passed = passed + released[0]
+                data = released[1]
+            start = self._skipped
+            size = len(data)
             while start + 9 <= size:
                 if data[start + 3] == _HEADERS and not data[start + 4] & _END_HEADERS:
                     break
@@ -89,7 +96,10 @@ class HeaderFilter:
                 self._skipped = start - size
                 return passed + data
             passed += data[:start]
-            self._held, self._skipped, self._scanned, data = bytearray(data[start:]), 0, 0, b""
+            self._held = bytearray(data[start:])
+            self._skipped = 0
+            self._scanned = 0
+            data = b""
 
     def _release(self) -> tuple[bytes, bytes] | None:
         """Return the bytes that can pass and the bytes after them, or None to wait for more."""
@@ -97,7 +107,8 @@ class HeaderFilter:
         while self._scanned + 9 <= len(held):
             start: int = self._scanned
             head, flags = _FRAME.unpack_from(held, start)
-            end, size = start + 9 + (head >> 8), head >> 8
+            end = start + 9 + (head >> 8)
+            size = head >> 8
             is_expected = head & 0xFF == (_CONTINUATION if start else _HEADERS)
             is_whole = not start and flags & _END_HEADERS
             if is_whole or not is_expected or size > _FRAME_BYTES_MAX or end > HEAD_BYTES_MAX:
@@ -123,30 +134,36 @@ class HeaderFilter:
 
 
 def _block_of(frames: bytes) -> bytes:
-    fragments, start = list[bytes](), 0
+    fragments = list[bytes]()
+    start = 0
     while start < len(frames):
         end = start + 9 + int.from_bytes(frames[start : start + 3])
         fragments.append(frames[start + 9 : end])
         start = end
-    first, flags = fragments[0], frames[4]
+    first = fragments[0]
+    flags = frames[4]
     if flags & _PADDED:
         first = first[1 : len(first) - first[0]]
     return b"".join((first[5:] if flags & _PRIORITY else first, *fragments[1:]))
 
 
 def _frames_of(block: bytes, flags: int, stream_id: bytes) -> bytes:
-    frames, kind = list[bytes](), _HEADERS
+    frames = list[bytes]()
+    kind = _HEADERS
     for start in range(0, len(block), _FRAME_BYTES_MAX):
         fragment = block[start : start + _FRAME_BYTES_MAX]
         flags |= _END_HEADERS if start + len(fragment) == len(block) else 0
         frames += len(fragment).to_bytes(3), bytes((kind, flags)), stream_id, fragment
-        kind, flags = _CONTINUATION, 0
+        kind = _CONTINUATION
+        flags = 0
     return b"".join(frames)
 
 
 def _without_long_strings(block: bytes) -> bytes:
     """Replace the long strings of a header block, or raise ``IndexError`` if it is invalid."""
-    parts, copied, at = list[bytes](), 0, 0
+    parts = list[bytes]()
+    copied = 0
+    at = 0
     for _ in range(2 * FIELDS_MAX):  # nghttp2 refuses a block with more fields.
         if at >= len(block):
             break

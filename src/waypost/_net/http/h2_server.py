@@ -87,7 +87,8 @@ class Http2Server(Http2Connection):
 
     def _stop_uploads(self) -> None:
         """Reset the streams in ``_answered`` (section 8.1), unless that would drop a response."""
-        answered, self._answered = self._answered, []
+        answered = self._answered
+        self._answered = []
         for stream_id in answered:
             if self.http2.queued_body_size(stream_id):
                 self._answered.append(stream_id)
@@ -115,7 +116,8 @@ def _request_of(fields: Sequence[Header], has_body: bool) -> Request:
     if len(by_name) != len(fields):
         by_name = index_of(fields)
     count = len(by_name)
-    method, target = by_name.pop(b":method"), by_name.pop(b":path", b"")
+    method = by_name.pop(b":method")
+    target = by_name.pop(b":path", b"")
     authority = by_name.pop(b":authority", b"") or by_name.get(b"host", b"")
     by_name.pop(b":scheme", None)
     headers = list(fields[count - len(by_name) :])

@@ -41,7 +41,8 @@ class BaseRequestParser(ABC):
             MalformedRequest: The input is invalid. The requests before it have been received.
             ProxyRequest: The input has a CONNECT request.
         """
-        was_in_request, parsed_count = self.is_in_request, self._parsed_count
+        was_in_request = self.is_in_request
+        parsed_count = self._parsed_count
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
@@ -55,7 +56,8 @@ class BaseRequestParser(ABC):
             )
             if not (is_method and is_at_start and (found := _UNKNOWN_METHOD.match(data))):
                 raise MalformedRequest(f"The request is not valid HTTP/1.1 ({error}).") from None
-            self.unknown_method, self._url = found[1], b""
+            self.unknown_method = found[1]
+            self._url = b""
             self._parser = httptools.HttpRequestParser(self)
             return b"PATCH" + data[found.end(1) :]
         return None
@@ -76,7 +78,8 @@ class BaseRequestParser(ABC):
         Java's HTTP client offers an upgrade to HTTP/2 in its first requests. The parser skips the
         body of any upgrade request, so the body would otherwise be lost.
         """
-        method, version = self._parser.get_method(), self._parser.get_http_version()
+        method = self._parser.get_method()
+        version = self._parser.get_http_version()
         if method == b"CONNECT":
             raise ProxyRequest("This server is not a proxy.")
         first = b"%s %s HTTP/%s" % (method, self._url, version.encode())

@@ -123,7 +123,8 @@ def registry_certificate(key: SigningKey, issuer: SigningKey | None = None) -> x
     The certificate is self-signed by default. During a rotation, pass the key of the previous
     secret as ``issuer`` to cross-sign it.
     """
-    public, issuer = key.public_key(), issuer or key
+    public = key.public_key()
+    issuer = issuer or key
     number = int.from_bytes(key_hash(public)[:_SERIAL_BYTES], "big")
     # Sign deterministically, so that all nodes produce the same certificate and exported files do
     # not change needlessly.

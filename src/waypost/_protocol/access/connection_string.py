@@ -146,7 +146,8 @@ def _parse(text: str) -> ConnectionString:
     token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
     jwt_file = None
     if token.startswith(_JWT):
-        jwt_file, token = Path(token.removeprefix(_JWT)), ""
+        jwt_file = Path(token.removeprefix(_JWT))
+        token = ""
     elif at:
         try:
             validate_token(token)

@@ -142,8 +142,10 @@ def claimed_issuer(payload: Mapping[str, object]) -> object:
 
 def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
     """Compare claims with the globs of a rule. A list matches if one of its items does."""
-    name, matched = rule.name, {"sub": claims.get("sub", "")}
-    name_pattern, unmet = _name_pattern(rule), list[tuple[str, str]]()
+    name = rule.name
+    matched = {"sub": claims.get("sub", "")}
+    name_pattern = _name_pattern(rule)
+    unmet = list[tuple[str, str]]()
     for claim, glob in rule.globs:
         value = claims.get(claim, ())
         texts = (value,) if isinstance(value, str) else sorted(value)

@@ -69,7 +69,8 @@ def destination_of(
     """Return the destination of a request whose URL has the host ``called``."""
     is_default = wanted == (443 if needs_tls else 80)  # Some libraries drop this port from a URL.
     port, has_tls = _port_of(instance, None if is_default else wanted, needs_tls)
-    host, called = instance.host, called.removesuffix(".")
+    host = instance.host
+    called = called.removesuffix(".")
     name = host.lower().removesuffix(".")
     is_ip_address = ":" in host or host.replace(".", "").isdigit()
     has_tls |= needs_tls
@@ -112,7 +113,8 @@ def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[i
 
 def _http_port_of(instance: Instance, needs_tls: bool) -> int | None:
     """Return the named port for an HTTP call, or None for the main port."""
-    scheme, ports = scheme_of(instance), instance.ports
+    scheme = scheme_of(instance)
+    ports = instance.ports
     if scheme in ("https", "wss"):
         return None
     with_tls = ports.get("https", ports.get("secure"))

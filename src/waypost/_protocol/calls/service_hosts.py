@@ -42,7 +42,8 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
     found = _LONG_FORM.fullmatch(labels)
     if found is None:
         return [] if _MACHINE.fullmatch(labels) else [Candidate(labels)], ""
-    name, site = found["srv"] or found["name"], found["site"] or ""
+    name = found["srv"] or found["name"]
+    site = found["site"] or ""
     prefix = f"{found['namespace']}/" if found["namespace"] else ""
     # Templates append ".service" to a listed name, which may have a namespace already.
     if found["srv"] or written_name(name) != name:

@@ -90,7 +90,8 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
     """Return an entry and its name in their canonical form, or raise ``Invalid``."""
     match entry:
         case DeclaredService():
-            name, entry = _validate_name(name), _validate_service(entry)
+            name = _validate_name(name)
+            entry = _validate_service(entry)
         case DeclaredWorker():
             name = _validate_name(name)
             _validate_minimum(entry.min_instances, REPLICAS_MAX)

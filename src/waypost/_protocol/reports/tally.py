@@ -214,7 +214,8 @@ class Tally:
     ) -> list[TrafficReport]:
         """Return the counts as reports of an allowed size, and reset them."""
         attempts, routes = self.take_attempts()
-        rows, calls = list(self._rows_of(attempts).items()), list(self._take_calls().items())
+        rows = list(self._rows_of(attempts).items())
+        calls = list(self._take_calls().items())
         by_row = defaultdict[tuple[_Row, str], list[tuple[str, str, int]]](list)
         for route_key, count in routes.items():
             prefix, status = _split_status(route_key[3])
@@ -292,7 +293,8 @@ class Tally:
     def _take_calls(self) -> dict[ServiceName, CallCounts]:
         empty = defaultdict[tuple[ServiceName, CallResult], int](int)
         with counter_lock:
-            calls, self.calls = self.calls, empty
+            calls = self.calls
+            self.calls = empty
         totals = defaultdict[ServiceName, CallCounts](CallCounts)
         for (service, result), count in list(calls.items()):
             if result == "answered":

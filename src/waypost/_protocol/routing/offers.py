@@ -57,7 +57,8 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
 
 
 def candidate_of(record: Record) -> Candidate:
-    instance, contact = record.instance, _HEALTHY
+    instance = record.instance
+    contact = _HEALTHY
     if record.suspect:
         contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
     fails_check = record.silence is not None and record.silence.is_of_checks

@@ -66,7 +66,9 @@ class Roles:
         if offers is not self._offers:
             for group in self.groups:
                 yield group if offers.role_of(group) != self._offers.role_of(group) else None
-        self.rule, self._offers, self._is_regrouped = rule, offers, False
+        self.rule = rule
+        self._offers = offers
+        self._is_regrouped = False
 
     def of(self, record: Record) -> Role:
         return self._offers.role_of(candidate_of(record))

@@ -72,7 +72,9 @@ class Authorizer:
         *,
         expects_enforcement: bool,
     ) -> None:
-        self._core, self._service, self._on_change = core, service, on_change
+        self._core = core
+        self._service = service
+        self._on_change = on_change
         self._expects_enforcement = expects_enforcement
         self._logged: bool | None = None
         """The state of the enforcement that was last logged."""
@@ -81,7 +83,8 @@ class Authorizer:
         """The connection and the time of the latest write to the cache."""
         self.admission: Admission | None = None
         self.error: WaypostError | None = None
-        self.is_settled, self._is_due = asyncio.Event(), asyncio.Event()
+        self.is_settled = asyncio.Event()
+        self._is_due = asyncio.Event()
         self._next_poll = asyncio.Event()
         """An event that is set at the end of the next poll that begins."""
         self._refreshed: set[tuple[str, str]] = set()
@@ -138,7 +141,8 @@ class Authorizer:
     async def run(self, certificate_age_s: Callable[[], float]) -> None:
         """Poll until canceled."""
         while True:
-            ended, self._next_poll = self._next_poll, asyncio.Event()
+            ended = self._next_poll
+            self._next_poll = asyncio.Event()
             try:
                 async with asyncio.timeout(POLL_S):
                     await self._poll(max(0, round(certificate_age_s())))
@@ -171,7 +175,8 @@ class Authorizer:
             log.announce(f"{about} is not enforced, so anyone can call it.")
 
     def _report(self, certificate_age_s: int) -> InboundReport:
-        admission, now_s = self.admission, monotonic()
+        admission = self.admission
+        now_s = monotonic()
         callers = tuple(
             ReportedCaller(name, stamp, was_verified, _ago(now_s - at_s))
             for (name, stamp), (at_s, was_verified) in (self._identities | self._addresses).items()

@@ -42,7 +42,9 @@ class InboundCaller(AdmittedEnd):
 
     def __init__(self, entrance: Entrance, program: Program) -> None:
         super().__init__(entrance.connections)
-        self._entrance, self._program, self._has_news = entrance, program, asyncio.Event()
+        self._entrance = entrance
+        self._program = program
+        self._has_news = asyncio.Event()
         self.on_input = self._has_news.set
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -50,7 +52,8 @@ class InboundCaller(AdmittedEnd):
         self._task = self.loop.create_task(self._serve())
 
     def data_received(self, data: bytes) -> None:
-        is_first, self._has_spoken = not self._has_spoken, True
+        is_first = not self._has_spoken
+        self._has_spoken = True
         if self._open_requests is not None:
             if is_first and is_tls_hello(data):  # The outbound proxy then connects again.
                 self.reset_now()
@@ -75,7 +78,8 @@ class InboundCaller(AdmittedEnd):
     def _report(self) -> Peer:
         """Count the connection as a plaintext call, which enforcement would cut off."""
         assert self.peer is not None
-        self._open_requests, self.is_reported = None, True
+        self._open_requests = None
+        self.is_reported = True
         self._entrance.authorizer.note(self.peer)
         return self.peer
 
@@ -102,7 +106,8 @@ class InboundCaller(AdmittedEnd):
 
     async def _serve(self) -> None:
         address, *_ = self.transport.get_extra_info("peername") or ("",)
-        entrance, peer = self._entrance, Peer(address)
+        entrance = self._entrance
+        peer = Peer(address)
         try:
             await self._wait_until(self._has_enough, SILENCE_S)
             if not (self.input or self.has_eof):
@@ -127,12 +132,15 @@ class InboundCaller(AdmittedEnd):
             self._close_end()
 
     def _close_end(self) -> None:
-        end, self._end = self._end, None
+        end = self._end
+        self._end = None
         if end is not None:
             end.close()
 
     async def _serve_plaintext(self, peer: Peer) -> None:
-        entrance, program, get = self._entrance, self._program, GET.match(self.input)
+        entrance = self._entrance
+        program = self._program
+        get = GET.match(self.input)
         # After a restart, the nodes briefly request the paths of the previous process.
         if get and get[1].startswith(CHECKS_PATH.encode()):
             self._close_end()
@@ -151,12 +159,14 @@ class InboundCaller(AdmittedEnd):
             entrance.deny(self, peer, protocol_of(self.input))
 
     async def _join(self, peer: Peer, *, is_open: bool) -> None:
-        entrance, is_greeted = self._entrance, not self.input and self._has_greeting()
+        entrance = self._entrance
+        is_greeted = not self.input and self._has_greeting()
         self.peer, self._open_requests = peer, OpenRequests(self._program.open_paths)
         if not (is_greeted or (is_open and self._open_requests.include(self.input))):
             self._report()
         verdict = "" if self.is_reported or is_greeted else _OPEN_PATH
-        end, self._end = self._end or await entrance.connect(self._program), None
+        end = self._end or await entrance.connect(self._program)
+        self._end = None
         entrance.log_access(peer, "admitted" if end else "failed", verdict)
         entrance.join(self, end, self._program, "")
         if is_greeted:  # Some callers only listen.

@@ -61,11 +61,13 @@ class Entrance:
     context: ssl.SSLContext
 
     def __init__(self, authorizer: Authorizer) -> None:
-        self.authorizer, self.connections = authorizer, Connections()
+        self.authorizer = authorizer
+        self.connections = Connections()
         self.issuers = set[object]()
         self.program: Program | None = None
         self.spares = set[Connection]()
-        self._loop, self._turns = asyncio.get_running_loop(), deque[asyncio.Future[None]]()
+        self._loop = asyncio.get_running_loop()
+        self._turns = deque[asyncio.Future[None]]()
         self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     async def wait_for_turn(self) -> None:
@@ -116,7 +118,8 @@ class Entrance:
 
     def deny(self, caller: AdmittedEnd, peer: Peer, protocol: str) -> None:
         """Refuse a caller that the authorizer does not admit."""
-        service, name = self.authorizer.full_name, peer.identity
+        service = self.authorizer.full_name
+        name = peer.identity
         match self.authorizer.verdict_on(peer):
             case "plaintext":
                 why = (

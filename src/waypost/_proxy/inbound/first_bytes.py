@@ -27,7 +27,8 @@ class OpenRequests:
     """Follows a plaintext connection for as long as enforcement would serve all its requests."""
 
     def __init__(self, open_paths: Collection[bytes]) -> None:
-        self._open_paths, self._rest = open_paths, b""
+        self._open_paths = open_paths
+        self._rest = b""
 
     def include(self, data: bytes) -> bool:
         """Read more input. Return False if it has anything but GET requests for open paths."""

@@ -70,7 +70,8 @@ def _bind_without_port(sock: socket.socket, host: str) -> None:
 
 
 async def _until_connected(sock: socket.socket) -> None:
-    loop, is_writable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_writable = asyncio.Event()
     loop.add_writer(sock.fileno(), is_writable.set)
     try:
         async with asyncio.timeout(_CONNECT_S):

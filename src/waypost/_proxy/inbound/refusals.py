@@ -101,7 +101,9 @@ class _Responder:
     """Responds to the head of a request with an error."""
 
     def __init__(self, stream: ServerStream, error: ProxyError, target: str) -> None:
-        self._stream, self._error, self._target = stream, error, target
+        self._stream = stream
+        self._error = error
+        self._target = target
 
     def on_part(self, part: Part[Request]) -> None:
         if part.head is None:
@@ -110,7 +112,8 @@ class _Responder:
         if self._target and (head := response.head) is not None:
             head.set(REJECTED_HEADER.encode(), self._target.encode())
             if not grpc.is_grpc(part.head):
-                head.status, head.reason = MISDIRECTED, b"Misdirected Request"
+                head.status = MISDIRECTED
+                head.reason = b"Misdirected Request"
         self._stream.send(response)
         self._stream.abort()
 

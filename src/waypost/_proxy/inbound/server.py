@@ -65,13 +65,15 @@ class InboundProxy:
 
     async def listen(self, listener: socket.socket, program: Program) -> None:
         """Accept the connections of a socket, which this object closes."""
-        accept, loop = partial(InboundCaller, self._entrance, program), asyncio.get_running_loop()
+        accept = partial(InboundCaller, self._entrance, program)
+        loop = asyncio.get_running_loop()
         self._entrance.program = program
         self._server = await loop.create_server(accept, sock=listener, backlog=socket.SOMAXCONN)
 
     async def stop_listening(self) -> None:
         """Refuse new connections. Open ones stay for as long as the program keeps them."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             server.close()
         self._entrance.program = None
@@ -80,7 +82,8 @@ class InboundProxy:
     async def close(self) -> None:
         """Let the last responses leave, and reset the connections that remain."""
         await self.stop_listening()
-        connections, began_s = self._entrance.connections, monotonic()
+        connections = self._entrance.connections
+        began_s = monotonic()
         ends_s = began_s + _IDLE_S
         while connections and monotonic() < min(ends_s, began_s + _FLUSH_S_MAX):
             for each in list(connections):
@@ -103,13 +106,15 @@ class InboundProxy:
     def _on_certificate(self) -> None:
         if (certificate := self._source.current) is not None:
             context = self._entrance.context = certificate.context(*_PROTOCOLS, is_server=True)
-            before, self._entrance.issuers = self._entrance.issuers, _issuers_of(context)
+            before = self._entrance.issuers
+            self._entrance.issuers = _issuers_of(context)
             self._close_unwanted(before - self._entrance.issuers)
 
     def _on_admission(self) -> None:
         assert self.authorizer.admission is not None
         self._close_unwanted(())
-        before, self._fingerprints = self._fingerprints, self.authorizer.admission.fingerprints
+        before = self._fingerprints
+        self._fingerprints = self.authorizer.admission.fingerprints
         if before != self._fingerprints:
             self._source.request_now()
 

@@ -59,7 +59,8 @@ async def _admit(
     if not authorizer.admits(peer):
         entrance.deny(caller, peer, protocol)
         return
-    caller.peer, caller.is_reported = peer, True
+    caller.peer = peer
+    caller.is_reported = True
     end = await entrance.connect(program)
     entrance.log_access(peer, "admitted" if end else "failed")
     entrance.join(caller, end, program, protocol)
@@ -83,7 +84,10 @@ class FromOutboundProxy(ReusableTls):
         context: ssl.SSLContext,
     ) -> None:
         super().__init__(entrance.connections, tls)
-        self._entrance, self._program, self._context, self.peer = entrance, program, context, peer
+        self._entrance = entrance
+        self._program = program
+        self._context = context
+        self.peer = peer
 
     @property
     def is_reusable(self) -> bool:

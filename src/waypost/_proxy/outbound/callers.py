@@ -30,7 +30,9 @@ class NewCaller(Connection):
 
     def __init__(self, port: LocalPort) -> None:
         super().__init__(port.connections)
-        self._port, self._input, self._head_s = port, b"", 0
+        self._port = port
+        self._input = b""
+        self._head_s = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -79,7 +81,8 @@ def serve_http2(port: LocalPort, old: Connection, received: bytes) -> None:
 class _Http1Caller(Http1Server):
     def __init__(self, port: LocalPort, handler: HttpHandler) -> None:
         super().__init__(port.connections)
-        self._port, self._handler = port, handler
+        self._port = port
+        self._handler = handler
 
     def accept(self, stream: ServerStream) -> None:
         self._port.has_had_request = True

@@ -34,7 +34,8 @@ class Dialer:
     """
 
     def __init__(self, connections: Connections, tls_context: Callable[[], ssl.SSLContext]) -> None:
-        self._connections, self._tls_context = connections, tls_context
+        self._connections = connections
+        self._tls_context = tls_context
         self._loop = asyncio.get_running_loop()
         self.spares: dict[_ToInboundProxy, None] = {}
 
@@ -110,7 +111,8 @@ class Dialer:
     async def _dial_inbound_proxy(
         self, to: Destination, new: Callable[[], _C], repeats: int = _LATE_HELLOS_MAX
     ) -> _C:
-        context, began_s = to.mutual_tls.certificate.context(PROXIED), self._loop.time()
+        context = to.mutual_tls.certificate.context(PROXIED)
+        began_s = self._loop.time()
         tls = TlsTransport(context, to.mutual_tls.server_name, is_mutual=True)
         try:
             await self._shake_hands(tls, to)
@@ -139,7 +141,8 @@ class _ToInboundProxy(ReusableTls):
         spares: dict["_ToInboundProxy", None],
     ) -> None:
         super().__init__(open_connections, tls)
-        self.to, self._spares = to, spares
+        self.to = to
+        self._spares = spares
 
     def on_spare(self) -> None:
         self._spares[self] = None
@@ -164,7 +167,8 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
     _transport: asyncio.BaseTransport
 
     def __init__(self, new: Callable[[], _C]) -> None:
-        self._new, self._input = new, b""
+        self._new = new
+        self._input = b""
         self.accepted: asyncio.Future[_C] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

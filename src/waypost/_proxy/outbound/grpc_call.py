@@ -123,7 +123,8 @@ class _StatusError(Exception):
 
     def __init__(self, attempt: Attempt, status: grpc.Status, outcome: Outcome) -> None:
         super().__init__()
-        self.attempt, self.status = attempt, status
+        self.attempt = attempt
+        self.status = status
         self.outcome: Outcome = outcome
 
 
@@ -142,7 +143,8 @@ class GrpcCall(HttpCall):
         names_proxy: bool,
     ) -> None:
         """Prepare a call, or raise ``ProxyError`` if it has no time for an attempt."""
-        request, forwarder.kept_bytes_max = forwarder.request, KEPT_BYTES_MAX
+        request = forwarder.request
+        forwarder.kept_bytes_max = KEPT_BYTES_MAX
         timeout_s = inf
         if grpc.TIMEOUT in request.by_name:
             timeout_s = grpc.timeout_of(request)
@@ -176,7 +178,8 @@ class GrpcCall(HttpCall):
 
     def _note_stream(self) -> None:
         """Stop timing a call whose request is a stream, because its response cannot be overdue."""
-        attempt, started = self.attempt, self.started
+        attempt = self.attempt
+        started = self.started
         if started and attempt and attempt.upload == "waits_for_caller":
             self.is_timed = False
             started.service.note_response(started)
@@ -187,7 +190,8 @@ class GrpcCall(HttpCall):
         if (status := response.grpc_status) is None or status is grpc.OK:
             return super().after_response(started, response)
         # A status that arrives with the head has ended the call before any response.
-        outcome, ending = _outcome_of(status), response.ending("instance")
+        outcome = _outcome_of(status)
+        ending = response.ending("instance")
         if ending.has_expired and cause_of(ending._replace(has_response=False)) == "caller":
             outcome = "client_error"
         elif status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target:

@@ -27,11 +27,15 @@ class HttpHandler:
 
     def __init__(self, port: LocalPort, local: tuple[str, int], pools: InstancePools[Pool]) -> None:
         """Prepare for a connection. Its ``pools`` speak the same version of HTTP as it does."""
-        self._port, self._local, self._pools, self.warn = port, local, pools, port.warn
+        self._port = port
+        self._local = local
+        self._pools = pools
+        self.warn = port.warn
         self._hosts = Hosts(port.upstream.host, local, port.allowed_hosts)
 
     def start(self, forwarder: Forwarder) -> None:
-        port, request = self._port, forwarder.request
+        port = self._port
+        request = forwarder.request
         try:
             names_proxy = self._hosts.admit(request)
         except ProxyError as error:
@@ -52,7 +56,9 @@ class HttpHandler:
 
     def _call(self, route: Route, forwarder: Forwarder, names_proxy: bool) -> None:
         request = forwarder.request
-        port, pools, fields = self._port, self._pools, request.by_name
+        port = self._port
+        pools = self._pools
+        fields = request.by_name
         is_rpc = request.has_body and fields.get(b"content-type", b"").startswith(_RPC_TYPES)
         if pools is port.http2_pools:
             if request.target == WATCH and grpc.is_grpc(request) and not grpc.is_web(request):

@@ -58,7 +58,8 @@ async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> N
                 forwarder.caller.send(Part(head, b"", True, result))
                 return
             forwarder.caller.send(Part(head, result))
-            head, sent = None, result
+            head = None
+            sent = result
         await asyncio.sleep(POLL_S if result == SERVING else RETRY_S)
 
 
@@ -92,7 +93,8 @@ def _is_usable(result: _Result) -> bool:
 async def _ask(
     port: LocalPort, route: Route, endpoint: TrackedEndpoint, forwarder: Forwarder
 ) -> _Result:
-    service, original = route.service, forwarder.request
+    service = route.service
+    original = forwarder.request
     name = port.router.settings_for(service).server_name
     pool = port.http2_pools.of(
         service, endpoint, port.upstream.host, port.grpc_port, port.needs_tls, name

@@ -30,7 +30,8 @@ class Hosts:
         """Allow the host ``service``, the connection's ``local`` address and some glob patterns."""
         short = service.removesuffix(".waypost")  # With a dot, it could be a public domain.
         self._service_names = (service,) if "." in short else (service, short)
-        self._local, self._allowed = local, allowed
+        self._local = local
+        self._allowed = allowed
         self._own_host: bytes | None = None
         """The latest ``Host`` that has named the proxy. Most callers never send another."""
 

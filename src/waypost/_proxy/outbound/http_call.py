@@ -86,9 +86,12 @@ class HttpCall(ProxyCall[Attempt]):
 
         ``Host`` can be replaced only if ``names_proxy`` is True.
         """
-        self.port, self._pools = port, pools
+        self.port = port
+        self._pools = pools
         self.wanted_port: WantedPort = port.upstream.port
-        self._local, self.forwarder, self._names_proxy = local, forwarder, names_proxy
+        self._local = local
+        self.forwarder = forwarder
+        self._names_proxy = names_proxy
         self.request = request = forwarder.request
         self._own_host = request.authority
         """The ``Host`` that the caller has sent."""
@@ -191,7 +194,9 @@ class HttpCall(ProxyCall[Attempt]):
         return Attempt(self.forwarder, instance)
 
     def _send(self, connection: ClientConnection) -> None:
-        request, pool, self._connection = self.request, self.pool, connection
+        request = self.request
+        pool = self.pool
+        self._connection = connection
         if connection.label is None and self.started is not None:
             connection.label = self.route.service, self.started.instance
         if pool.needs_name or self._has_new_host or self.settings.server_name or not self._own_host:
@@ -239,7 +244,8 @@ class HttpCall(ProxyCall[Attempt]):
 
     def _end_attempt(self) -> StartedCall:
         """Stop waiting for the current attempt, and return its record."""
-        started, self.started = self.started, None
+        started = self.started
+        self.started = None
         assert started is not None
         while self.timers:
             self.timers.popitem()[1].cancel()

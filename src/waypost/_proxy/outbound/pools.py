@@ -45,7 +45,8 @@ class Pool(ABC):
     """
 
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
-        self._dialer, self.to = dialer, to
+        self._dialer = dialer
+        self.to = to
         self.authority = to.authority.encode()
         self.needs_name = to.has_own_tls or not is_ip_address(to.host)
         """Whether the instance may route by ``Host``, as an ingress or a server with TLS does."""
@@ -94,7 +95,8 @@ class Http2Pool(Pool):
                 self._room = self._streams_max
                 # All calls may have stopped waiting by the time that the task fails.
                 self._opening.add_done_callback(lambda task: task.cancelled() or task.exception())
-            opening, self._room = self._opening, self._room - 1
+            opening = self._opening
+            self._room = self._room - 1
             await asyncio.wait((opening,))
             if not (opened := opening.result()).is_usable:
                 return opened  # It refuses the stream, and the call decides whether to try again.
@@ -182,7 +184,8 @@ class PooledConnection(Http1Client):
 
     async def stays_open(self) -> bool:
         """Watch whether the instance closes the connection after its previous response."""
-        is_closing, is_open = self.transport.is_closing, False
+        is_closing = self.transport.is_closing
+        is_open = False
         try:
             content_type = self.chunked_type
             is_open = content_type is None or await self._pool.reuse.allows_async(

@@ -60,7 +60,8 @@ class LocalPort:
         allowed_hosts: Sequence[str],
         tls_context: Callable[[], ssl.SSLContext],
     ) -> None:
-        self.upstream, self.router = upstream, router
+        self.upstream = upstream
+        self.router = router
         # The usual default would prefer an instance that refuses logins and so looks idle.
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
@@ -150,7 +151,8 @@ class LocalPort:
     def _reset_dead_connections(self) -> None:
         """Time out the connections to a silent machine, if the registry also suggests a failure."""
         labeled = [each for each in self.connections if each.label is not None]
-        services, now_s = {each.label[0] for each in labeled}, monotonic()
+        services = {each.label[0] for each in labeled}
+        now_s = monotonic()
         self._arrivals = {each: self._arrivals.get(each) or Arrivals() for each in services}
         for service, arrivals in self._arrivals.items():
             arrivals.update((each.record for each in service.pool.serving), now_s)
@@ -172,7 +174,8 @@ class LocalPort:
             started = None if each.open_body is None else each.open_body.started
             if started is None or (isinstance(each, Attempt) and started.began_ns > before_ns):
                 continue
-            service, instance = started.service, started.instance
+            service = started.service
+            instance = started.instance
             if (key := (service, instance.id, instance.host, instance.port)) not in reasons:
                 reasons[key] = self._why_reset(service, instance)
             if reasons[key]:

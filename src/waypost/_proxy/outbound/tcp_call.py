@@ -57,7 +57,8 @@ class TcpCaller(TunnelEnd):
     def __init__(self, port: LocalPort) -> None:
         super().__init__(port.connections)
         self._port, self._accepted_s = port, self.loop.time()
-        self.may_be_http2, self.is_http2 = port.upstream.detects_http2, False
+        self.may_be_http2 = port.upstream.detects_http2
+        self.is_http2 = False
         self._has_spoken = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -73,7 +74,8 @@ class TcpCaller(TunnelEnd):
             if self.may_be_http2 and HTTP2_PREFACE.startswith(received):
                 self.input = received
                 return
-            self._has_spoken, self.may_be_http2 = True, False
+            self._has_spoken = True
+            self.may_be_http2 = False
             if received.startswith(HTTP2_PREFACE) and not self._port.upstream.detects_http2:
                 self._port.log_once(_HTTP2_IN_TUNNEL)
             elif not self._port.upstream.scheme and is_tls_hello(received):
@@ -113,7 +115,8 @@ class TcpCaller(TunnelEnd):
 
 class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
     def __init__(self, port: LocalPort, route: Route, caller: TcpCaller) -> None:
-        self.port, self._caller = port, caller
+        self.port = port
+        self._caller = caller
         super().__init__(port.tcp_router, route, "CONNECT", False, inf)
 
     def headers(self) -> HeaderItems:
@@ -158,11 +161,14 @@ class _TcpTunnel(CallTunnel):
         self, caller: TcpCaller, instance: TunnelEnd, attempt: OpenBody, port: LocalPort
     ) -> None:
         super().__init__(caller, instance, attempt)
-        self._port, self._is_waiting, self._sent_s = port, True, inf
+        self._port = port
+        self._is_waiting = True
+        self._sent_s = inf
         self._caller = caller
 
     def copy(self) -> None:
-        caller, server = self._caller, self._server
+        caller = self._caller
+        server = self._server
         if caller.may_be_http2:
             has_ended = caller.has_eof or caller.is_lost or server.has_eof or server.is_lost
             if not has_ended and (not server.input or HTTP2_SETTINGS.match(server.input)):
@@ -180,7 +186,8 @@ class _TcpTunnel(CallTunnel):
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
         port = self._port
         if server.input:
-            self._is_waiting, port.has_tcp_responses = False, True
+            self._is_waiting = False
+            port.has_tcp_responses = True
         elif self._is_waiting and client.input:
             self._sent_s = port.loop.time()
         if self._is_waiting and (client.has_eof or client.is_lost):

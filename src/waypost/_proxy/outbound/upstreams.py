@@ -91,13 +91,15 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
     Raises:
         Invalid: The variable names no service. The message omits the value, which may be a secret.
     """
-    value, upstreams = env.get(name, ""), list[Upstream]()
+    value = env.get(name, "")
+    upstreams = list[Upstream]()
     addresses = {each.start() for each in _addresses_in(value)}
 
     def replace(match: re.Match[str]) -> str:
         if match.start() not in addresses:
             return match[0]
-        scheme, port = (match["scheme"] or "").lower(), int(match["port"] or 0) or None
+        scheme = (match["scheme"] or "").lower()
+        port = int(match["port"] or 0) or None
         validate_host(host := match["host"].lower())
         warning = bypass_warning(scheme, host, port, value)
         upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)], warning))
@@ -131,7 +133,8 @@ def open_in_pair(
         )
     validate_host(host := match["host"].lower())
     refuse_unusable(scheme := (match["scheme"] or "").lower())
-    port, listener = int(env[port_name]) or None, _listen(LOOPBACK, 0)
+    port = int(env[port_name]) or None
+    listener = _listen(LOOPBACK, 0)
     upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host, port))
     return LOOPBACK, str(listener.getsockname()[1]), upstream
 
@@ -158,7 +161,8 @@ def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that keep calls to the local ports away from a company's proxy."""
     if not any(env.get(each) or env.get(each.upper()) for each in _PROXY_VARIABLES):
         return {}
-    lower, upper = env.get("no_proxy", ""), env.get("NO_PROXY", "")
+    lower = env.get("no_proxy", "")
+    upper = env.get("NO_PROXY", "")
     exempt = {"no_proxy": lower or upper, "NO_PROXY": upper or lower}
     exempt = {name: hosts for name, hosts in exempt.items() if hosts != "*"}
     # gRPC prefers this variable, and does not know the wildcard.

@@ -68,7 +68,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 
 def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     catalog.revision = index
-    before_ms, wall_before_ms = catalog.now_ms, catalog.wall_ms
+    before_ms = catalog.now_ms
+    wall_before_ms = catalog.wall_ms
     if batch.stamp_ms > catalog.now_ms:
         if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS:
             catalog.origins.expire(index)
@@ -107,7 +108,8 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
     """
     outcomes: list[Outcome] = []
     if commands and type(acts_for := commands[0]) is ActFor:
-        refused, commands = catalog.identities.change_of(acts_for), commands[1:]
+        refused = catalog.identities.change_of(acts_for)
+        commands = commands[1:]
         protocol = protocol or acts_for.protocol
         catalog.services.author = Author(protocol, acts_for.name, acts_for.address)
         for command in commands:  # In Python 3.11, a comprehension would cost a call per write.
@@ -118,7 +120,8 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
                 raise FailedEntry(catalog.revision, [[acts_for, command]], error) from error
         catalog.applied.attributed.append((acts_for, commands, outcomes))
         return outcomes
-    catalog.services.author, refused = Author(protocol), None
+    catalog.services.author = Author(protocol)
+    refused = None
     if catalog.identities.revision or catalog.trust.is_secured:
         refused = _anonymous_refusal(catalog, commands)
     for command in commands:

@@ -71,7 +71,8 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             "name or --name.",
         )
     owner = command.service, "" if record is None else command.id, command.node
-    output, now_ms = cut_output(command.output), catalog.now_ms
+    output = cut_output(command.output)
+    now_ms = catalog.now_ms
     state = before or CheckState(
         *owner, command.check, "critical", output, now_ms, catalog.revision
     )
@@ -180,7 +181,8 @@ def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) ->
 
 def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> None:
     """Store an instance's declared health and checks, and update its record."""
-    instance, key = record.instance, key_of(record)
+    instance = record.instance
+    key = key_of(record)
     if checked.checks != catalog.checks.own(key):
         _changed(catalog, instance.service)
     health, why = catalog.checks.put(key, instance.node, checked)
@@ -231,7 +233,8 @@ def instance_moved(catalog: Catalog, instance: Instance, left: NodeName) -> None
 
 def instance_gone(catalog: Catalog, instance: Instance) -> None:
     """Remove the checks and the index entry of an instance that was deregistered."""
-    checks, key = catalog.checks, (instance.service, instance.id)
+    checks = catalog.checks
+    key = (instance.service, instance.id)
     if instance.node:
         catalog.nodes.moved(key, instance.node, "")
     had_checks = bool(checks.own(key))

@@ -44,7 +44,8 @@ def dismiss(catalog: Catalog, key: InstanceKey) -> None:
 
 def review(catalog: Catalog) -> None:
     """Forget the crashes that are repaired or too old after a log entry, and enforce the limit."""
-    crashes, since_ms = catalog.crashes, catalog.now_ms - CRASH_MS
+    crashes = catalog.crashes
+    since_ms = catalog.now_ms - CRASH_MS
     for name, kind, _, row in catalog.applied.entry.changes:
         if name in crashes and kind != "down":
             record = unpack(row)

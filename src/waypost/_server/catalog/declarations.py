@@ -76,7 +76,8 @@ class Applicant(NamedTuple):
 
 def applicant_of(catalog: Catalog, name: str) -> Applicant:
     """Return the rights of an identity, or those of an anonymous client if the name is empty."""
-    table, is_open = catalog.identities, catalog.mode == "open"
+    table = catalog.identities
+    is_open = catalog.mode == "open"
     identity = table.by_name.get(name)
     grants = Grants() if identity is None else identity.grants
     if name == OPERATOR or (is_open and not table.has_admin):
@@ -88,7 +89,8 @@ def applicant_of(catalog: Catalog, name: str) -> Applicant:
 
 def stored_keys(catalog: Catalog) -> list[EntryKey]:
     """Return the key of every entry. The trust rules are in the order of their priority."""
-    table, access = catalog.declarations, catalog.identities
+    table = catalog.declarations
+    access = catalog.identities
     keys: list[EntryKey] = [("services", name) for name in table.services]
     keys.extend(("workers", name) for name in table.workers)
     keys.extend(("jobs", name) for name in table.jobs)
@@ -124,13 +126,15 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
 
 def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryChange] | Refused:
     """Return the effect of a command on its entries and on the stale ones, or a refusal."""
-    sources, wanted = catalog.declarations.sources, command.entries()
+    sources = catalog.declarations.sources
+    wanted = command.entries()
     changes = list[EntryChange]()
     for key, entry in wanted.items():
         if not may_declare(applicant.grants, key):
             return _refused(key, Refused(Denied.code, _needed_grant(key)))
         written = entry.as_written if isinstance(entry, DeclaredService) else entry
-        source, before = sources.get(key), stored_entry(catalog, key, entry)
+        source = sources.get(key)
+        before = stored_entry(catalog, key, entry)
         if command.takes_over and source is not None and not applicant.may_take(source):
             return _refused(key, _conflict(command, source, applicant))
         is_taken = command.takes_over and source is not None and source.name != command.source
@@ -219,15 +223,18 @@ def _refusal_of_result(
     catalog: Catalog, command: Apply, changes: list[EntryChange]
 ) -> Refused | None:
     """Return a refusal if the state after all changes would break a rule of the catalog."""
-    table, access = catalog.declarations, catalog.identities
+    table = catalog.declarations
+    access = catalog.identities
     count = len(table.services) + len(table.workers) + len(table.jobs)
     identity_count = len(access.by_name)
-    rules, demoted = access.rules | command.trust, list[str]()
+    rules = access.rules | command.trust
+    demoted = list[str]()
     removed_first = sorted(changes, key=lambda change: change.action != "remove")
     for change in removed_first:
         if change.action not in ("add", "change", "remove"):
             continue
-        name, refused = change.name, None
+        name = change.name
+        refused = None
         growth = (change.action == "add") - (change.action == "remove")
         if change.kind == "trust":
             if growth < 0:
@@ -262,7 +269,8 @@ def _refusal_of_result(
 
 def charges(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share]:
     """Return the quota usage of the declarations that an identity's command writes or prunes."""
-    changes, wanted = plan(catalog, command, applicant_of(catalog, name)), command.entries()
+    changes = plan(catalog, command, applicant_of(catalog, name))
+    wanted = command.entries()
     shares = dict[Resource, Share]()
     for change in [] if isinstance(changes, Refused) else changes:
         if change.is_write and change.kind in NAMED_KINDS:
@@ -278,13 +286,16 @@ def _resource(key: EntryKey) -> Resource:
 
 
 def apply(catalog: Catalog, command: Apply) -> Outcome:
-    author, sources = catalog.services.author, catalog.declarations.sources
+    author = catalog.services.author
+    sources = catalog.declarations.sources
     applicant = applicant_of(catalog, author.name)
     if isinstance(planned := plan(catalog, command, applicant), Refused):
         return planned
-    changes, wanted = [change for change in planned if change.is_write], command.entries()
+    changes = [change for change in planned if change.is_write]
+    wanted = command.entries()
     for change in changes:
-        key, entry = change.key, wanted.get(change.key)
+        key = change.key
+        entry = wanted.get(change.key)
         if entry is None:
             del sources[key]
             catalog.owners.release(_resource(key))
@@ -312,7 +323,8 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
 
 
 def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySource) -> None:
-    name, table = change.name, catalog.declarations
+    name = change.name
+    table = catalog.declarations
     match entry:
         case DeclaredService():
             with recording_call_settings(catalog, name):

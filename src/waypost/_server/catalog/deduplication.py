@@ -161,14 +161,16 @@ class Origins:
         protocols = batch.protocols or [""] * len(batch.parts)
         if not batch.origins:
             return list(starmap(run, zip(batch.parts, protocols, strict=True))), {}
-        windows, is_read = self._windows, self.is_read
+        windows = self._windows
+        is_read = self.is_read
         outcomes: list[list[Outcome]] = []
         repeated: dict[int, Revision] = {}
         for part, origin, protocol in zip(batch.parts, batch.origins, protocols, strict=True):
             if origin is None:
                 outcomes.append(run(part, protocol))
                 continue
-            client, seq = origin.client, origin.seq
+            client = origin.client
+            seq = origin.seq
             window = windows.get(client)
             if window is None or is_read or seq <= window[-FIELDS]:  # type: ignore[operator]
                 revision, results = self._apply_slow_path(index, part, origin, protocol, run)
@@ -184,7 +186,9 @@ class Origins:
 
     def expire(self, index: Revision) -> None:
         """Forget the clients and the multi-command outcomes from before the previous call."""
-        windows, bulk, mark = self._windows, self._bulk, self.mark
+        windows = self._windows
+        bulk = self._bulk
+        mark = self.mark
 
         def is_idle(client: str) -> bool:
             return max(_column(windows[client], 1)) < mark
@@ -233,7 +237,8 @@ class Origins:
 
         This path handles new clients, duplicates, out-of-order writes and active snapshots.
         """
-        client, seq = origin.client, origin.seq
+        client = origin.client
+        seq = origin.seq
         fields = list(self._windows.get(client, ()))
         seqs = cast("list[int]", fields[::FIELDS])
         if seq in seqs:

@@ -39,7 +39,9 @@ An attacker who later sets the leader's clock back cannot revive a token.
 
 def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
     """Update the tokens for the current entry, given the cluster and wall time of the last one."""
-    now_ms, wall_ms, table = catalog.now_ms, catalog.wall_ms, catalog.identities
+    now_ms = catalog.now_ms
+    wall_ms = catalog.wall_ms
+    table = catalog.identities
     gap_ms = now_ms - before_ms
     was_down = gap_ms > RECORD_EVERY_MS + JUMP_MS
     is_set_back = gap_ms - (wall_ms - wall_before_ms) > JUMP_MS

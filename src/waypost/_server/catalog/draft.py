@@ -85,7 +85,8 @@ class Draft:
 
     def commit(self) -> None:
         """Apply the staged changes to the key table."""
-        keys, revision = self._catalog.keys, self._catalog.revision
+        keys = self._catalog.keys
+        revision = self._catalog.revision
         for step in self._steps:
             if isinstance(step, Pair):
                 keys.put(step)
@@ -101,7 +102,8 @@ class Draft:
 
     def _under(self, prefix: str) -> Iterator[Pair]:
         """Yield the pairs under ``prefix`` in key order, including staged changes."""
-        changed, known = self._changed, self._catalog.keys.under(prefix)
+        changed = self._changed
+        known = self._catalog.keys.under(prefix)
         if not changed:
             yield from known
             return
@@ -112,12 +114,14 @@ class Draft:
             yield found[key]
 
     def put(self, command: PutKey) -> Pair | Miss:
-        key, lock_sessions = command.key, self._catalog.lock_sessions
+        key = command.key
+        lock_sessions = self._catalog.lock_sessions
         before = self._find(key)
         old = before or Pair(key, b"", 0, 0, "", created=self._catalog.revision, revision=0)
         if command.cas >= 0 and command.cas != old.revision:
             return Miss("stale")
-        holder, lock_index = old.holder, old.lock_index
+        holder = old.holder
+        lock_index = old.lock_index
         if command.acquire and command.acquire != holder:
             if lock_sessions.find(command.acquire) is None:
                 return Miss("unknown-holder", command.acquire)
@@ -125,7 +129,8 @@ class Draft:
                 return Miss("held", holder)
             if lock_sessions.is_held_back(key, self._catalog.now_ms):
                 return Miss("delayed")
-            holder, lock_index = command.acquire, lock_index + 1
+            holder = command.acquire
+            lock_index = lock_index + 1
         if command.release:
             if holder != command.release:
                 return Miss("not-held", holder)

@@ -22,7 +22,8 @@ TOO_MANY: Final = Refused(
 
 
 def set_mutual_tls(catalog: Catalog, command: SetMutualTls) -> Outcome:
-    service, enforced = command.service, catalog.enforced
+    service = command.service
+    enforced = catalog.enforced
     if command.is_enforced == (service in enforced):
         return 0
     if command.is_enforced and len(enforced) >= ENFORCED_MAX:

@@ -66,12 +66,14 @@ class Census:
         return self._largest_heard is not None and self._largest_heard > self._share_of(record)
 
     def _version_of(self, record: Record) -> str | None:
-        rule, version = self._rule, record.instance.version
+        rule = self._rule
+        version = record.instance.version
         return version if rule.shares or not rule.accepts(version) else None
 
     def _share_of(self, record: Record) -> tuple[int, float]:
         """Return a value that orders the versions by their shares."""
-        rule, version = self._rule, record.instance.version
+        rule = self._rule
+        version = record.instance.version
         return -tier_of(rule, version), rule.shares.get(version, float(rule.accepts(version)))
 
 
@@ -94,7 +96,8 @@ class TableRow(msgspec.Struct, frozen=True):
     matches: Callable[[Case], bool]
 
 
-_EVICT, _KEEP = True, False
+_EVICT = True
+_KEEP = False
 TABLE: Final = (
     TableRow(
         "Another instance has registered its address since it was last heard",

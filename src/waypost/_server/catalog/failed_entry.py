@@ -54,7 +54,8 @@ def describe_loss(payloads: Iterable[bytes | memoryview]) -> list[str]:
 def _describe(write: Sequence[Command]) -> str:
     author = "a node or an unauthenticated client"
     if write and isinstance(first := write[0], ActFor):
-        author, write = first.name + (first.address and f" at {first.address}"), write[1:]
+        author = first.name + (first.address and f" at {first.address}")
+        write = write[1:]
     return f"{_some(map(_label, write))} by {author}"
 
 

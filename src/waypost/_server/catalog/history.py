@@ -173,7 +173,8 @@ class History:
             # buffer for the worst case.
             bytes(memoryview(self._compress(self._latest_packed))),
         )
-        self.latest, self._latest_services = [], {}
+        self.latest = []
+        self._latest_services = {}
         self._latest_count, self._latest_packed = 0, bytearray(_LIST_HEAD.size)
         self.add_block(block)
 
@@ -239,7 +240,8 @@ class History:
         The history may be modified during the iteration. If ``service`` is not empty, the changes
         of other services may be omitted.
         """
-        blocks, checksum = list(self.blocks), _checksums([service]) if service else b""
+        blocks = list(self.blocks)
+        checksum = _checksums([service]) if service else b""
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
         for block in blocks[bisect_left(blocks, before, key=attrgetter("revision")) :: -1]:
             if checksum in block.services:
@@ -285,7 +287,8 @@ def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryCha
 
 def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:
     """Yield the items of a MessagePack array whose bytes contain ``part``, last item first."""
-    items, end = _split(packed)[::-1], len(packed)
+    items = _split(packed)[::-1]
+    end = len(packed)
     from_end = list(accumulate(map(len, items)))
     while (at := packed.rfind(part, len(packed) - from_end[-1], end)) >= 0:
         number = bisect_left(from_end, len(packed) - at)

@@ -96,7 +96,8 @@ def act_for(_: Catalog, command: ActFor) -> Outcome:
 
 
 def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
-    table, name = catalog.identities, command.name
+    table = catalog.identities
+    name = command.name
     before = table.by_name.get(name)
     credentials, expired = ((), ()) if before is None else (before.credentials, before.expired)
     is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in credentials)
@@ -190,7 +191,9 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
 
 
 def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
-    table, name, author = catalog.identities, command.name, catalog.services.author.name
+    table = catalog.identities
+    name = command.name
+    author = catalog.services.author.name
     writer = table.by_name.get(author)
     is_admin = author == OPERATOR or (writer is not None and writer.grants.admin)
     is_delegated = not is_admin and writer is not None and may(writer, command)
@@ -244,7 +247,8 @@ def ending_by(credential: Credential, end_ms: int) -> Credential:
 
 
 def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
-    table, name = catalog.identities, command.name
+    table = catalog.identities
+    name = command.name
     if name not in table.by_name:
         return _unknown(name)
     if not command.has_operators and last_admin(table, {name}):
@@ -288,7 +292,9 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
 
 
 def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
-    table, count, room = catalog.identities, 0, EXPIRY_TOKENS_MAX
+    table = catalog.identities
+    count = 0
+    room = EXPIRY_TOKENS_MAX
     due = table.due(catalog.now_ms)
     for name in due:
         before = table.by_name[name]
@@ -305,7 +311,8 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
 
 def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
     """Return an identity whose overdue tokens have expired, and whose old ones are forgotten."""
-    table, now_ms = catalog.identities, catalog.now_ms
+    table = catalog.identities
+    now_ms = catalog.now_ms
     of_rule = table.expired_by_rule[rule_name_of(identity.name)]
     is_crowded = not fair_room(_TOKENS_MAX - len(table.by_expired_hash), of_rule)
     left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= now_ms)
@@ -326,7 +333,8 @@ def _retained(
 
 
 def log_in(catalog: Catalog, command: LogIn) -> Outcome:
-    table, name = catalog.identities, command.name
+    table = catalog.identities
+    name = command.name
     rule = table.rules.get(command.rule.name)
     if rule is None or rule.as_issued != command.rule:
         return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
@@ -362,7 +370,8 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
 
 def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
     """Return the reason why a workload's identity cannot have a token, or "" if it can."""
-    identity, rule = table.by_name.get(name), rule_name_of(name)
+    identity = table.by_name.get(name)
+    rule = rule_name_of(name)
     if identity is None:
         return identity_shortage(table, rule)
     # The kinds are counted apart, so that forgotten tokens leave room for a shared one.
@@ -402,7 +411,8 @@ def token_shortage(table: IdentityTable, rule: str) -> str:
 
 
 def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
-    table, end_ms = catalog.identities, catalog.now_ms + _LOGOUT_MS
+    table = catalog.identities
+    end_ms = catalog.now_ms + _LOGOUT_MS
     if (identity := table.by_name.get(command.name)) is not None:
         credentials = tuple(
             replace(ending_by(each, end_ms), is_logged_out=True)

@@ -99,7 +99,9 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
             return _invalid_incarnation(incarnation)
         _accept_requested(catalog, incarnation)
     given = replace(given, service=service.name, incarnation=incarnation)
-    health, why, silence = command.health, command.why, None
+    health = command.health
+    why = command.why
+    silence = None
     if given.node:
         instance_moved(catalog, given, "")
         key = service.name, given.id
@@ -127,8 +129,10 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
 def _register_again(
     catalog: Catalog, command: Register, service: ServiceEntry, before: Record
 ) -> Outcome:
-    given, held = command.instance, before.instance
-    session_id, session = command.session, None
+    given = command.instance
+    held = before.instance
+    session_id = command.session
+    session = None
     is_same_session = session_id == before.session
     # The session of the stored record is known to be open.
     if not is_same_session and session_id:
@@ -156,10 +160,15 @@ def _register_again(
     is_unchanged = given == held
     if is_unchanged:
         given = held
-    health, why, cause, since_ms = command.health, command.why, command.cause, catalog.now_ms
+    health = command.health
+    why = command.why
+    cause = command.cause
+    since_ms = catalog.now_ms
     if before.health == "draining" and incarnation == held.incarnation:
         # Re-registering must not undo a drain that an operator requested.
-        health, why, cause = "draining", before.why, before.cause
+        health = "draining"
+        why = before.why
+        cause = before.cause
     if given.node != held.node:
         instance_moved(catalog, given, held.node)
     silence = None
@@ -206,7 +215,8 @@ def _accept_requested(catalog: Catalog, incarnation: int) -> None:
 
 
 def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
-    given, checks = command.register, catalog.checks
+    given = command.register
+    checks = catalog.checks
     instance = given.instance
     key = instance.service, instance.id
     count = checks.count - len(checks.own(key)) + len(command.checks)
@@ -218,7 +228,8 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
             f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
     states = known_states(catalog, key, command.checks)
-    provided, values = given, overrides.values_for(catalog, given)
+    provided = given
+    values = overrides.values_for(catalog, given)
     if values is not None:
         given = overridden(given, values)
     of_node = checks.of_node(instance.node)
@@ -244,12 +255,17 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
     if isinstance(found, Refused):
         return found
     service, before = found
-    health, why, cause, since_ms = command.health, command.why, command.cause, catalog.now_ms
+    health = command.health
+    why = command.why
+    cause = command.cause
+    since_ms = catalog.now_ms
     instance = before.instance
     key = instance.service, instance.id
     if (layer := catalog.overrides.layers.get(key)) is not None:
         shown = overrides.note_health(catalog, layer, command)
-        health, why, cause = shown.health, shown.why, shown.cause
+        health = shown.health
+        why = shown.why
+        cause = shown.cause
     if catalog.checks.instances:
         health, why = catalog.checks.declare(key, instance.node, health, why)
     if health == before.health:
@@ -338,7 +354,9 @@ def _find(
     catalog: Catalog, command: SetHealth | Deregister
 ) -> tuple[ServiceEntry, Record] | Refused:
     """Look up the instance that a command targets, and check the incarnation if one is given."""
-    name, instance_id, incarnation = command.service, command.id, command.incarnation
+    name = command.service
+    instance_id = command.id
+    incarnation = command.incarnation
     if (record := catalog.find(name, instance_id)) is None:
         return not_registered(catalog.services, name, instance_id)
     held = record.instance.incarnation

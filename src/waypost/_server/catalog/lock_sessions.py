@@ -49,7 +49,8 @@ def session_of(lock_session_id: str) -> SessionId:
 
 
 def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
-    table, revision = catalog.lock_sessions, catalog.revision
+    table = catalog.lock_sessions
+    revision = catalog.revision
     lost = [each for each in depends_on(command) if _is_lost(catalog, command.node, each)]
     if lost:
         return lost_check(command.node, split_check(lost[0])[1])
@@ -135,7 +136,8 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
 
     Return 1 if the lock session existed, and 0 otherwise.
     """
-    table, keys = catalog.lock_sessions, catalog.keys
+    table = catalog.lock_sessions
+    keys = catalog.keys
     lock_session = table.find(lock_session_id)
     if lock_session is None:
         return 0

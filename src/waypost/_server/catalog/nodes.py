@@ -39,7 +39,8 @@ REMOVED_AT_ONCE: Final = 256
 
 
 def put_node(catalog: Catalog, command: PutNode) -> Outcome:
-    entry, entries = command.entry, catalog.nodes.entries
+    entry = command.entry
+    entries = catalog.nodes.entries
     if not entry.name:
         return Refused(Invalid.code, "The node name must not be empty.")
     before = entries.get(entry.name)
@@ -58,7 +59,8 @@ def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
 
     The instances on the node stay registered.
     """
-    name, entries = command.node, catalog.nodes.entries
+    name = command.node
+    entries = catalog.nodes.entries
     if name not in entries and name not in catalog.checks.nodes:
         return Refused(
             UnknownNode.code,

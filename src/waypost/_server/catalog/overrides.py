@@ -66,8 +66,10 @@ def override(catalog: Catalog, command: Override) -> Outcome:
 
 
 def _override(catalog: Catalog, command: Override) -> Outcome:
-    table, key = catalog.overrides, (command.service, command.id)
-    values, layer = table.values_after(command), table.layers.get(key)
+    table = catalog.overrides
+    key = (command.service, command.id)
+    values = table.values_after(command)
+    layer = table.layers.get(key)
     if (size := len(pack(values))) > VALUES_BYTES_MAX:
         return Refused(
             Invalid.code,

@@ -98,7 +98,8 @@ def run_as_owner(
     owners = catalog.owners
     if type(command) is Register:
         instance = command.instance
-        resource, share = (instance.service, instance.id), _share_of(acts_for.name, instance)
+        resource = (instance.service, instance.id)
+        share = _share_of(acts_for.name, instance)
         if owners.owned.get(resource) == share:
             return run(catalog, command)
         if resource in catalog.checks.instances:
@@ -127,7 +128,9 @@ def _run_within_shares(
     charges: dict[Resource, Share],
 ) -> Outcome:
     """Run a command that is within its quota, but may count toward a registry-wide limit."""
-    owners, name, settings = catalog.owners, acts_for.name, _settings_of(command)
+    owners = catalog.owners
+    name = acts_for.name
+    settings = _settings_of(command)
     if acts_for.quota is not None:
         if settings and (refused := owners.overrun(name, acts_for.quota)):
             return refused
@@ -157,7 +160,10 @@ def _beyond_share(
     settings: Sequence[OnNode | OnService | OnCheck],
 ) -> Refused | None:
     """Return a refusal if a command adds more than a tenant's share of a registry-wide limit."""
-    owners, checks, lock_sessions, nodes = catalog.owners, 0, 0, 0
+    owners = catalog.owners
+    checks = 0
+    lock_sessions = 0
+    nodes = 0
     for resource, share in charges.items():
         before = owners.owned.get(resource)
         checks += share.checks - (0 if before is None else before.checks)
@@ -271,7 +277,8 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
                 if isinstance(put, PutKey)
             }
         case Override():
-            values, key = catalog.overrides.values_after(command), (command.service, command.id)
+            values = catalog.overrides.values_after(command)
+            key = (command.service, command.id)
             share = Share(name, bytes=_ROW_BYTES + len(_encode((key, values))))
             # Removing a value must succeed even if the identity has reached its quota.
             return {} if command.values == NO_VALUES else {override_resource(key): share}
@@ -323,7 +330,8 @@ def _charge_of_check(
     """
     key = command.service, command.id
     record = catalog.find(command.service, command.id)
-    share, writer = catalog.owners.owned.get(key), catalog.identities.by_name.get(name)
+    share = catalog.owners.owned.get(key)
+    writer = catalog.identities.by_name.get(name)
     may_own = writer is not None and may_register(writer.grants, command.service)
     if record is None or (share is None and not may_own):
         return {}

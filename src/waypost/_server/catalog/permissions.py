@@ -150,7 +150,8 @@ def subject_of(command: Command) -> tuple[str, str] | None:
     same grant as a registration without a session, so all instances of a service share one key.
     """
     if type(command) is Register:
-        instance, session = command.instance, command.session
+        instance = command.instance
+        session = command.session
         if _ALIASES.isdisjoint(instance.meta):
             is_own_lease = session.rpartition("/")[0] == _LEASE + instance.service
             return instance.service, "" if is_own_lease else session
@@ -210,7 +211,8 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
 
 def denied_command(identity: Identity, command: Command) -> OperationDenied:
     """Build the error for a forbidden command."""
-    what, grants = what_it_does(command), identity.grants
+    what = what_it_does(command)
+    grants = identity.grants
     wider = replace(grants, operate=(EVERYTHING,))
     if "*" in grants.operate and may(replace(identity, grants=wider), command):
         what += f", which needs a grant for other namespaces, such as --operate '{EVERYTHING}'"
@@ -219,7 +221,8 @@ def denied_command(identity: Identity, command: Command) -> OperationDenied:
 
 def what_it_does(command: Command) -> str:
     """Describe a command for an error message, for example "write the key 'a'"."""
-    rule, mirrored = COMMAND_RULES.get(type(command)), _mirrored(command)
+    rule = COMMAND_RULES.get(type(command))
+    mirrored = _mirrored(command)
     action = _ADMIN_ACTION if rule is None else rule.action.format(_target_of(command))
     return f"{action} with an alias check of {mirrored[0][:200]!r}" if mirrored else action
 
@@ -274,7 +277,8 @@ def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
 
 
 def _may_register(identity: Identity, command: Register) -> bool:
-    grants, instance = identity.grants, command.instance
+    grants = identity.grants
+    instance = command.instance
     return (
         may_register(grants, instance.service)
         and (
@@ -301,7 +305,8 @@ def _may_operate_service(identity: Identity, command: ServiceCommand | SetMutual
 
 def _may_override(identity: Identity, command: Override) -> bool:
     """Return True if the identity may set the values. Metadata needs the grant to register."""
-    grants, meta = identity.grants, command.values.meta
+    grants = identity.grants
+    meta = command.values.meta
     if not meta:
         return _may_change(grants, command.service)
     # These keys can publish the instance under another name, which depends on the provider's keys.
@@ -412,7 +417,8 @@ def _may_use_lock_session(identity: Identity, lock_session_id: str) -> bool:
     keys = key_patterns(identity.grants.keys, identity.grants.namespace, lock_session_id)
     if not keys or covers_all(keys, full_key("", namespace_of(lock_session_id))):
         return bool(keys)
-    head, seal = short_key(lock_session_id)[:-_SEAL_DIGITS], lock_session_id[-_SEAL_DIGITS:]
+    head = short_key(lock_session_id)[:-_SEAL_DIGITS]
+    seal = lock_session_id[-_SEAL_DIGITS:]
     return seal == _seal(identity.name, head)
 
 

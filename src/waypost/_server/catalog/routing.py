@@ -38,8 +38,11 @@ _THE_NODE: Final = ActFor("", 0)
 
 
 def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
-    service, rules, author = command.service, catalog.routing_rules, catalog.services.author
-    before, rule = rules.get(service), rule_after(catalog, command)
+    service = command.service
+    rules = catalog.routing_rules
+    author = catalog.services.author
+    before = rules.get(service)
+    rule = rule_after(catalog, command)
     if catalog.identities.is_enforced and author.is_anonymous_client:
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
     if command.cas not in (None, 0 if before is None else before.revision):
@@ -90,7 +93,8 @@ def note_declared(catalog: Catalog, service: ServiceName) -> None:
         rule = catalog.rule_of(service)
         versions = list(filter(rule.accepts, _running(catalog, service)))
         _store(catalog, service, rollouts.accepting(rule, versions), Author())
-        resource, author = (ROUTING, service), catalog.services.author.name
+        resource = (ROUTING, service)
+        author = catalog.services.author.name
         if not catalog.owners.owner_of(resource) and author in catalog.identities.by_name:
             catalog.owners.put(resource, Share(author, bytes=_AUTOMATIC_BYTES))
     elif rule is not None and not (rule.shares or rule.rollout):
@@ -99,7 +103,8 @@ def note_declared(catalog: Catalog, service: ServiceName) -> None:
 
 def note_version(catalog: Catalog, instance: Instance) -> None:
     """Judge the version of an instance that is about to be stored. Its service must have a rule."""
-    service, version = instance.service, instance.version
+    service = instance.service
+    version = instance.version
     rule = catalog.routing_rules[service]
     declared = catalog.declarations.of(service)
     if not ((declared.automatic or rule.rollout) and rollouts.is_new(rule, version)):
@@ -127,7 +132,8 @@ def review_canaries(catalog: Catalog) -> None:
         service = change.record.instance.service
         record = catalog.find(service, change.record.instance.id)
         if record and is_pickable(record) and record.instance.version == waiting.get(service):
-            version, usable = waiting.pop(service), filter(is_resolvable, catalog.records(service))
+            version = waiting.pop(service)
+            usable = filter(is_resolvable, catalog.records(service))
             is_alone = all(each.instance.version == version for each in usable)
             rule = rollouts.after_first_health(rules[service], catalog.now_ms, is_alone=is_alone)
             _store(catalog, service, rule, Author())
@@ -142,7 +148,8 @@ def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -
 
 
 def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by: Author) -> None:
-    rules, applied = catalog.routing_rules, catalog.applied
+    rules = catalog.routing_rules
+    applied = catalog.applied
     before = catalog.rule_of(service).for_history()
     if rule is None:
         del rules[service]
@@ -168,7 +175,8 @@ def recording_call_settings(catalog: Catalog, service: ServiceName) -> Generator
     yield
     if (calls := catalog.call_settings(service)) == before:
         return
-    time_ms, author = catalog.applied.entry.wall_ms or catalog.now_ms, catalog.services.author
+    time_ms = catalog.applied.entry.wall_ms or catalog.now_ms
+    author = catalog.services.author
     catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, None, calls))
 
 

@@ -27,7 +27,8 @@ CRASH_GAP_MS: Final = 10 * 60_000
 
 
 def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
-    name, table = command.service, catalog.declarations
+    name = command.service
+    table = catalog.declarations
     if not table.program_kind(name):
         message = f"No worker or job {name!r} is declared. Run 'waypost apply' with its file."
         return Refused(Rejected.code, message)
@@ -88,7 +89,8 @@ def _latest_crash(run: Run, records: Sequence[Run]) -> Run | None:
 
 def split_runs(catalog: Catalog, name: ServiceName) -> tuple[list[Run], list[Run]]:
     """Return the running runs of a program, and those that have ended or are lost, oldest first."""
-    running, ended = list[Run](), list[Run]()
+    running = list[Run]()
+    ended = list[Run]()
     for run in catalog.declarations.runs.get(name, ()):
         (running if run.session and catalog.sessions.find(run.session) else ended).append(run)
     # A lost run counts from its start, so that it cannot hide the success of a quick retry.

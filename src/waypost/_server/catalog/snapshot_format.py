@@ -467,10 +467,15 @@ def _captured(
     The caller has already captured the services and sessions. All other tables are copied here, so
     that later changes do not affect the frames.
     """
-    checks, nodes, keys, origins = catalog.checks, catalog.nodes, catalog.keys, catalog.origins
-    lock_sessions, events = catalog.lock_sessions, catalog.events
+    checks = catalog.checks
+    nodes = catalog.nodes
+    keys = catalog.keys
+    origins = catalog.origins
+    lock_sessions = catalog.lock_sessions
+    events = catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
-    checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
+    checked = checks.instances.copy()
+    of_nodes = checks.nodes.copy()
     entries = nodes.entries.copy()
     restores = [(catalog.restored_as, catalog.restored_ms)] if catalog.restored_as else []
     table_rows = len(checked) + len(of_nodes) + len(entries) + len(restores)
@@ -513,7 +518,8 @@ def _captured(
 
 
 def _rerouted_frames(history: RuleHistory) -> Iterable[_Payload]:
-    floor, floor_ms = history.floor, history.floor_ms
+    floor = history.floor
+    floor_ms = history.floor_ms
     return (_Rerouted(floor, floor_ms, some) for some in _batches(list(history.changes)))
 
 
@@ -537,9 +543,11 @@ def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
 
 
 def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
-    keys, events = catalog.keys, catalog.events
+    keys = catalog.keys
+    events = catalog.events
     lock_sessions = catalog.lock_sessions.all()
-    delays, tombstones = catalog.lock_sessions.delays(catalog.now_ms), keys.tombstones()
+    delays = catalog.lock_sessions.delays(catalog.now_ms)
+    tombstones = keys.tombstones()
     head = _Keyspace(
         keys.revision,
         keys.forgotten,
@@ -750,7 +758,8 @@ class _Loader:
 
     def finish(self) -> Catalog:
         """Verify that the snapshot was complete, and return the catalog."""
-        head, catalog = self._head, self._catalog
+        head = self._head
+        catalog = self._catalog
         if head is None:
             raise _damaged("it is empty")
         catalog.services = services = ServiceTable(self._services)
@@ -801,7 +810,9 @@ class _Loader:
         sessions = self._catalog.sessions
         shared = sessions.shared
         for row in payload.sessions:
-            node, ttl_ms, grace_ms = shared(row.node), shared(row.ttl_ms), shared(row.grace_ms)
+            node = shared(row.node)
+            ttl_ms = shared(row.ttl_ms)
+            grace_ms = shared(row.grace_ms)
             sessions.put(Session(row.id, node, row.attachment, ttl_ms, grace_ms, [], HELD_ROOM_MIN))
 
     def _take_windows(self, payload: _Windows) -> None:
@@ -818,9 +829,11 @@ class _Loader:
         if service is None:
             service = self._services[payload.service] = ServiceEntry(payload.service)
             service.revision = payload.revision
-        name, find = service.name, self._catalog.sessions.find
+        name = service.name
+        find = self._catalog.sessions.find
         for record in payload.records:
-            session_id, instance_id = record.session, record.instance.id
+            session_id = record.session
+            instance_id = record.instance.id
             if session_id:
                 session = find(session_id)
                 if session is None:
@@ -835,7 +848,8 @@ class _Loader:
                 self._catalog.nodes.moved((name, instance_id), "", record.instance.node)
 
     def _take_table(self, payload: _TableFrame) -> None:
-        checks, nodes = self._catalog.checks, self._catalog.nodes
+        checks = self._catalog.checks
+        nodes = self._catalog.nodes
         match payload:
             case _Checked():
                 for service, instance_id, declared, why, states, is_evicted in payload.rows:
@@ -860,7 +874,8 @@ class _Loader:
                 table_of(self._catalog).update(payload.rows)
 
     def _take_keyspace(self, payload: _KeyspaceFrame) -> None:
-        keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions
+        keys = self._catalog.keys
+        lock_sessions = self._catalog.lock_sessions
         if isinstance(payload, _Keyspace):
             if self._keyspace is not None:
                 raise _damaged("it contains a second keyspace")
@@ -899,7 +914,8 @@ class _Loader:
             )
 
     def _check_access(self) -> None:
-        table, access = self._catalog.identities, self._access
+        table = self._catalog.identities
+        access = self._access
         if access is None or access.identities != len(table.by_name):
             raise _damaged("some of its identities are missing")
         if access.owned != len(self._catalog.owners.owned):

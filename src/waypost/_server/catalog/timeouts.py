@@ -27,7 +27,8 @@ def review(catalog: Catalog) -> None:
 
 
 def _has_replacement(catalog: Catalog, name: ServiceName) -> bool:
-    service, rule = catalog.services.by_name[name], catalog.routing(name)
+    service = catalog.services.by_name[name]
+    rule = catalog.routing(name)
     others = (service[each] for each in service if each not in catalog.checks.timed_out[name])
     # After a restore, a suspect would take all calls from the instances that were healthy.
     return any(

@@ -178,7 +178,8 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
 
 
 def _on_service(catalog: Catalog, operation: OnService) -> Record | Miss | None:
-    given, before = operation.instance, _held_on(catalog, operation.node, operation.ids)
+    given = operation.instance
+    before = _held_on(catalog, operation.node, operation.ids)
     if operation.verb == "get":
         return before or Miss("missing")
     if _is_stale(operation, before):
@@ -198,7 +199,8 @@ def _on_service(catalog: Catalog, operation: OnService) -> Record | Miss | None:
 
 
 def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
-    given, node = operation.check, operation.node
+    given = operation.check
+    node = operation.node
     before = catalog.check_on(node, given.id)
     if operation.verb == "get":
         return before or Miss("missing")

@@ -74,7 +74,8 @@ def put_invite(catalog: Catalog, command: PutInvite) -> Outcome:
 
 
 def admit_node(catalog: Catalog, command: AdmitNode) -> Outcome:
-    trust, key = catalog.trust, command.node_key
+    trust = catalog.trust
+    key = command.node_key
     if key in trust.dismissed:
         return Refused(
             Rejected.code,

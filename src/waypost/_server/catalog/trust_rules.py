@@ -48,7 +48,8 @@ PURGE_MAX: Final = 500
 
 
 def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
-    rules, rule = catalog.identities.rules, command.trust_rule
+    rules = catalog.identities.rules
+    rule = command.trust_rule
     before = rules.get(rule.name)
     if before is not None and before.as_added == rule.as_added:
         return 0
@@ -86,7 +87,8 @@ def refusal_of_rule(rule: TrustRule, rules: dict[str, TrustRule]) -> Refused | N
 
 def store_rule(catalog: Catalog, rule: TrustRule) -> None:
     """Add or replace a rule, and revoke the identities that it no longer accepts."""
-    rules, serial = catalog.identities.rules, catalog.next_serial()
+    rules = catalog.identities.rules
+    serial = catalog.next_serial()
     before = rules.get(rule.name)
     since = serial if before is None or may_widen(before, rule) else before.since
     precedents = before.precedents if before else ()
@@ -117,7 +119,9 @@ def remove_rule(catalog: Catalog, name: str) -> None:
 
 
 def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
-    table, room, purged = catalog.identities, PURGE_MAX, set[str]()
+    table = catalog.identities
+    room = PURGE_MAX
+    purged = set[str]()
     for name in sorted(table.revoked):
         owned = catalog.owners.resources_of(name)
         # Sessions come last, because ending one would remove all of its instances at once.
@@ -184,7 +188,8 @@ def _under_new_rule(
             if verdict != "refused"
         )
 
-    valid, expired = identity.credentials, identity.expired
+    valid = identity.credentials
+    expired = identity.expired
     if _conditions(before) != _conditions(rule) and (valid or expired):
         valid, expired = reviewed(valid), reviewed(expired)
         if not (valid or expired):

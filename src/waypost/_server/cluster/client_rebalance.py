@@ -82,7 +82,8 @@ class ClientRebalance:
             if now_ns - ns < REPORT_NS
         }
         if self._peers != peers.keys():
-            self._peers, self._quiet_since_ns = frozenset(peers), now_ns
+            self._peers = frozenset(peers)
+            self._quiet_since_ns = now_ns
         share = (own + sum(peers.values())) / (len(peers) + 1)
         surplus = int(own - share)
         # In a large cluster, a new node leaves each of the others only slightly above its share.

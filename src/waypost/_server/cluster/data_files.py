@@ -117,7 +117,8 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
         needs |= os.W_OK
     if os.access(path, needs):
         return
-    owner, user = _user_name(path.stat().st_uid), _user_name(os.geteuid())
+    owner = _user_name(path.stat().st_uid)
+    user = _user_name(os.geteuid())
     if owner != user:
         raise CorruptData(
             f"{path} belongs to the user {owner}, but this node runs as {user}. Run "

@@ -42,7 +42,9 @@ class LogReplication:
         peers: Peers,
         name_of: Callable[[int], str],
     ) -> None:
-        self._writes, self._engine, self._peers = node.writes, engine, peers
+        self._writes = node.writes
+        self._engine = engine
+        self._peers = peers
         self._sender = SnapshotSender(
             snapshots, peers.send, engine.snapshot_sent, engine.snapshot_damaged, name_of
         )

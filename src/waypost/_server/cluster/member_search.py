@@ -47,7 +47,10 @@ class MemberSearch:
         on_found: Callable[[], None],
     ) -> None:
         """Create the search. ``stored`` has addresses for members that have none in the log."""
-        self._engine, self._peers, self._stored, self._on_found = engine, peers, stored, on_found
+        self._engine = engine
+        self._peers = peers
+        self._stored = stored
+        self._on_found = on_found
         self._found: dict[int, tuple[str, str]] = {}
         """The address in the log and the actual address of each member that has moved."""
 
@@ -65,7 +68,8 @@ class MemberSearch:
             await self._claim(group)
 
     def _missing(self) -> dict[int, Peer]:
-        members, peers = self._engine.member_status.epoch.members, self._peers
+        members = self._engine.member_status.epoch.members
+        peers = self._peers
         return {
             nid: peer
             for nid, peer in members.items()
@@ -73,7 +77,8 @@ class MemberSearch:
         }
 
     async def _claim(self, group: asyncio.TaskGroup) -> None:
-        me, keys = self._peers.me, self._peers.keys
+        me = self._peers.me
+        keys = self._peers.keys
         sending: dict[int, asyncio.Task[None]] = {}
         while True:
             await wakeups().sleep(CLAIM_EVERY_S)

@@ -457,8 +457,10 @@ class Membership:
 
     def state(self) -> ClusterState:
         """Return the cluster's state as seen by this node."""
-        status, me = self._engine.member_status, self._me
-        epoch, members = status.epoch, self._engine.members
+        status = self._engine.member_status
+        me = self._me
+        epoch = status.epoch
+        members = self._engine.members
         learners = {
             hello.nid: _peer(hello)
             for hello in (*self._peers.present, me)

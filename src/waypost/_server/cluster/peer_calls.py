@@ -66,7 +66,8 @@ class PeerCalls:
     """The outgoing and incoming peer calls of one node."""
 
     def __init__(self, send: Send, name_of: Callable[[int], str]) -> None:
-        self._send, self._name_of = send, name_of
+        self._send = send
+        self._name_of = name_of
         self._handlers: dict[str, CallHandler] = {}
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()

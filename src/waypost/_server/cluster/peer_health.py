@@ -85,7 +85,10 @@ class PeerHealth:
         on_introduction: Callable[[], None],
     ) -> None:
         self._on_introduction = on_introduction
-        self._node, self._engine, self._peers, self._calls = node, engine, peers, calls
+        self._node = node
+        self._engine = engine
+        self._peers = peers
+        self._calls = calls
         self._clock = node.clock
         self._me = peers.me.nid
         self._reports: dict[int, tuple[int, HealthReport]] = {}
@@ -114,11 +117,14 @@ class PeerHealth:
 
     def send_report(self, nid: int) -> None:
         """Send this node's state to a peer."""
-        writes, engine = self._node.writes, self._engine
+        writes = self._node.writes
+        engine = self._engine
         cluster_ms = writes.cluster_ms(self._clock()) if writes.cluster_clock.is_running else 0
         durable = engine.member_status.durable
         wall_ms = self._node.wall_ms()
-        now_ns, members, offset_ns = self._clock(), engine.members, self._offsets_ns.get(nid)
+        now_ns = self._clock()
+        members = engine.members
+        offset_ns = self._offsets_ns.get(nid)
         introduced = self._peers.present if self._me in members else ()
         report = HealthReport(
             engine.applied,
@@ -147,7 +153,8 @@ class PeerHealth:
         return {nid: Peer(*each) for report in reports for nid, each in report.learners.items()}
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
-        report, now_ns = _decode_report(body), self._clock()
+        report = _decode_report(body)
+        now_ns = self._clock()
         if self._peers.hello_of(src) is not None:
             self._offsets_ns[src] = report.sent_ns - now_ns
             # An echo that was meant for this node's previous process can lie in the future.
@@ -155,7 +162,8 @@ class PeerHealth:
                 took_ns = now_ns - report.echo_ns
                 self.round_trips_ns[src] = min(took_ns, self.round_trips_ns.get(src, took_ns))
         if src in self._engine.members:
-            before, self._reports[src] = self._reports.get(src), (now_ns, report)
+            before = self._reports.get(src)
+            self._reports[src] = (now_ns, report)
             if report.learners or (before and before[1].learners):
                 self._on_introduction()
             if report.cluster_ms:
@@ -165,7 +173,8 @@ class PeerHealth:
         return b""
 
     def _check(self, now_ns: int) -> None:
-        was_stalled, self._checked_ns = now_ns - self._checked_ns > AWAY_NS, now_ns
+        was_stalled = now_ns - self._checked_ns > AWAY_NS
+        self._checked_ns = now_ns
         if was_stalled:
             return  # The peers' messages are still waiting to be read.
         members = self._engine.members
@@ -183,7 +192,8 @@ class PeerHealth:
         self._unreachable = [
             nid for nid, at_ns in self._connected_ns.items() if now_ns - at_ns > AWAY_NS
         ]
-        positions, newest = self._positions(), self._newest()
+        positions = self._positions()
+        newest = self._newest()
         self._targets = {
             nid: target if target and index < target[0] else (newest, now_ns)
             for nid, index in positions.items()
@@ -240,7 +250,8 @@ class PeerHealth:
 
     def clock_problems(self) -> Iterator[NodeProblem]:
         """Yield a problem for each member whose wall clock differs from this node's."""
-        members, own_ms = self._engine.members, self._node.wall_ms()
+        members = self._engine.members
+        own_ms = self._node.wall_ms()
         for nid, wall_ms in self._wall_clocks_ms().items():
             skew_s = abs(wall_ms - own_ms) // 1000
             if skew_s >= CLOCK_POOR_S and nid in members:
@@ -269,7 +280,8 @@ class PeerHealth:
         }
 
     def _link_problem(self, src: int, dst: int, members: dict[int, Peer]) -> NodeProblem:
-        sender, receiver = self._describe(src, members), self._describe(dst, members)
+        sender = self._describe(src, members)
+        receiver = self._describe(dst, members)
         message = (
             f"Node {sender} cannot reach node {receiver}. Start that node if it is down, and allow "
             "traffic to the native port in both directions."

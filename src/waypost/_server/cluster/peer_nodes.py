@@ -121,7 +121,8 @@ class Cluster:
         self._start(self.membership.keep_addresses(), "member address recorder")
 
     def _reconnect(self) -> None:
-        address_of, peers = self._search.address_of, self._engine.peers
+        address_of = self._search.address_of
+        peers = self._engine.peers
         if self._me.nid not in self._engine.members:  # A member waits for the learners to connect.
             peers = self._health.introduced() | peers
         self.peers.want({nid: address_of(nid, peer.address) for nid, peer in peers.items()})
@@ -182,7 +183,8 @@ class Cluster:
         """
         body = peer_frames.encode((service, revision, deadline_ms, instance_id))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
-        connected, since_ns = list(self.peers.present), self._clock() - MISSING_NS
+        connected = list(self.peers.present)
+        since_ns = self._clock() - MISSING_NS
         absent = self.serving - {self._me.name, *(hello.name for hello in connected)}
         unreached = {
             name for name in absent if max(self._started_ns, self.last_contact_ns(name)) > since_ns
@@ -263,7 +265,8 @@ class Cluster:
 
     def learner_addresses(self) -> tuple[str, ...]:
         """Return the addresses of the learners that this node's clients should use."""
-        members, round_trips_ns = self._engine.members, self._health.round_trips_ns
+        members = self._engine.members
+        round_trips_ns = self._health.round_trips_ns
         near = [
             hello
             for hello in (self._me, *self.peers.present)
@@ -282,7 +285,8 @@ class Cluster:
 
         Return one target address for each client that should be redirected to another node.
         """
-        me, members = self._me, self._engine.members
+        me = self._me
+        members = self._engine.members
         if me.nid in members or me.nid not in self._engine.member_status.epoch.sources:
             self._report_clients(own)  # A removed member must not get more clients.
         return self._rebalance.due(own, self._clock())
@@ -421,13 +425,15 @@ class _Channel:
     """The peer calls of one method."""
 
     def __init__(self, cluster: Cluster, method: str) -> None:
-        self._cluster, self._method = cluster, method
+        self._cluster = cluster
+        self._method = method
 
     async def call(self, name: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S) -> bytes:
         return await self._cluster.call(name, self._method, body, within_s)
 
     async def call_all(self, body: bytes) -> list[bytes]:
-        call, present = self._cluster.calls.call, self._cluster.peers.present
+        call = self._cluster.calls.call
+        present = self._cluster.peers.present
         return [await call(hello.nid, self._method, body) for hello in present]
 
     def broadcast(self, body: bytes) -> None:

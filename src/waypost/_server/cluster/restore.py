@@ -154,7 +154,8 @@ def _adopt_sessions(catalog: Catalog, name: str) -> None:
 
 
 def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: str) -> None:
-    number, nid = int(cluster, 16), generate_nid()
+    number = int(cluster, 16)
+    nid = generate_nid()
     epoch = Epoch(number, 1, "local", {nid: Peer(name, "")}, snap.index + 1, nid)
     disk = RealDisk(path)
     try:

@@ -55,8 +55,10 @@ def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
 class ScheduledBackups:
     def __init__(self, registry: NodeRegistry, folder: Path, every_s: float) -> None:
         node = registry.node
-        self._node, self._registry = node, registry
-        self._folder, self._every_s = folder, every_s
+        self._node = node
+        self._registry = registry
+        self._folder = folder
+        self._every_s = every_s
         self._prefix = f"{node.cluster}-{node.name}-"
         self._saved_s = time.monotonic()
         """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
@@ -75,7 +77,9 @@ class ScheduledBackups:
                     self._has_read_folder, self._has_backup = True, age_s is not None
                 await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
                 await self._save()
-                self._saved_s, self._last_error, self._has_backup = time.monotonic(), "", True
+                self._saved_s = time.monotonic()
+                self._last_error = ""
+                self._has_backup = True
             except (OSError, WaypostError) as error:
                 self._last_error = f"Could not save a backup in {self._folder}: {error}"
                 log.error("%s", self._last_error)
@@ -95,7 +99,8 @@ class ScheduledBackups:
         return BackupSchedule(self._every_s, age_s if self._has_backup else None)
 
     def _problems(self) -> list[NodeProblem]:
-        age_s, message = time.monotonic() - self._saved_s, self._last_error
+        age_s = time.monotonic() - self._saved_s
+        message = self._last_error
         if not message and age_s > 2 * self._every_s + RETRY_S:
             message = f"The latest backup is {age_s:.0f} s old. Check the disk of {self._folder}."
         return [NodeProblem("BackupOverdue", "error", message)] if message else []

@@ -98,7 +98,9 @@ class ClaimGuard:
         self, identity: DirectoryIdentity, disk: Disk, data_dir: str, *, is_new: bool
     ) -> None:
         """Create the guard. ``is_new`` is True if this process created the data directory."""
-        self._identity, self._disk, self._data_dir = identity, disk, data_dir
+        self._identity = identity
+        self._disk = disk
+        self._data_dir = data_dir
         self._is_new = is_new
         self._ignored: tuple[int, str] | None = None
         """The time and the sender of the latest claim that was not accepted."""

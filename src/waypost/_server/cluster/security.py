@@ -102,7 +102,8 @@ class ClusterSecurity:
     ) -> list[str]:
         """Replace the cluster secret, and return the names of the peers that received it."""
         self._require_disks()
-        secret, previous = ClusterSecret(text or generate_cluster_secret()), self._keys.fingerprint
+        secret = ClusterSecret(text or generate_cluster_secret())
+        previous = self._keys.fingerprint
         if secret.fingerprint == previous:
             return []
         if self._keys.was_used(secret.fingerprint):
@@ -114,7 +115,8 @@ class ClusterSecurity:
                 "The previous rotation is not finished. Run 'waypost cluster rotate "
                 "--finish' first."
             )
-        epoch, others = self._engine.member_status.epoch, self._recipients(without, learners)
+        epoch = self._engine.member_status.epoch
+        others = self._recipients(without, learners)
         await self.record_nodes()
         await self._stage(secret, others)
         if self._engine.member_status.epoch.number != epoch.number:
@@ -169,7 +171,8 @@ class ClusterSecurity:
             operator.changes_of_secret -= 1
 
     def _other_members(self) -> dict[int, str]:
-        members, me = self._engine.members, self._peers.me
+        members = self._engine.members
+        me = self._peers.me
         if me.nid not in members:
             raise Rejected(
                 f"Node {me.name} is a learner and cannot change the secret. Send the request "
@@ -230,7 +233,8 @@ class ClusterSecurity:
     async def admit(self, invited: Invited, address: str) -> Admitted:
         """Redeem an invite and return the cluster secret, or raise ``Rejected``."""
         validate_member_name(invited.name)
-        node, invite = self._node, sha256_of(invited.invite)
+        node = self._node
+        invite = sha256_of(invited.invite)
         await node.barrier()
         key = key_hash(requested_key(invited.request, invite))
         command = AdmitNode(key, invited.name, invite=invite)
@@ -239,7 +243,8 @@ class ClusterSecurity:
         principal = OperatorPrincipal(node.writes, protocol="invite")
         principal.address = address
         await self._commit(principal, [command])
-        present, previous = self._keys.present, self._keys.previous
+        present = self._keys.present
+        previous = self._keys.previous
         if present is None or key not in node.catalog.trust.admitted:
             raise Rejected(
                 "The cluster secret changed while the invite was being redeemed. Request a "
@@ -284,7 +289,9 @@ class ClusterSecurity:
         return bool(commands)
 
     def _unrecorded(self) -> list[Command]:
-        trust, status, me = self._node.catalog.trust, self._engine.member_status, self._peers.me
+        trust = self._node.catalog.trust
+        status = self._engine.member_status
+        me = self._peers.me
         epoch = status.epoch
         nodes = {nid: (peer.key, peer.name) for nid, peer in epoch.members.items()}
         # A diskless node has a new key after every start, and publishes that key in etcd instead.

@@ -191,12 +191,15 @@ class SiteLink:
     # Link health
 
     async def _notice_silence(self) -> None:
-        last_contact_at, ticks = 0.0, 0
+        last_contact_at = 0.0
+        ticks = 0
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            connection, ticks = self._channel.connection, ticks + 1
+            connection = self._channel.connection
+            ticks = ticks + 1
             if connection is not None and connection.last_contact_at > last_contact_at:
-                last_contact_at, ticks = connection.last_contact_at, 0
+                last_contact_at = connection.last_contact_at
+                ticks = 0
             elif connection is None and (why := self._channel.why_unreachable):
                 self._set_unready_reason(why)
             elif ticks >= SILENT_TICKS:
@@ -213,7 +216,8 @@ class SiteLink:
 
     async def _poll(self, connection: NodeConnection) -> None:
         """Fetch the remote node's status, and start the watch if no watch is running yet."""
-        site, requested_s = self.site, time.monotonic()
+        site = self.site
+        requested_s = time.monotonic()
         status = wire.decode_status(await connection.request(wire.STATUS))
         await self._applied()
         if connection is not self._channel.connection:
@@ -228,8 +232,11 @@ class SiteLink:
         # state of the site before this node started.
         is_undated = not site.cluster and status.age_ms > CUT_OFF_MS
         if not (self._watch_id or is_older or is_undated):
-            self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
-            self._parts, self._rules, self._awaited = {}, {}, set()
+            self._watch_id = connection.next_id()
+            self._watched_at_s = current_at_s
+            self._parts = {}
+            self._rules = {}
+            self._awaited = set()
             watch = wire.Watch("", partial=True, rule=True)
             connection.send_frame(wire.WATCH, self._watch_id, wire.encode(watch))
         # A node on a slow etcd has old data too, but it still accepts writes.
@@ -259,7 +266,8 @@ class SiteLink:
 
     async def _catch_up(self) -> None:
         """Wait until the replica has all writes that the remote site has acknowledged."""
-        site, connection = self.site, self._watching
+        site = self.site
+        connection = self._watching
         if connection is None or site.unready_reason:
             raise TooStale(site.warning())
         # This read is only a barrier. Query a service that is already replicated here, so the token
@@ -324,7 +332,8 @@ class SiteLink:
             if not snapshot.more:
                 await self._replace(connection, snapshot.revision)
         elif kind == wire.CHANGES:
-            changes, updates = wire.decode_changes(body), Updates()
+            changes = wire.decode_changes(body)
+            updates = Updates()
             for change in changes.changes:
                 self._note(updates, change.record, is_gone=change.kind == "down")
             await self._update(changes.revision, updates, self._take_rules(updates))
@@ -333,7 +342,8 @@ class SiteLink:
         elif kind == wire.CONFIRM:
             self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, wire.SEEN, watch_id, body)
         elif kind == wire.FAULT:
-            self._watch_id, self._watching = 0, None
+            self._watch_id = 0
+            self._watching = None
             self._set_unready_reason(str(error_of(wire.decode_fault(body))))
 
     def _note_rules(self, rules: Rules) -> None:
@@ -345,7 +355,8 @@ class SiteLink:
 
     def _take_rules(self, updates: Updates) -> Rules:
         """Return the rules for an event. A service in ``updates`` has none unless one was sent."""
-        rules, self._rules = self._rules, {}
+        rules = self._rules
+        self._rules = {}
         return dict.fromkeys(updates) | rules
 
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
@@ -365,15 +376,18 @@ class SiteLink:
             self._awaited.discard((instance.service, instance.id))
 
     async def _replace(self, connection: NodeConnection, revision: Revision) -> None:
-        site, cluster = self.site, connection.welcome.cluster
-        updates, self._parts = self._parts, {}
+        site = self.site
+        cluster = connection.welcome.cluster
+        updates = self._parts
+        self._parts = {}
         rules = self._take_rules(updates)
         if why := self._why_duplicate(site, cluster):
             connection.send_frame(wire.UNWATCH, self._watch_id)
             self._watch_id = _REFUSED
             self._set_unready_reason(why)
             return
-        is_first, self.cluster = not site.cluster, cluster
+        is_first = not site.cluster
+        self.cluster = cluster
         if not is_first and cluster != site.cluster:
             self._held_since_s = time.monotonic()
         self._held = {}  # The snapshot decides again which updates are due.
@@ -385,7 +399,8 @@ class SiteLink:
             if instance_id in (site.catalog.service(name) or ()):
                 delayed.setdefault(name, {})[instance_id] = updates[name].pop(instance_id)
         await self._update(revision, updates, rules)
-        site.cluster, self._watching = cluster, connection
+        site.cluster = cluster
+        self._watching = connection
         site.current_at_s = max(site.current_at_s, self._watched_at_s)
         if site.age_ms <= CUT_OFF_MS:
             self._set_unready_reason("")
@@ -394,16 +409,19 @@ class SiteLink:
 
     async def _update(self, revision: Revision, updates: Updates, rules: Rules) -> None:
         self._changed_at_s = time.monotonic()
-        chunk, count = Updates(), 0
+        chunk = Updates()
+        count = 0
         for name in dict.fromkeys(itertools.chain(updates, rules)):
             if count >= _ROWS_AT_ONCE:
                 self.site.update(self.site.revision, chunk, rules)
-                chunk, count = Updates(), 0
+                chunk = Updates()
+                count = 0
                 await asyncio.sleep(0)
             chunk[name] = rows = updates.get(name, {})
             count += len(rows)
         self.site.update(revision, chunk, rules)
 
     async def _drop_held(self) -> None:
-        held, self._held = self._held, {}
+        held = self._held
+        self._held = {}
         await self._update(self.site.revision, held, {})

@@ -182,7 +182,8 @@ class _OutgoingSnapshot:
     """The sender's side of one transfer."""
 
     def __init__(self, send: Send, nid: int, name: str, stream: int) -> None:
-        self.nid, self._name = nid, name
+        self.nid = nid
+        self._name = name
         self.stream = stream
         self.task: asyncio.Task[None]
         self._send = send
@@ -213,7 +214,8 @@ class _OutgoingSnapshot:
 
         Return False if the receiver declines the offer, and raise an error if the transfer fails.
         """
-        snap, chunks = found.snap, found.chunks
+        snap = found.snap
+        chunks = found.chunks
         ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
         # A snapshot from before a disaster recovery is part of the recovered log, but it records an
         # epoch of the old lineage, which the receiver would reject.
@@ -419,7 +421,8 @@ class SnapshotReceiver:
         self._send(src, STREAM_DONE, peer_frames.encode(StreamDone(stream, not why, why)))
 
     async def _drop(self, why: str = "") -> None:
-        incoming, self._incoming = self._incoming, None
+        incoming = self._incoming
+        self._incoming = None
         if incoming is not None:
             with contextlib.suppress(WaypostError, OSError):
                 await asyncio.to_thread(incoming.writer.abort)

@@ -209,7 +209,8 @@ async def _open_over_etcd(
     hello = _hello(config, node, cluster, generate_nid(), has_disk=False)
     me = Participant(min(epoch.members), node, hello)
     external_logs = EtcdOnDemand(me, etcd, config.settings)
-    boot, member_time = Boot(epoch=epoch), MemberTime(clock)
+    boot = Boot(epoch=epoch)
+    member_time = MemberTime(clock)
     engine = _engine(
         config, boot, me.nid, epoch.lineage, 0, None, node, member_time, external_logs, on_fatal
     )
@@ -336,7 +337,8 @@ def _open(
     new_node: Callable[[str, Catalog], Node],
     guard: ClaimGuard | None,
 ) -> Node:
-    me, cluster_id = identity.nid, int(identity.cluster, 16)
+    me = identity.nid
+    cluster_id = int(identity.cluster, 16)
     catalog, snapshots, wal, boot = _recover(config, identity, disk)
     storage = Storage(wal, snapshots, shut)
     try:

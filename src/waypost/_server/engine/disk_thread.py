@@ -136,7 +136,8 @@ class DiskThread:
         if not self._writes:
             self._timeout = self._rest(applied, waited=0 if items else self._timeout or 0)
         elif self._write(self._writes, applied):
-            self._writes, self._timeout = [], _MARK_AFTER_SECONDS
+            self._writes = []
+            self._timeout = _MARK_AFTER_SECONDS
         else:
             self._timeout = _SPACE_CHECK_INTERVAL_S
         for item in items:

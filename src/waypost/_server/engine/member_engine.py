@@ -90,7 +90,8 @@ class MemberEngine:
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run whenever ``members`` or ``peers`` may have changed."""
         self.on_failed_entry: Callable[[FailedEntry], None] | None = None
-        self._fresh_ns, self._fresh_at_ns = member.fresh, time_of_member.now
+        self._fresh_ns = member.fresh
+        self._fresh_at_ns = time_of_member.now
         self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
         self._changes: dict[int, asyncio.Future[None]] = {}
         self._last_change = -1
@@ -101,7 +102,8 @@ class MemberEngine:
         self._file_loss = ""
         self._is_stopping = False
         self._failure: BaseException | None = None
-        self._loop, self._wakeups = asyncio.get_running_loop(), wakeups()
+        self._loop = asyncio.get_running_loop()
+        self._wakeups = wakeups()
         self._alarm = Alarm(time_of_member.clock, self._tick)
         self._disk: DiskThread | None = None
         if storage is not None:
@@ -134,7 +136,8 @@ class MemberEngine:
 
     @property
     def status(self) -> EngineStatus:
-        status, external = self._driver.status, self._external
+        status = self._driver.status
+        external = self._external
         if external is not None:  # Changes of an external log are costly to detect.
             return self._status_of(status, external)
         epoch = status.epoch
@@ -211,7 +214,8 @@ class MemberEngine:
         if self._fresh_ns != FOREVER:
             now = self._time.clock()
             if now - self._fresh_at_ns > FRESHNESS_CACHE_NS:
-                self._fresh_ns, self._fresh_at_ns = self._member.fresh, now
+                self._fresh_ns = self._member.fresh
+                self._fresh_at_ns = now
         return self._fresh_ns
 
     @property
@@ -563,7 +567,8 @@ class MemberEngine:
     def fail(self, error: BaseException) -> None:
         """Stop the node permanently after an unrecoverable error, such as a failed fsync."""
         if self._failure is None:
-            self._failure, self._is_stopping = error, True
+            self._failure = error
+            self._is_stopping = True
             self._driver.is_over = True
             cause = error.__cause__ if isinstance(error, FailedEntry) else None
             log.critical("Stopping this node after a fatal error: %s", error, exc_info=cause)
@@ -627,11 +632,13 @@ def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: boo
     ``all_append`` is True if the log is external, in which case there is no leader.
     """
     if (before.leader, before.epoch.number) != (now.leader, now.epoch.number):
-        write, leader = log.info, now.epoch.members.get(now.leader)
+        write = log.info
+        leader = now.epoch.members.get(now.leader)
         summary = f"the leader is {leader.name}" if leader else "there is no leader"
         summary = "all nodes write directly" if all_append else summary
     elif before.role != now.role:
-        write, summary = log.debug, f"this node's role is {now.role}"
+        write = log.debug
+        summary = f"this node's role is {now.role}"
     else:
         return
     epoch = now.epoch

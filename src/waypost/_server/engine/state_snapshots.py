@@ -121,7 +121,8 @@ class OwnSnapshots:
         self._run = run
         self._task: asyncio.Task[None] | None = None
         self._size = 0
-        self._began_s, self._rests_until_s = time.monotonic(), 0.0
+        self._began_s = time.monotonic()
+        self._rests_until_s = 0.0
         self._released_s = self._began_s
         self._retry: asyncio.TimerHandle | None = None
         self._compacted = 0
@@ -218,7 +219,8 @@ class OwnSnapshots:
             self._retry = asyncio.get_running_loop().call_later(delay_s + 0.1, self._run)
 
     async def _write(self, snap: SnapshotMeta, epoch: Epoch, chunks: Iterator[bytes]) -> None:
-        storage, disk = self._storage, self._disk
+        storage = self._storage
+        disk = self._disk
         assert storage is not None
         assert disk is not None
         self._size = await _store(storage.snapshots, snap, epoch, chunks)
@@ -246,7 +248,8 @@ class OwnSnapshots:
             assert self._staged is not None, (
                 "A diskless node must stage a snapshot before loading it."
             )
-            chunks, self._staged = self._staged, None
+            chunks = self._staged
+            self._staged = None
             return await asyncio.to_thread(self._sink.load, iter(chunks))
         retained = await asyncio.to_thread(self._storage.snapshots.newest)
         if retained is None or retained.snap.index != snap.index:
@@ -269,7 +272,9 @@ async def _store(
 ) -> int:
     """Write a snapshot on a worker thread, and return its size once it is durable and verified."""
     writer = await asyncio.to_thread(store.begin, snap, epoch)
-    left, size, turn_s = iter(chunks), 0, 0.0
+    left = iter(chunks)
+    size = 0
+    turn_s = 0.0
     try:
         while chunk := _made_within(left, turn_s):
             size += len(chunk)

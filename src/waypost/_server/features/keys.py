@@ -94,7 +94,8 @@ class KeyOperations:
 
     def note_read(self, key: str, principal: Principal | None = None) -> None:
         """Add an access log entry for a read of ``key``, by default for the current principal."""
-        principal, trail = principal or PRINCIPAL.get(), self._node.audit_trail
+        principal = principal or PRINCIPAL.get()
+        trail = self._node.audit_trail
         if principal is not None and trail is not None:
             trail.saw(
                 principal.identity.name, "read-key", principal.protocol, principal.address, key
@@ -167,11 +168,9 @@ class KeyOperations:
             )
         lock_session_id = full_key(_new_lock_session_id(), namespace)
         commands: list[Command] = []
-        session, lease_ms, node = (
-            session_of(lock_session_id),
-            LEASE_TTLS * request.ttl_ms,
-            self._node,
-        )
+        session = session_of(lock_session_id)
+        lease_ms = LEASE_TTLS * request.ttl_ms
+        node = self._node
         if lease_ms:
             commands.append(Attach(session, node.name, lease_ms, lease_ms))
         commands.append(
@@ -239,11 +238,13 @@ class KeyOperations:
         return lock_session
 
     async def _renew(self, lock_session: LockSession) -> None:
-        node, session_id = self._node, session_of(lock_session.id)
+        node = self._node
+        session_id = session_of(lock_session.id)
         held = node.owned(session_id)
         if held is not None:
             node.sessions.renewed(held, node.clock())
-        session, lease_ms = node.catalog.sessions.find(session_id), LEASE_TTLS * lock_session.ttl_ms
+        session = node.catalog.sessions.find(session_id)
+        lease_ms = LEASE_TTLS * lock_session.ttl_ms
         if session is None or held is not None:
             return
         if session.node != node.name:
@@ -315,8 +316,10 @@ class KeyOperations:
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
         """Raise ``Full`` if the writes would exceed the store's limit or a tenant's share of it."""
-        limit, keys = self._node.settings.keys_bytes_max, self._registry.visible().catalog.keys
-        size, grows = self._node.catalog.keys.size, 0
+        limit = self._node.settings.keys_bytes_max
+        keys = self._registry.visible().catalog.keys
+        size = self._node.catalog.keys.size
+        grows = 0
         for put in puts:
             before = keys.find(put.key)
             if before is None:
@@ -345,7 +348,8 @@ def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
     Each command deletes the shortest prefix of a key that does not cover the first remaining key.
     """
     remaining = pairs[TREE_KEYS_MAX].key
-    drops, at = list[Command](), 0
+    drops = list[Command]()
+    at = 0
     while at < TREE_KEYS_MAX and len(drops) < _DROPS_MAX:
         key = pairs[at].key
         if remaining.startswith(key):

@@ -94,7 +94,8 @@ class OverrideOperations:
         The token decides if it can. ``looks_like_provider`` decides if there is no token, or if the
         token both registered the instance and may operate it.
         """
-        catalog, principal = self._node.catalog, PRINCIPAL.get()
+        catalog = self._node.catalog
+        principal = PRINCIPAL.get()
         if not _may_operate(key[0]):
             return False
         share = catalog.owners.owned.get(key)
@@ -133,7 +134,8 @@ class OverrideOperations:
         self._node.admit("list")
         if service:
             require_request(wire.RESOLVE, "resolve", service)
-        shows, table = self._registry.visible().catalog.shows, self._node.catalog.overrides
+        shows = self._registry.visible().catalog.shows
+        table = self._node.catalog.overrides
         keys = [
             key
             async for key in cooperatively(list(table.layers))
@@ -149,7 +151,8 @@ class OverrideOperations:
 
         overrides = list[InstanceOverride]()
         async for key in cooperatively(await sorted_cooperatively(keys)):
-            values, left_ms = table.values_of(key), self._left_ms(key)
+            values = table.values_of(key)
+            left_ms = self._left_ms(key)
             if values == NO_VALUES or left_ms == 0:
                 continue
             host = table.layers[key].host

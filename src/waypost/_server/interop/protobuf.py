@@ -49,7 +49,8 @@ def octets(field: int, value: bytes) -> bytes:
 
 def message(field: int, encoded: bytes) -> bytes:
     """Encode an embedded message field, even if the message is empty."""
-    key, length = field << 3 | _BYTES, len(encoded)
+    key = field << 3 | _BYTES
+    length = len(encoded)
     if key < 0x80 and length < 0x80:  # Each fits in one byte, as in most fields.
         return bytes((key, length)) + encoded
     return varint(key) + varint(length) + encoded
@@ -64,7 +65,8 @@ class FieldValues:
         """Decode a message. Set ``fields_max`` for untrusted input to bound the parsing time."""
         self._integers: dict[int, int] = {}
         self._octets: dict[int, list[bytes]] = {}
-        at, end = 0, len(encoded)
+        at = 0
+        end = len(encoded)
         while at < end:
             if fields_max == 0:
                 raise ProtocolViolation(

@@ -157,7 +157,8 @@ class NodeKeys:
         The switch is stored later. If that fails, the next start switches to the staged file again.
         """
         if fingerprint != self.fingerprint and fingerprint in self.staged:
-            secret, previous = self.staged[fingerprint], self.present
+            secret = self.staged[fingerprint]
+            previous = self.present
 
             def store() -> None:
                 try:
@@ -193,14 +194,17 @@ class NodeKeys:
 
     async def close(self) -> None:
         """Write the pending changes and stop the writer thread."""
-        disk, self._disk = self._disk, None
+        disk = self._disk
+        self._disk = None
         if disk is not None:
             await asyncio.to_thread(disk.shutdown)
 
     def _switch(self, secret: ClusterSecret, previous: ClusterSecret | None) -> None:
         if previous is not None:
             self._retired.add(previous.fingerprint)
-        self.present, self.previous, self.staged = secret, previous, {}
+        self.present = secret
+        self.previous = previous
+        self.staged = {}
         self._changed()
 
     def _store_switch(self, secret: ClusterSecret, previous: ClusterSecret | None) -> None:
@@ -345,7 +349,8 @@ def peer_credentials(transport: asyncio.BaseTransport) -> PeerCredentials:
     if not shown:
         return PeerCredentials()
     certificate = x509.load_der_x509_certificate(shown)
-    key, fingerprint = certificate.public_key(), registry_of_node(certificate)
+    key = certificate.public_key()
+    fingerprint = registry_of_node(certificate)
     if not fingerprint or not isinstance(key, ec.EllipticCurvePublicKey):
         return PeerCredentials()
     return PeerCredentials(key_hash(key), fingerprint)

@@ -99,7 +99,9 @@ class SignedByRegistry:
         names = frozenset(self._names())
         if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFETIME_S / 2:
             return shown
-        key, present, previous = generate_key(), self._keys.present, self._keys.previous
+        key = generate_key()
+        present = self._keys.present
+        previous = self._keys.previous
         assert present is not None, "TLS requires a cluster secret."
         begins = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
         certificate = server_certificate(
@@ -144,7 +146,8 @@ class UsersFiles:
                 "that starts with '-----BEGIN CERTIFICATE-----'.",
                 field="tls-cert",
             ) from None
-        begins, ends = first.not_valid_before_utc, first.not_valid_after_utc
+        begins = first.not_valid_before_utc
+        ends = first.not_valid_after_utc
         return Shown(key, chain, frozenset(), begins.timestamp(), ends.timestamp())
 
 

@@ -21,7 +21,8 @@ class InitialVersion:
     """Gives a cluster that this node has created its first version, before any other write."""
 
     def __init__(self, node: Node, version: int) -> None:
-        self._node, self._version = node, version
+        self._node = node
+        self._version = version
         self._is_due = True
 
     def start(self) -> None:
@@ -75,7 +76,8 @@ class ClusterVersion:
 
     def problems(self) -> list[NodeProblem]:
         """Describe an upgrade that has been started but not finished."""
-        builds, version = self.builds(), self._node.catalog.version
+        builds = self.builds()
+        version = self._node.catalog.version
         warning = ""
         if len({build.version for build in builds.values()}) > 1:
             listed = ", ".join(f"{name} runs {build.version}" for name, build in builds.items())

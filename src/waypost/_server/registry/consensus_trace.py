@@ -55,7 +55,8 @@ class ConsensusEvent(msgspec.Struct, omit_defaults=True):
 
 class ConsensusTrace:
     def __init__(self, nid: int, name: str) -> None:
-        self._nid, self._name = nid, name
+        self._nid = nid
+        self._name = name
         self.events: deque[ConsensusEvent] = deque(maxlen=60)
         self.writes: deque[ConsensusEvent] = deque(maxlen=60)
         self.following: ConsensusEvent | None = None
@@ -110,7 +111,8 @@ class ConsensusTrace:
             self.writes.append(self.following)
 
     def progressed(self, write: ConsensusEvent, status: MemberStatus) -> None:
-        after_ms, members = round(monotonic() * 1000 - write.time_ms, 2), status.epoch.members
+        after_ms = round(monotonic() * 1000 - write.time_ms, 2)
+        members = status.epoch.members
         for nid, index in (*status.matches, (self._nid, status.durable)):
             if index >= write.index and nid in members:
                 write.on_disk_ms.setdefault(members[nid].name, after_ms)

@@ -68,7 +68,9 @@ class Consumer:
     def __init__(
         self, account: str, name: Callable[[], str], request_sample: Callable[[], None]
     ) -> None:
-        self.account, self.name, self.request_sample = account, name, request_sample
+        self.account = account
+        self.name = name
+        self.request_sample = request_sample
         self.is_requested = False
         self.sample: tuple[float, Choice] | None = None
 
@@ -92,7 +94,8 @@ class Consumers:
 
     def note_lookup(self, service: ServiceName, account: str) -> None:
         """Record that a client without a watch has looked up a service that has no instances."""
-        now_s, key = monotonic(), (service, account)
+        now_s = monotonic()
+        key = (service, account)
         if key in self._lookups:
             self._lookups[key] = self._lookups[key][0], now_s
         elif len(service) <= SERVICE_CHARS_MAX and self._shares.take(account):
@@ -102,7 +105,8 @@ class Consumers:
         self, registered: Container[ServiceName], span_s: float
     ) -> list[tuple[ServiceName, str]]:
         """Forget the obsolete lookups, and return those that have lasted, with their accounts."""
-        since_s, repeated = monotonic() - CALLED_S, list[tuple[ServiceName, str]]()
+        since_s = monotonic() - CALLED_S
+        repeated = list[tuple[ServiceName, str]]()
         for (service, account), (first_s, last_s) in list(self._lookups.items()):
             if last_s < since_s or service in registered:
                 del self._lookups[service, account]

@@ -74,9 +74,11 @@ def default_namespace(
     ``token`` counts only without a principal. An open registry does not authenticate, but opening
     a registry must not change a client's environment.
     """
-    token_hash, namespace = b"", ""
+    token_hash = b""
+    namespace = ""
     if principal is not None:
-        token_hash, namespace = principal.sha256, principal.identity.grants.namespace
+        token_hash = principal.sha256
+        namespace = principal.identity.grants.namespace
     elif token and (name := identities.by_token_hash.get(token_hash := sha256_of(token))):
         namespace = identities.by_name[name].grants.namespace
     has_own_token = token_hash not in (b"", agent.token_hash)

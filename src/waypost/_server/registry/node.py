@@ -68,7 +68,8 @@ class Node:
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
         keys: NodeKeys | None = None,
     ) -> None:
-        self.name, self.cluster = name, cluster
+        self.name = name
+        self.cluster = cluster
         self.settings = settings or NodeSettings()
         self.clock = clock
         self.wall_ms = wall_ms
@@ -138,7 +139,8 @@ class Node:
         bootstraps_secured: bool = False,
     ) -> None:
         """Attach the log and the peers, start serving, and restart the leases of own sessions."""
-        self._engine, self.peers = engine, peers
+        self._engine = engine
+        self.peers = peers
         self.startup = Startup(
             self.startup.started_ns, waits_until_secured, bootstraps_secured, self.revision
         )
@@ -268,7 +270,8 @@ class Node:
 
     def restored(self, catalog: Catalog) -> None:
         """Switch to a catalog from a peer's snapshot, and bring all watchers up to date."""
-        before, self.catalog = self.catalog, catalog
+        before = self.catalog
+        self.catalog = catalog
         self.replica.catalog = catalog
         self.observers.restored(before, catalog)
         self._notify_access_change()
@@ -364,7 +367,8 @@ class Node:
 
     def owned(self, session: str) -> OwnedSession | None:
         """Return a session that this node owns, or None if the session has moved or is silent."""
-        held, known = self.sessions.find(session), self.catalog.sessions.find(session)
+        held = self.sessions.find(session)
+        known = self.catalog.sessions.find(session)
         if held is None or known is None or known.attachment != held.attachment:
             return None
         return None if held.silent else held

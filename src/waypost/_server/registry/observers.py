@@ -42,7 +42,8 @@ class Observers:
     """The observers of a node's catalog. Caches are invalidated before watchers are notified."""
 
     def __init__(self, catalog: Catalog, problems: Problems, now_ns: int) -> None:
-        self._catalog, self._guard = catalog, problems.guard
+        self._catalog = catalog
+        self._guard = problems.guard
         self.responses = ResponseCache(catalog)
         self.roles = RoleIndex(catalog)
         self.watches = Watches(catalog, scheduler().run, problems.crashed)

@@ -36,7 +36,8 @@ class Restore:
     """One node's view of the registry's last restore."""
 
     def __init__(self, writes: WriteQueue, clock: Callable[[], int]) -> None:
-        self._writes, self._clock = writes, clock
+        self._writes = writes
+        self._clock = clock
         self._cluster = ""
         """The registry's id if it results from a restore, and otherwise empty."""
         self._is_proposing = False

@@ -30,7 +30,8 @@ class RollbackDetector:
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield a warning if the node has caught up since a report, but lacks its revision."""
-        node, now_ns = self._node, self._node.clock()
+        node = self._node
+        now_ns = self._node.clock()
         if self.unconfirmed is not None:
             revision, at_ns = self.unconfirmed
             if at_ns < now_ns - (node.age_ms + 1) * 1_000_000:

@@ -53,13 +53,15 @@ def is_large(rows: list[Row]) -> bool:
 
 def batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
     """Group rows into lists that are small enough to be processed in one step."""
-    batch, size = list[Row](), 0
+    batch = list[Row]()
+    size = 0
     for row in rows:
         batch.append(row)
         size += len(row)
         if size >= _BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
@@ -106,7 +108,9 @@ async def json_array(items: Iterable[bytes], start: bytes = b"[", end: bytes = b
     that this function still yields to the event loop during a long run of rejected items. ``start``
     and ``end`` replace the brackets, to build an object or an array inside another value.
     """
-    chunks, chunk, separator = list[bytes](), bytearray(start), b""
+    chunks = list[bytes]()
+    chunk = bytearray(start)
+    separator = b""
     async for item in cooperatively(items):
         if item:
             chunk += separator + item

@@ -84,13 +84,14 @@ class Collector:
 
     def __init__(self, connections: Callable[[], int]) -> None:
         """``connections`` returns the number of open connections."""
-        self._connections, self._counts = connections, deque[int](maxlen=_PEAK_CHECKS)
-        self._young_cpu_s, self._young_count, self._checked_s = thread_time(), 0, monotonic()
-        self._full_blocks, self._full_s, self._full_at_s = (
-            sys.getallocatedblocks(),
-            0.0,
-            monotonic(),
-        )
+        self._connections = connections
+        self._counts = deque[int](maxlen=_PEAK_CHECKS)
+        self._young_cpu_s = thread_time()
+        self._young_count = 0
+        self._checked_s = monotonic()
+        self._full_blocks = sys.getallocatedblocks()
+        self._full_s = 0.0
+        self._full_at_s = monotonic()
         scheduler().on_measured = self._collect_if_due
 
     def _collect_if_due(self, cpu_s: float) -> None:
@@ -105,7 +106,8 @@ class Collector:
 
     def _check_heap(self) -> None:
         self._counts.append(self._connections())
-        blocks, since_s = sys.getallocatedblocks(), monotonic() - self._full_at_s
+        blocks = sys.getallocatedblocks()
+        since_s = monotonic() - self._full_at_s
         if is_full_collection_due(
             blocks, self._full_blocks, self._full_s, max(self._counts), since_s
         ):

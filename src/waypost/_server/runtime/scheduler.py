@@ -170,7 +170,8 @@ class Scheduler:
 
     def measure(self) -> None:
         """Record the CPU time since the last call, which includes at least one whole iteration."""
-        now_s, cpu_s = perf_counter(), thread_time()
+        now_s = perf_counter()
+        cpu_s = thread_time()
         if now_s > self._window_end_s:
             self._stalls_s, self._window_end_s = [self._stalls_s[1], 0.0], now_s + STALL_WINDOW_S
         if self._iterated_cpu_s is not None:

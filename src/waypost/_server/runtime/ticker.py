@@ -29,8 +29,11 @@ class Ticker:
         on_stall: Callable[[int], None],
     ) -> None:
         """Create a stopped timer. ``on_stall`` receives the length of a stall in nanoseconds."""
-        self._tick, self._check_leases, self._on_stall = tick, check_leases, on_stall
-        self._loop, self._wakeups = asyncio.get_running_loop(), wakeups()
+        self._tick = tick
+        self._check_leases = check_leases
+        self._on_stall = on_stall
+        self._loop = asyncio.get_running_loop()
+        self._wakeups = wakeups()
         self._is_running = False
         self._awake_s = 0.0
         self.scheduler = scheduler()
@@ -64,7 +67,8 @@ class Ticker:
     def _notice_stall(self) -> None:
         # Use the event loop's clock, because tests may fake the node's clock.
         now_s = self._loop.time()
-        gap_s, self._awake_s = now_s - self._awake_s, now_s
+        gap_s = now_s - self._awake_s
+        self._awake_s = now_s
         # A stall may have begun at any time during the sleep, so a long one counts as the whole
         # gap. A short one does not, or no lease would ever expire on a busy node.
         is_long = gap_s - TICK_S > STALL_S

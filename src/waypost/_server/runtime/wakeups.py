@@ -29,7 +29,8 @@ class Wakeups:
         self._next_s = inf
         """The earliest deadline, for which ``_timer`` is set."""
         self._timer: asyncio.Handle | None = None
-        self._scheduler, self._measured_s = scheduler(), 0.0
+        self._scheduler = scheduler()
+        self._measured_s = 0.0
 
     def call_by(self, deadline_s: float, callback: Callable[[], object]) -> None:
         """Run a callback once, at most ``EARLY_S`` before a time of the event loop's clock.

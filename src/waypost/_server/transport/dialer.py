@@ -82,7 +82,8 @@ class _TenantShares(LookupPolicy):
         """The tenants and names of recent requests."""
 
     def push(self, host: str, *, is_new: bool) -> None:
-        account, queue = ACCOUNT.get(), self._queues[not is_new]
+        account = ACCOUNT.get()
+        queue = self._queues[not is_new]
         self._waiting.setdefault(host, {}).setdefault(account, queue).push(account, (account, host))
 
     def pop(self) -> str | None:
@@ -230,7 +231,8 @@ class Dialer:
         if is_loopback(address):
             return await talk(address)
         # Normalize the address, so that different notations of it share one connection count.
-        target, account = read_address(address), ACCOUNT.get()
+        target = read_address(address)
+        account = ACCOUNT.get()
         counted = self._counted.setdefault(target, SharedLimit(CONNECTIONS_PER_ADDRESS_MAX))
         if not counted.has_room(account):
             raise NotDialled(

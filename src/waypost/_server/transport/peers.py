@@ -473,7 +473,8 @@ class Peers:
         self._is_closing = True
         wakeups().cancel(self._on_timer)
         links = [*self._links.values(), *self._successors.values()]
-        self._links, self._successors = {}, {}
+        self._links = {}
+        self._successors = {}
         for link in links:
             link.flush()
             link.close()
@@ -521,7 +522,8 @@ class PeerLink(asyncio.Protocol):
             else:
                 connected_at = self._loop.time()
                 await self._lost.wait()
-                self.is_up, may_have_ended = False, True
+                self.is_up = False
+                may_have_ended = True
                 self._peers.link_down(self)
                 if self._loop.time() - connected_at > STABLE_S:
                     failures = 0
@@ -686,7 +688,8 @@ class _Inbound(asyncio.Protocol):
             self._transport.abort()
 
     def _keep_unfinished(self, count: int) -> None:
-        more, self.unfinished_bytes = count - self.unfinished_bytes, count
+        more = count - self.unfinished_bytes
+        self.unfinished_bytes = count
         self._peers.keeps_unfinished(more)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002

@@ -61,7 +61,8 @@ class NativePort:
     def enter(self, make: Callable[[], asyncio.Protocol]) -> None:
         """Install ``make`` as the protocol factory for all new and waiting connections."""
         self._enter = make
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for connection in waiting:
             connection.hand_over(make())
 

@@ -295,7 +295,8 @@ async def _peek_later(client: socket.socket, size: int) -> bytes:
         while (data := _peek_now(client, size)) is None:  # noqa: ASYNC110
             await asyncio.sleep(_PEEK_EVERY_S)
         return data
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
     loop.add_reader(client, is_readable.set)
     try:

@@ -57,7 +57,8 @@ def _patch_subprocess(module: Any) -> None:
 
 def _patch_exec(module: Any) -> None:
     """Restore the file, because supervisord and 'celery --detach' close all descriptors first."""
-    plain_execv, plain_execve = module.execv, module.execve
+    plain_execv = module.execv
+    plain_execve = module.execve
 
     @wraps(plain_execv)
     def execv(path: Any, argv: Any) -> None:
@@ -69,4 +70,5 @@ def _patch_exec(module: Any) -> None:
         retain_connection_file(env := dict(env))
         plain_execve(path, argv, env)
 
-    module.execv, module.execve = execv, execve
+    module.execv = execv
+    module.execve = execve

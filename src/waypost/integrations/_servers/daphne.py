@@ -20,7 +20,8 @@ def install(module: Any) -> None:
             listen_success(port)
 
         with closing(Observed("daphne", server.application, MeasuredAsgi)) as observed:
-            server.application, server.listen_success = observed.app, note_port
+            server.application = observed.app
+            server.listen_success = note_port
             module.reactor.callLater(0, observed.serve, addresses)
             return wrapped(*args, **kwargs)
 

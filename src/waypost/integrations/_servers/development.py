@@ -25,7 +25,8 @@ def install(module: Any) -> None:
 
 
 def _serve(framework: str, field: str, wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
-    library, app = f"{framework}'s development server", getattr(server, field)
+    library = f"{framework}'s development server"
+    app = getattr(server, field)
     addresses = addresses_of([server.socket], getattr(server, "ssl_context", None))
     with closing(Observed(library, app, MeasuredWsgi, addresses)) as observed:
         setattr(server, field, observed.app)

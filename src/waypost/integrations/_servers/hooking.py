@@ -76,12 +76,14 @@ class Observed:
             add_hook: Returns an application with one more hook.
             addresses: The addresses that the server is configured with, if they are known.
         """
-        self.app, self.observers = app, list[Observer]()
+        self.app = app
+        self.observers = list[Observer]()
         own = hooks_in(app) if declared or automatic else []
         by_name = {hook_key(each.name): each for each in reversed(own)}
         for name in automatic:
             if hook_key(name) not in by_name and (hook := _automatic_hook(name, library)):
-                self.app, by_name[hook_key(name)] = add_hook(self.app, hook), hook
+                self.app = add_hook(self.app, hook)
+                by_name[hook_key(name)] = hook
         for each in declared:
             if hook_key(each.name) in by_name:
                 each.on_served()
@@ -106,7 +108,8 @@ class Observed:
 
 def _automatic_hook(name: str, library: str) -> Hook | None:
     """Return a new hook, unless the name belongs to another server of this process."""
-    service, options = hook_key(name), automatic[name]
+    service = hook_key(name)
+    options = automatic[name]
     in_code = [each for each in declared if hook_key(each.name) == service]
     # An owner in another process chooses among the servers by itself.
     if service not in parent_owners and "port" not in options:

@@ -90,12 +90,14 @@ class AppHook(Hook):
         observer.serve([listening], running_loop())
 
     def _close(self) -> None:
-        observer, self._observer = self._observer, None
+        observer = self._observer
+        self._observer = None
         if observer is not None:
             observer.close()
 
     def _follow_port(self) -> None:
-        pause_s, before = _LOOK_S_MIN, None
+        pause_s = _LOOK_S_MIN
+        before = None
         while not self._has_server.wait(pause_s):
             listening = own_listener(self.settings.get("port"))
             # By the second look, a patched server has started, or has passed its socket to workers.

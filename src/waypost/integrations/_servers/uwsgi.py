@@ -80,7 +80,8 @@ def _values(uwsgi: Any, *options: str) -> list[str]:
 
 
 def _check_configuration(uwsgi: Any, hook: Hook) -> None:
-    problem, port = "", hook.settings.get("port")
+    problem = ""
+    port = hook.settings.get("port")
     is_owner = hook_key(hook.name) not in parent_owners
     if not getattr(uwsgi, "has_threads", False):
         problem = "Waypost needs threads, which uWSGI has disabled. Add --enable-threads."

@@ -37,7 +37,8 @@ It must create the connection with ``request.waypost_connect(http_class, host, *
 
 def open_by_name(router: CallRouter, request: Any, send: Open) -> Any:
     """Send a ``Request`` whose host is known to name a service, and return its response."""
-    url, headers = urlsplit(f"//{request.host}"), dict(request.header_items())
+    url = urlsplit(f"//{request.host}")
+    headers = dict(request.header_items())
     host = url.hostname or ""
     route = router.find(host, url.port, request.type)
     assert route is not None
@@ -83,7 +84,10 @@ class _UrllibCall(SyncCall[Any]):
         headers: dict[str, str],
         send: Open,
     ) -> None:
-        self._request, self._called, self._headers, self._send = request, called, headers, send
+        self._request = request
+        self._called = called
+        self._headers = headers
+        self._send = send
         self.needs_tls = request.type == "https"
         is_default = type(request.timeout) is object  # The default timeout is a sentinel.
         self._timeout_s = socket.getdefaulttimeout() if is_default else request.timeout
@@ -97,7 +101,8 @@ class _UrllibCall(SyncCall[Any]):
         return self._headers.items()
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
-        instance, sent = endpoint.record.instance, copy.copy(self._request)
+        instance = endpoint.record.instance
+        sent = copy.copy(self._request)
         to = destination_of(instance, *self._called, self.needs_tls, self.settings.server_name)
         to = secured(to, instance, self.route.service)
         target = target_of(instance.service, instance.host, instance.port)

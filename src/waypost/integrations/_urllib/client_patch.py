@@ -7,7 +7,8 @@ from waypost.integrations._client_patches import balancer_for, is_service
 
 
 def install(module: Any, registry: Any) -> None:
-    plain_open, plain_bypass = module.AbstractHTTPHandler.do_open, module.proxy_bypass
+    plain_open = module.AbstractHTTPHandler.do_open
+    plain_bypass = module.proxy_bypass
 
     def by_name(handler: Any, http_class: Any, request: Any, options: dict[str, Any]) -> Any:
         from waypost._calls.balancer import router_of
@@ -37,4 +38,5 @@ def install(module: Any, registry: Any) -> None:
     def proxy_bypass(host: str, *arguments: Any, **options: Any) -> Any:
         return is_service(host) or plain_bypass(host, *arguments, **options)
 
-    module.AbstractHTTPHandler.do_open, module.proxy_bypass = do_open, proxy_bypass
+    module.AbstractHTTPHandler.do_open = do_open
+    module.proxy_bypass = proxy_bypass

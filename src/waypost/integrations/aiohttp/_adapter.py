@@ -69,7 +69,8 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
 
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         url = request.url
-        host, port = url.raw_host or "", url.explicit_port
+        host = url.raw_host or ""
+        port = url.explicit_port
         route = router.routes.get(host) if port is None else None
         if route is None:
             if (route := await router.find_async(host, port, url.scheme)) is None:
@@ -104,7 +105,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         self, router: CallRouter, route: Route, request: ClientRequest, handler: ClientHandlerType
     ) -> None:
         url = request.url
-        self._request, self._handler, self._url = request, handler, url
+        self._request = request
+        self._handler = handler
+        self._url = url
         connector: Any = request.session.connector
         wrapper = getattr(connector and connector.connect, "__self__", None)
         self._pools = (wrapper if type(wrapper) is Connector else Connector(connector)).pools
@@ -131,7 +134,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
 
     async def send(self, endpoint: TrackedEndpoint) -> ClientResponse:
         request: Any = self._request
-        url, service = self._url, self.route.service
+        url = self._url
+        service = self.route.service
         pool = self._pools.of(
             service,
             endpoint,
@@ -237,7 +241,8 @@ def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
 
 
 def _set_location(response: Any, location: str) -> None:
-    read_only, headers = response.headers.__class__, response.headers.copy()
+    read_only = response.headers.__class__
+    headers = response.headers.copy()
     headers["Location"] = location
     response.__class__ = _with_writable_headers(response.__class__)
     response.headers = read_only(headers)
@@ -254,7 +259,8 @@ async def _read_ahead(response: ClientResponse) -> None:
 
     This detects a truncated response while the request can still be retried.
     """
-    body, length = response.content, response.content_length
+    body = response.content
+    length = response.content_length
     room, _ = body.get_read_buffer_limits()
     if length is None or length > room or "Content-Encoding" in response.headers:
         return

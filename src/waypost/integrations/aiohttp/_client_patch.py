@@ -19,7 +19,8 @@ def install(module: Any, registry: Any) -> None:
     kind = module.ClientSession
     if "_middlewares" not in kind.ATTRS:
         raise AttributeError("ClientSession has no attribute '_middlewares'")
-    plain, plain_build = kind._request, module.client.build_client_middlewares
+    plain = kind._request
+    plain_build = module.client.build_client_middlewares
 
     @cache
     def adapter() -> Any:
@@ -58,7 +59,8 @@ def install(module: Any, registry: Any) -> None:
             return plain(
                 self, method, str_or_url, allow_redirects=allow_redirects, middlewares=chain
             )
-        options["allow_redirects"], options["middlewares"] = allow_redirects, chain
+        options["allow_redirects"] = allow_redirects
+        options["middlewares"] = chain
         return plain(self, method, str_or_url, **options)
 
     # ``mock.patch`` must still replace the method with an ``AsyncMock``.
@@ -66,4 +68,5 @@ def install(module: Any, registry: Any) -> None:
         inspect.markcoroutinefunction(request)
     else:
         vars(request)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    kind._request, module.client.build_client_middlewares = request, build
+    kind._request = request
+    module.client.build_client_middlewares = build

@@ -87,7 +87,8 @@ class Connector:
     def __init__(self, connector: Any) -> None:
         if connector is None:
             raise RuntimeError("Session is closed")  # This is aiohttp's own error.
-        self._connect, self._close = connector.connect, connector.close
+        self._connect = connector.connect
+        self._close = connector.close
         connector.connect, connector.close = self.connect, self.close
         # Calls in flight include those that wait for the connector's limit, without a connection.
         self.pools = InstancePools(InstancePool, InstancePool.is_busy)
@@ -100,14 +101,16 @@ class Connector:
 
     async def connect(self, req: Any, traces: Any, timeout: ClientTimeout) -> Any:
         attempt: Attempt | None = getattr(req, "waypost_attempt", None)
-        url, tls_name = req.url, req.server_hostname
+        url = req.url
+        tls_name = req.server_hostname
         # A later middleware may have sent the request to another host.
         if attempt is None or (url is not attempt.url and url.raw_host != attempt.url.raw_host):
             connection = await self._connect(req, traces=traces, timeout=timeout)
             if latest := getattr(connection.protocol, "waypost_use", None):
                 latest.pool.connections.pop(connection.protocol, None)
             return connection
-        call, to = attempt.call, attempt.pool.destination
+        call = attempt.call
+        to = attempt.pool.destination
         attempt.has_dialed, call.read_timeout_s = True, timeout.sock_read
         if timeout.total:
             call.ends_s = min(call.ends_s, call.began_s + timeout.total)
@@ -146,7 +149,9 @@ class Connector:
 
     def _claim(self, protocol: Any, latest: LatestUse | None, attempt: Attempt) -> LatestUse | None:
         """Move a connection to the attempt's pool. Return None if the attempt must not use it."""
-        call, endpoint, url = attempt.call, attempt.endpoint, attempt.url
+        call = attempt.call
+        endpoint = attempt.endpoint
+        url = attempt.url
         service = call.route.service
         # The attempt's pool may have been closed while the attempt had no connection.
         pool = self.pools.of(
@@ -183,7 +188,8 @@ def _is_open(protocol: Any) -> bool:
 
 async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:
     """Check a connection that has carried a chunked response, and close it if it is unsafe."""
-    protocol, is_safe = connection.protocol, False
+    protocol = connection.protocol
+    is_safe = False
     try:
         is_safe = await use.pool.reuse.allows_async(
             use.chunked_type or "", lambda: not protocol.is_connected()

@@ -32,7 +32,8 @@ class _Parser(SocketProxy):
 
 def follow_websocket(connection: Any, body: OpenBody) -> None:
     """Follow a connection that ``ws_connect`` is about to turn into a WebSocket."""
-    protocol, socket = connection.protocol, OpenWebSocket(body)
+    protocol = connection.protocol
+    socket = OpenWebSocket(body)
     connection.add_callback(socket.note_closed)
     if protocol.transport is None:  # aiohttp fails the call.
         socket.note_lost()

@@ -35,7 +35,8 @@ def _hooked_services(app: Any) -> set[str]:
 def add_hook(app: Any, hook: Hook) -> None:
     """Observe each worker of an application."""
     _hooked_services(app).add(hook_key(hook.name))
-    signals, observers = import_module("celery.signals"), list[Observer]()
+    signals = import_module("celery.signals")
+    observers = list[Observer]()
 
     def starting(instance: Any, **_: object) -> None:
         if instance.app is app and not observers:

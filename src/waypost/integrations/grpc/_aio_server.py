@@ -45,7 +45,8 @@ async def serve(
     conceal_registry(options)
     hook = Hook(name, checked_options(name, {**options, "port": port}))
     add_hook(server, hook, load, is_async=True)
-    loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    stopping = asyncio.Event()
     await server.start()
     handlers = ExitStack()
     with suppress(RuntimeError, ValueError):  # Only the main thread can handle signals.
@@ -73,7 +74,8 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(self) -> None:
-        self._meter, self._rejecter = CallMeter(adds_orca=True), Rejecter(is_async=True)
+        self._meter = CallMeter(adds_orca=True)
+        self._rejecter = Rejecter(is_async=True)
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.

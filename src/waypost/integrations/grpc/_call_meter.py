@@ -137,7 +137,8 @@ class CallMeter(LoadMeter):
 
 class _MeasuredHandlers(grpc.GenericRpcHandler):
     def __init__(self, handlers: Any, meter: CallMeter) -> None:
-        self._handlers, self._meter = handlers, meter
+        self._handlers = handlers
+        self._meter = meter
 
     def service(self, handler_call_details: Any) -> Any:
         handler = self._handlers.service(handler_call_details)

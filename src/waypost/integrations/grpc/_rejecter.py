@@ -22,7 +22,8 @@ class Rejecter(grpc.GenericRpcHandler):
     """
 
     def __init__(self, *, is_async: bool) -> None:
-        self.name, self._is_async = "", is_async
+        self.name = ""
+        self._is_async = is_async
 
     def service(self, handler_call_details: Any) -> Any:
         """Return a handler that rejects the call, or None if the call must be served."""

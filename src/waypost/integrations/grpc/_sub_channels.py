@@ -102,7 +102,8 @@ class NamedChannel:
                 own["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
             secure = credentials
             if (mutual_tls := to.mutual_tls) is not None:
-                private_key, signed = mutual_tls.certificate.key, mutual_tls.certificate.signed
+                private_key = mutual_tls.certificate.key
+                signed = mutual_tls.certificate.signed
                 secure = grpc.ssl_channel_credentials(signed.roots, private_key, signed.chain)
                 named["grpc.ssl_target_name_override"] = mutual_tls.server_name
             arguments = more | {"options": list((settings | own | dict(options) | named).items())}
@@ -115,11 +116,13 @@ class NamedChannel:
         self.method_classes: dict[str, Callable[..., Any]]
 
     def sub_channel(self, call: BalancedCall[Any], endpoint: TrackedEndpoint) -> SubChannel:
-        service, name = call.route.service, call.settings.server_name
+        service = call.route.service
+        name = call.settings.server_name
         return self.subs.of(service, endpoint, self._authority, _PORT, self.needs_tls, name)
 
     def _service(self) -> LiveService:
-        router, host = self.router, self.host
+        router = self.router
+        host = self.host
         return (router.routes.get(host) or router.route_to(*router.candidates(host)[0])).service
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002
@@ -157,7 +160,9 @@ class NamedMethod:
         codecs: tuple[Any, ...],
         more: dict[str, Any],
     ) -> None:
-        self.channel, self.kind, self.path = channel, kind, path
+        self.channel = channel
+        self.kind = kind
+        self.path = path
         self.is_idempotent = bool(_declared_idempotency(path))
         self._arguments = path, codecs, more
 
@@ -204,7 +209,9 @@ class GrpcCall(BalancedCall[Any]):
         timeout_s: float | None,
         options: dict[str, Any],
     ) -> None:
-        self.rpc, self.request, self.options = method, request, options
+        self.rpc = method
+        self.request = request
+        self.options = options
         self.needs_tls = method.channel.needs_tls
         self.is_timed = is_unary = method.kind == "unary_unary"
         timeout_s = inf if timeout_s is None else timeout_s
@@ -319,7 +326,8 @@ class GrpcCall(BalancedCall[Any]):
         The caller carries out each ``Wait``, and connects each channel until one succeeds. It then
         calls ``open``. ``closed`` must follow in any case.
         """
-        step, started = self.first(), None
+        step = self.first()
+        started = None
         while not isinstance(step, Return):
             if isinstance(step, Wait):
                 yield step
@@ -335,7 +343,8 @@ class GrpcCall(BalancedCall[Any]):
         if started is None:
             self.result()
         else:  # Open the call anyway, because only gRPC's own error has the cause.
-            self._opened, self._has_given_up = self.begin(started.endpoint), True
+            self._opened = self.begin(started.endpoint)
+            self._has_given_up = True
 
     @property
     def connect_wait_s(self) -> float | None:

@@ -163,7 +163,8 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
             raise
         # gRPC cancels an abandoned stream when the call object is garbage collected. Use a weak
         # reference so that this callback does not keep the call alive.
-        context, reference = copy_context(), weakref.ref(call)
+        context = copy_context()
+        reference = weakref.ref(call)
 
         def end() -> None:
             done = reference()

@@ -77,7 +77,8 @@ class LoadInterceptor(grpc.ServerInterceptor):
     """
 
     def __init__(self) -> None:
-        self._meter, self._rejecter = CallMeter(adds_orca=True), Rejecter(is_async=False)
+        self._meter = CallMeter(adds_orca=True)
+        self._rejecter = Rejecter(is_async=False)
 
     def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.

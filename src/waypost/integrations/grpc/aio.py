@@ -103,7 +103,8 @@ async def _run(
     options: dict[str, Any],
     make: Callable[[_AioGrpcCall], Awaitable[Any]],
 ) -> Any:
-    router, host = method.channel.router, method.channel.host
+    router = method.channel.router
+    host = method.channel.host
     route = router.routes.get(host) or await router.find_async(host)
     assert route is not None
     for sub in method.channel.subs.take_unused():

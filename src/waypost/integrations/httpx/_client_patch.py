@@ -17,8 +17,10 @@ _LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive_expi
 
 def install(module: Any, registry: Any) -> None:
     require(module, (0, 25, 1))
-    sync, aio = module.HTTPTransport, module.AsyncHTTPTransport
-    plain_sync, plain_async = sync.handle_request, aio.handle_async_request
+    sync = module.HTTPTransport
+    aio = module.AsyncHTTPTransport
+    plain_sync = sync.handle_request
+    plain_async = aio.handle_async_request
 
     @wraps(plain_sync)
     def handle_request(self: Any, request: Any) -> Any:
@@ -38,7 +40,8 @@ def install(module: Any, registry: Any) -> None:
 
     sync.close, sync.__exit__ = _closing(sync.close), _closing(sync.__exit__)
     aio.aclose, aio.__aexit__ = _async_closing(aio.aclose), _async_closing(aio.__aexit__)
-    sync.handle_request, aio.handle_async_request = handle_request, handle_async_request
+    sync.handle_request = handle_request
+    aio.handle_async_request = handle_async_request
 
 
 def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:

@@ -58,11 +58,13 @@ class InstanceTransport:
     def __init__(
         self, module: Any, transport: Any, instance: Instance, destination: Destination
     ) -> None:
-        self._transport, self._chunked_class = transport, as_stream_of(module, _ChunkedBody)
+        self._transport = transport
+        self._chunked_class = as_stream_of(module, _ChunkedBody)
         transport.waypost_is_instance = True
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
         self.destination = destination
-        host, port = destination.host, destination.port
+        host = destination.host
+        port = destination.port
         self.target = target_of(instance.service, host, instance.port)
         self.needs_lookup = not is_ip_address(host)
         self.reuse = reuse_of(host, port)
@@ -143,7 +145,8 @@ class _ExtraInfo:
 
     def __init__(self, method: Any) -> None:
         # A reference cycle would keep the buffers of a closed stream in memory.
-        self._function, self._stream = method.__func__, ref(method.__self__)
+        self._function = method.__func__
+        self._stream = ref(method.__self__)
 
     def __call__(self, info: str) -> Any:
         value = self._function(self._stream(), info)
@@ -156,7 +159,8 @@ class _ChunkedBody:
     """A body that closes its connection, if necessary, before the pool can reuse it."""
 
     def __init__(self, transport: InstanceTransport, response: Any) -> None:
-        self._transport, self._stream = transport, response.stream
+        self._transport = transport
+        self._stream = response.stream
         self._content_type = response.headers.get("content-type", "")
         self._socket = response.extensions["network_stream"]
         self._is_closed = partial(self._socket.get_extra_info, "is_readable")
@@ -181,7 +185,8 @@ class _RedirectedBackend:
     """A blocking or async network backend that always connects to the same address."""
 
     def __init__(self, backend: Any, host: str, port: int) -> None:
-        self._backend, self._address = backend, (host, port)
+        self._backend = backend
+        self._address = (host, port)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backend, name)
@@ -198,7 +203,8 @@ class _ResolvingBackend:
     """
 
     def __init__(self, backend: Any, core: Any) -> None:
-        self._core, self._backend = core, backend
+        self._core = core
+        self._backend = backend
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backend, name)

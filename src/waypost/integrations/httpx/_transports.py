@@ -94,14 +94,17 @@ class _InstanceUrl:
     Copying avoids parsing a new URL, which would make each call about 20% slower.
     """
 
-    raw_host, port, raw_scheme = b"", 0, b""
+    raw_host = b""
+    port = 0
+    raw_scheme = b""
 
 
 class _FollowedStream:
     """A response stream that reports its reads and its end to an ``OpenBody``."""
 
     def __init__(self, stream: Any, body: OpenBody) -> None:
-        self._stream, self._body = stream, body
+        self._stream = stream
+        self._body = body
 
     def __iter__(self) -> Iterator[bytes]:
         return self._body.chunks(iter(self._stream))
@@ -278,7 +281,9 @@ class _HttpxCall(BalancedCall[Any]):
     status_field = "status_code"
 
     def __init__(self, transport: _TransportState, route: Route, request: Any) -> None:
-        self.transport, self.request, self.library = transport, request, transport.library.module
+        self.transport = transport
+        self.request = request
+        self.library = transport.library.module
         self.needs_tls = request.url.scheme in TLS_SCHEMES
         self.timeouts: dict[str, float | None] = request.extensions.get("timeout") or {}
         self.read_timeout_s = self.timeouts.get("read")
@@ -323,7 +328,9 @@ class _HttpxCall(BalancedCall[Any]):
 
     def addressed(self, endpoint: TrackedEndpoint) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
-        request, service, url = self.request, self.route.service, self.request.url
+        request = self.request
+        service = self.route.service
+        url = self.request.url
         pool = self.transport.pools.of(
             service, endpoint, url.host, url.port, self.needs_tls, self.settings.server_name
         )
@@ -426,7 +433,8 @@ class SyncHttpxTransport(_AnyTransport):
         """
         if not isinstance(request, self._library.module.Request):
             return self._twin(SyncHttpxTransport, request).handle_request(request)
-        url, scheme = request.url, request.url.scheme
+        url = request.url
+        scheme = request.url.scheme
         route = self._router.find(url.host, url.port, scheme)
         if route is None:
             return self._for_other_host(url).handle_request(request)
@@ -481,7 +489,8 @@ class AsyncHttpxTransport(_AnyTransport):
         """
         if not isinstance(request, self._library.module.Request):
             return await self._twin(AsyncHttpxTransport, request).handle_async_request(request)
-        url, scheme = request.url, request.url.scheme
+        url = request.url
+        scheme = request.url.scheme
         route = await self._router.find_async(url.host, url.port, scheme)
         if route is None:
             return await self._for_other_host(url).handle_async_request(request)

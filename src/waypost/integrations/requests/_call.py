@@ -29,7 +29,8 @@ def send_by_name(
 ) -> requests.Response | None:
     """Send a request with the retries of ``adapter``. Return None if it is not for a service."""
     url = urlsplit(request.url or "")
-    host, port = url.hostname or "", url.port
+    host = url.hostname or ""
+    port = url.port
     route = router.find(host, port, url.scheme)
     if route is None:
         return None
@@ -39,14 +40,16 @@ def send_by_name(
     if "Proxy-Authorization" in sent.headers:  # A redirect adds the credentials for a proxy.
         sent = sent.copy()
         del sent.headers["Proxy-Authorization"]
-    target, called = f"{url.path}?{url.query}", (host, port, url.scheme == "https")
+    target = f"{url.path}?{url.query}"
+    called = (host, port, url.scheme == "https")
     new_call = partial(_RequestsCall, router, pools, route, sent, target, called, options)
     response = run_with_retry(
         new_call, adapter.max_retries, request.method or "", url.path, request.body
     )
     # Digest authentication resends requests through ``response.connection``. Point the
     # attribute at the adapter so that those requests are load balanced too.
-    response.connection, response.request = adapter, request
+    response.connection = adapter
+    response.request = request
     return response
 
 
@@ -76,7 +79,8 @@ class InstanceAdapter(HTTPAdapter):
         if self.destination.uses_tls and response.is_redirect:
             # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
             # http:// call continue in a session that has the adapter mounted only for http://.
-            url, headers = urlsplit(str(req.url)), response.headers
+            url = urlsplit(str(req.url))
+            headers = response.headers
             host = url.hostname or ""
             headers["location"] = with_scheme(headers["location"], host, url.scheme)
         return response
@@ -100,8 +104,11 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         called: tuple[str, int | None, bool],
         options: Mapping[str, Any],
     ) -> None:
-        self._pools, self._request, self._options = pools, request, options
-        self._called, self.needs_tls = called, called[2]
+        self._pools = pools
+        self._request = request
+        self._options = options
+        self._called = called
+        self.needs_tls = called[2]
         super().__init__(
             router,
             route,
@@ -114,7 +121,8 @@ class _RequestsCall(Urllib3Call[requests.Response]):
 
     def send(self, endpoint: TrackedEndpoint) -> requests.Response:
         options: dict[str, Any] = {**self._options, "timeout": self.prepare(endpoint)}
-        service, request = self.route.service, self._request
+        service = self.route.service
+        request = self._request
         pool = self._pools.of(service, endpoint, *self._called, self.settings.server_name)
         if pool.manager.host_header and "Host" not in request.headers:
             request = request.copy()

@@ -24,7 +24,8 @@ def install(module: Any, registry: Any) -> None:
         return  # The patch for urllib3 logs the warning.
     require(module, (2, 32, 3))
     kind = module.adapters.HTTPAdapter
-    plain_send, plain_close = kind.send, kind.close
+    plain_send = kind.send
+    plain_close = kind.close
 
     def by_name(
         adapter: Any,
@@ -40,7 +41,8 @@ def install(module: Any, registry: Any) -> None:
         from waypost.integrations.requests._call import InstanceAdapter, send_by_name
 
         if (pools := adapter.__dict__.get(POOLS)) is None:
-            make, like = with_method(InstanceAdapter, "send", plain_send), weakref.proxy(adapter)
+            make = with_method(InstanceAdapter, "send", plain_send)
+            like = weakref.proxy(adapter)
             pools = adapter.__dict__.setdefault(POOLS, InstancePools(lambda _, to: make(to, like)))
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         return send_by_name(adapter, router_of(balancer_for(registry)), pools, request, options)
@@ -62,4 +64,5 @@ def install(module: Any, registry: Any) -> None:
             for pool in pools.take_all():
                 pool.close()
 
-    kind.send, kind.close = send, close
+    kind.send = send
+    kind.close = close

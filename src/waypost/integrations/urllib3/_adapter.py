@@ -107,7 +107,8 @@ class PoolManager(urllib3.PoolManager):
             return super().connection_from_host(host, port, scheme, pool_kwargs)
         for manager in self._instance_pools.take_unused():
             manager.disconnect()
-        defaults, pools = self.connection_pool_kw, self._instance_pools
+        defaults = self.connection_pool_kw
+        pools = self._instance_pools
         return NamedPool(defaults, self.headers, self._router, pools, route, scheme, host, port)
 
     def clear(self) -> None:

@@ -36,7 +36,10 @@ class Urllib3Call(SyncCall[_R]):
         timeout: Any,
     ) -> None:
         """Start a call. ``timeout`` is a number, None, a (connect, read) pair or a ``Timeout``."""
-        self._target, self._headers, self._body, self._timeout = target, headers, body, timeout
+        self._target = target
+        self._headers = headers
+        self._body = body
+        self._timeout = timeout
         self._total_s, self._connect_s, self.read_timeout_s = _parts_of(timeout)
         timeout_s = self._total_s or timeout_of_call(self._connect_s, self.read_timeout_s)
         super().__init__(router, route, method, isinstance(body, _WHOLE_BODIES), timeout_s)
@@ -96,16 +99,16 @@ class Urllib3Call(SyncCall[_R]):
 
     def prepare(self, endpoint: TrackedEndpoint) -> Any:
         """Pass an attempt's settings to its connection, and return its timeout."""
-        instance, limit_s = endpoint.record.instance, self.limit_s
+        instance = endpoint.record.instance
+        limit_s = self.limit_s
         target = target_of(instance.service, instance.host, instance.port)
-        checked, body_s = (
-            endpoint if self.checks_age else None,
-            self.read_timeout_s or self._total_s,
-        )
+        checked = endpoint if self.checks_age else None
+        body_s = self.read_timeout_s or self._total_s
         attempt.set(Attempt(id(self), self.connect_s, target, checked, limit_s < inf, body_s))
         if limit_s == inf:
             return self._timeout
-        connect_s, read_s = shorter(self._connect_s, limit_s), shorter(self.read_timeout_s, limit_s)
+        connect_s = shorter(self._connect_s, limit_s)
+        read_s = shorter(self.read_timeout_s, limit_s)
         return Timeout(self._total_s, connect_s, read_s)
 
 
@@ -116,6 +119,7 @@ def _parts_of(timeout: Any) -> tuple[float | None, float | None, float | None]:
     if not isinstance(timeout, Timeout):
         connect, read = timeout if hasattr(timeout, "__len__") else (timeout, timeout)
         timeout = Timeout(connect=connect, read=read)
-    resolve, phases = Timeout.resolve_default_timeout, timeout.clone()
+    resolve = Timeout.resolve_default_timeout
+    phases = timeout.clone()
     phases.total = None
     return resolve(timeout.total), resolve(phases.connect_timeout), phases.read_timeout

@@ -20,9 +20,13 @@ def require_supported(module: Any) -> None:
 
 def install(module: Any, registry: Any) -> None:
     require_supported(module)
-    kind, manager, proxy = module.HTTPConnectionPool, module.PoolManager, module.ProxyManager
-    plain_urlopen, plain_close = kind.urlopen, kind.close
-    plain_new_pool, through_proxy = manager._new_pool, proxy.connection_from_host
+    kind = module.HTTPConnectionPool
+    manager = module.PoolManager
+    proxy = module.ProxyManager
+    plain_urlopen = kind.urlopen
+    plain_close = kind.close
+    plain_new_pool = manager._new_pool
+    through_proxy = proxy.connection_from_host
 
     @wraps(plain_urlopen)
     def urlopen(self: Any, *arguments: Any, **options: Any) -> Any:
@@ -52,5 +56,7 @@ def install(module: Any, registry: Any) -> None:
         find = manager.connection_from_host if is_service(host) else through_proxy
         return find(self, host, *arguments, **options)
 
-    kind.urlopen, kind.close = urlopen, close
-    manager._new_pool, proxy.connection_from_host = new_pool, connection_from_host
+    kind.urlopen = urlopen
+    kind.close = close
+    manager._new_pool = new_pool
+    proxy.connection_from_host = connection_from_host

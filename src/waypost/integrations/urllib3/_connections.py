@@ -93,7 +93,8 @@ class InstanceConnection(_Base):
         super().endheaders(*arguments, **options)
 
     def getresponse(self) -> Any:
-        current, response_class = attempt.get(), self.response_class
+        current = attempt.get()
+        response_class = self.response_class
         if current.is_limited:
             limited: Any = partial(begin_response, response_class, current.body_timeout_s)
             self.response_class = limited
@@ -159,7 +160,8 @@ class InstanceManager(urllib3.PoolManager):
 
     def __init__(self, destination: Destination, defaults: dict[str, Any]) -> None:
         super().__init__()
-        self.destination, self.connection_pool_kw = destination, defaults
+        self.destination = destination
+        self.connection_pool_kw = defaults
         address = destination.host, destination.port
         self._keeps_host = use_pools(
             self,
@@ -182,7 +184,8 @@ class InstanceManager(urllib3.PoolManager):
         latest, pool = self._latest
         if lookup == latest:
             return pool
-        to, options = self.destination, dict(pool_kwargs or {})
+        to = self.destination
+        options = dict(pool_kwargs or {})
         if to.uses_tls:
             name = self.connection_pool_kw.get("server_hostname") or to.name
             options.setdefault("server_hostname", name)
@@ -193,7 +196,8 @@ class InstanceManager(urllib3.PoolManager):
             # The default port of the URL's scheme must not appear in ``Host``.
             scheme, port = "https", None if (scheme, port) == ("http", 80) else port
         if not self._keeps_host:
-            host, port = to.host, to.port
+            host = to.host
+            port = to.port
         pool = super().connection_from_host(host, port, scheme, options)
         self._latest = lookup, pool
         return pool

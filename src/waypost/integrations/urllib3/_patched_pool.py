@@ -37,7 +37,8 @@ def open_by_name(
 ) -> Any:
     """Do the work of ``pool.urlopen``. ``urlopen`` is the method without the patch."""
     options.update(zip(_PARAMETERS, arguments, strict=False))
-    url, redirect = options.pop("url"), options.get("redirect", True)
+    url = options.pop("url")
+    redirect = options.get("redirect", True)
     options["retries"] = Retry.from_int(options.get("retries"), redirect, pool.retries)
     if options.get("assert_same_host", True) and not pool.is_same_host(url):
         raise exceptions.HostChangedError(pool, url, options["retries"])
@@ -109,8 +110,10 @@ class _Copy:
     """A copy of a pool for one instance, with the interface of ``InstanceManager``."""
 
     def __init__(self, like: Any, to: Destination, urlopen: Any) -> None:
-        self.destination, self.host_header = to, to.authority if to.is_renamed else ""
-        size, block = like.pool.maxsize, like.block
+        self.destination = to
+        self.host_header = to.authority if to.is_renamed else ""
+        size = like.pool.maxsize
+        block = like.block
         if to.uses_tls and like.scheme == "http":
             secure = getattr(like, "waypost_secure_pool", urllib3.HTTPSConnectionPool)
             like = secure(like.host, None if like.port == 80 else like.port)
@@ -130,7 +133,8 @@ class _Copy:
         if to.mutual_tls:
             pool.conn_kw["ssl_context"] = to.mutual_tls
             pool.assert_hostname = pool.assert_fingerprint = None
-        self._like, self._pool = like, pool
+        self._like = like
+        self._pool = pool
 
     def connection_from_host(self, *_: object) -> Any:
         for name in _CHANGING if self.destination.uses_tls else ():

@@ -36,9 +36,15 @@ class NamedPool(HTTPConnectionPool):
         host: str,
         port: int | None,
     ) -> None:
-        self.router, self.instance_pools = router, instance_pools
-        self.defaults, self.route, self.headers = defaults, route, headers
-        self.scheme, self.host, self.port, self.pool = scheme or "http", host, port, None
+        self.router = router
+        self.instance_pools = instance_pools
+        self.defaults = defaults
+        self.route = route
+        self.headers = headers
+        self.scheme = scheme or "http"
+        self.host = host
+        self.port = port
+        self.pool = None
 
     def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
         defaults = self.defaults
@@ -58,14 +64,17 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
     def __init__(
         self, pool: NamedPool, method: str, url: str, timeout: object, options: dict[str, Any]
     ) -> None:
-        self._pool, self._options = pool, options
+        self._pool = pool
+        self._options = options
         self.needs_tls = pool.scheme == "https"
         super().__init__(
             pool.router, pool.route, method, url, options["headers"], options.get("body"), timeout
         )
 
     def send(self, endpoint: TrackedEndpoint) -> BaseHTTPResponse:
-        named, service, options = self._pool, self.route.service, self._options
+        named = self._pool
+        service = self.route.service
+        options = self._options
         manager = named.instance_pools.of(
             service, endpoint, named.host, named.port, self.needs_tls, self.settings.server_name
         )

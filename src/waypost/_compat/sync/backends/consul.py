@@ -174,7 +174,9 @@ class ConsulBackend(HttpBackend):
             await asyncio.sleep(PAUSE_S)
 
     async def _read_changes(self) -> None:
-        names, old, new = self._names(), list[BackendEntry](), list[BackendEntry]()
+        names = self._names()
+        old = list[BackendEntry]()
+        new = list[BackendEntry]()
         for name in self._known.keys() - names:
             old += self._known.pop(name).entries.values()
 
@@ -275,7 +277,8 @@ class ConsulBackend(HttpBackend):
         return ""
 
     async def put(self, copy: BackendEntry) -> None:
-        service, check = _service_of(copy), msgspec.to_builtins(_check_of(copy))
+        service = _service_of(copy)
+        check = msgspec.to_builtins(_check_of(copy))
         body: dict[str, object] = {
             "Node": NODE,
             # Consul requires a node address. This placeholder is never used, because each synced
@@ -296,7 +299,9 @@ class ConsulBackend(HttpBackend):
 
 
 def _entry_of(row: _Row) -> BackendEntry:
-    service, node, meta = row.service, row.node, dict(row.service.meta or {})
+    service = row.service
+    node = row.node
+    meta = dict(row.service.meta or {})
     is_copy = node.node == NODE and MARK in meta
     tagged = {name: (at.address, at.port) for name, at in (service.tagged_addresses or {}).items()}
     # A copy has its ports in the metadata, because Consul has had the field only since 1.22.

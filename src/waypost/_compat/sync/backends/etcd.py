@@ -89,7 +89,8 @@ class EtcdBackend(SingleWrites):
         # all keys.
         start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")
         known: dict[bytes, list[BackendEntry]] = {}
-        after, revision = start, 0
+        after = start
+        revision = 0
         while True:
             request = rpc.range_request(after, end, limit=KEYS_PER_PAGE, revision=revision)
             page = await self._client.range(request)
@@ -134,7 +135,8 @@ class EtcdBackend(SingleWrites):
 
         The watch may not have reported an original yet, so the transaction checks the revision.
         """
-        key, present = (self._prefix + name).encode(), rpc.ABSENT
+        key = (self._prefix + name).encode()
+        present = rpc.ABSENT
         operation = rpc.delete(key) if value is None else rpc.put(key, value)
         try:
             while True:
@@ -186,7 +188,8 @@ def _to_go_zero(copy: BackendEntry) -> tuple[str, bytes]:
 
 
 def _from_dynamo(name: str, last: str, value: bytes) -> Instance:
-    worker, record = msgspec.json.decode(value, type=_Worker), _decode_object(value)
+    worker = msgspec.json.decode(value, type=_Worker)
+    record = _decode_object(value)
     record.pop("waypost", None)
     host, port = split_address(worker.transport.tcp.removeprefix("tcp://").partition("/")[0])
     meta = {**worker.waypost, _DYNAMO: record}
@@ -198,7 +201,8 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
     parts = copy.spelling.split("/") if copy.spelling else instance.shown_service.split(".")
     if len(parts) != 3:
         raise Invalid("Dynamo requires a service name of the form NAMESPACE.COMPONENT.ENDPOINT.")
-    meta, path = flat_meta(instance) | {ID_KEY: instance.id}, "/".join(parts)
+    meta = flat_meta(instance) | {ID_KEY: instance.id}
+    path = "/".join(parts)
     number = int(digest(instance.id), 16) >> 1
     record: dict[str, Any] = {
         "type": "Endpoint",

@@ -81,7 +81,8 @@ class KubernetesBackend(SingleWrites):
         self._client: AsyncClient
 
     def _config(self) -> KubeConfig:
-        addresses, options = self.location.addresses, self.location.options
+        addresses = self.location.addresses
+        options = self.location.options
         if not addresses:
             return KubeConfig.from_env()
         ca, cert, key = (

@@ -235,7 +235,8 @@ class NacosBackend(HttpBackend):
             name = self._owners.get(copy.instance.service, name)
         if name is None or name.namespace != self._namespace or name.group not in self._groups:
             raise Invalid("The service is outside the namespace and groups that this sync covers.")
-        instance, weight = copy.instance, copy.instance.weight
+        instance = copy.instance
+        weight = copy.instance.weight
         instance = replace(
             instance,
             meta=flat_meta(replace(instance, weight=None)) | _TIMEOUTS | {ID_KEY: instance.id},
@@ -276,7 +277,8 @@ class NacosBackend(HttpBackend):
         mapping: dict[str, str] = {}
         if api == _V1:
             tenant = "" if self._namespace == PUBLIC else self._namespace
-            path, scope = "/v1/cs/configs", {"tenant": tenant, "group": "mapping"}
+            path = "/v1/cs/configs"
+            scope = {"tenant": tenant, "group": "mapping"}
         else:
             path = "/v3/admin/cs/config/list"
             scope = {"namespaceId": self._namespace, "groupName": "mapping"}

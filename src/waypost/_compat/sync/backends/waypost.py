@@ -136,7 +136,9 @@ class WaypostBackend(Backend):
             self._snapshot += part.records
             if part.more:
                 return
-            self._records, self._rules, self._ranked = {}, {}, set()
+            self._records = {}
+            self._rules = {}
+            self._ranked = set()
             for record in self._snapshot:
                 self._records.setdefault(record.instance.service, {})[record.instance.id] = record
             self._snapshot = []
@@ -162,14 +164,16 @@ class WaypostBackend(Backend):
             else:
                 records[instance.id] = change.record
         for name in self._take_rules(touched):
-            ids, shown = touched.get(name, []), self.services.get(name, {})
+            ids = touched.get(name, [])
+            shown = self.services.get(name, {})
             self.show([shown[each] for each in ids if each in shown], self._entries(name, ids))
             if not self._records[name]:
                 del self._records[name]
 
     def _take_rules(self, changed: Iterable[ServiceName]) -> list[ServiceName]:
         """Store the rules of an event, and return the known services that the event concerns."""
-        rules, self._next_rules = dict.fromkeys(changed) | self._next_rules, {}
+        rules = dict.fromkeys(changed) | self._next_rules
+        self._next_rules = {}
         for name, rule in rules.items():
             if rule is not None and self._records.get(name):
                 self._rules[name] = rule
@@ -183,7 +187,8 @@ class WaypostBackend(Backend):
         Other registries have no suspect state and no splits. A spare is therefore copied as
         critical.
         """
-        everyone, rule = self._records[name], self._rules.get(name)
+        everyone = self._records[name]
+        rule = self._rules.get(name)
         records = [everyone[each] for each in ids if each in everyone]
         if rule or name in self._ranked or any(record.suspect for record in records):
             records = list(everyone.values())
@@ -235,7 +240,8 @@ class WaypostBackend(Backend):
 
 
 def _commands(step: SyncStep) -> list[ClientCommand]:
-    instance, health = step.entry.instance, step.entry.health
+    instance = step.entry.instance
+    health = step.entry.health
     if step.copy is None:
         return [Deregister(instance.service, instance.id)]
     why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
@@ -253,7 +259,8 @@ def _connection_string(location: Location) -> ConnectionString:
     The token file may contain either a token or a full connection string. Addresses in the URL take
     precedence over addresses in the token file.
     """
-    token, addresses = location.token(), ",".join(location.addresses)
+    token = location.token()
+    addresses = ",".join(location.addresses)
     if not token:
         text = addresses or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
     else:

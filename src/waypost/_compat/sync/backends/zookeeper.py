@@ -93,7 +93,8 @@ class ZookeeperBackend(SingleWrites):
         self._client: Any = None
 
     async def follow(self) -> None:
-        location, token = self.location, self.location.token()
+        location = self.location
+        token = self.location.token()
         self._client = client = kazoo.KazooClient(
             ",".join(location.addresses),
             auth_data=[("digest", token)] if token else None,
@@ -112,7 +113,8 @@ class ZookeeperBackend(SingleWrites):
 
     async def _watch(self) -> None:
         """Read all znodes, and then reread each changed znode until the connection is lost."""
-        loop, fired = asyncio.get_running_loop(), asyncio.Queue[str | None]()
+        loop = asyncio.get_running_loop()
+        fired = asyncio.Queue[str | None]()
 
         def notify(event: object) -> None:
             with suppress(RuntimeError):  # The event loop may already be closed.
@@ -180,7 +182,8 @@ class ZookeeperBackend(SingleWrites):
 
     def _node_of(self, copy: BackendEntry) -> tuple[str, bytes]:
         if self._is_dubbo:
-            parts, data = _to_dubbo(copy.instance), b""
+            parts = _to_dubbo(copy.instance)
+            data = b""
         else:
             parts = [copy.written_service, copy.instance.id]
             data = _to_curator(copy, is_for_spring=self._layout == "spring")
@@ -230,7 +233,8 @@ class ZookeeperBackend(SingleWrites):
 
 async def _call(method: Callable[..., Any], path: str, *more: object, **options: object) -> Any:
     """Call an asynchronous kazoo method and await its result, which arrives on a kazoo thread."""
-    loop, is_done = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_done = asyncio.Event()
 
     def notify(_: object) -> None:
         with suppress(RuntimeError):  # The event loop may already be closed.
@@ -300,7 +304,8 @@ def _from_dubbo(path: str) -> BackendEntry:
     meta = {key: value for key, _, value in (p.partition("=") for p in query.split("&")) if key}
     service = meta.pop(_SERVICE_KEY, "")
     if not service:
-        version, group = meta.get("version", ""), meta.get("group", "")
+        version = meta.get("version", "")
+        group = meta.get("group", "")
         name = read_name(None, None, f"providers:{interface}:{version}:{group}")
         service = name.hashed
         meta |= {"protocol": protocol, "path": location, "category": "providers"}
@@ -320,7 +325,8 @@ def _to_dubbo(instance: Instance) -> list[str]:
     else:
         interface = dotted_name(instance.shown_service)
         meta = flat_meta(instance) | {_SERVICE_KEY: interface}
-    protocol, location = meta.pop("protocol", "http"), meta.pop("path", interface)
+    protocol = meta.pop("protocol", "http")
+    location = meta.pop("path", interface)
     pairs = sorted((meta | {ID_KEY: instance.id}).items())
     query = "&".join(f"{key}={value}".replace("&", "%26") for key, value in pairs)
     url = f"{protocol}://{address_of(instance)}/{location}?{query}"

@@ -140,7 +140,8 @@ class CatalogView:
 
     def nodes_at(self, address: bytes, scope: DnsScope | None) -> list[str]:
         """Return the names of the machines and cluster members that have this address."""
-        catalog, members = self._reads.catalog, self._members()
+        catalog = self._reads.catalog
+        members = self._members()
         state = catalog.nodes.revision, members
         if self._nodes[0] != state:
             places = {name: split_host_port(each)[0] for name, each in members.items()}
@@ -151,7 +152,8 @@ class CatalogView:
                 if isinstance(there, bytes):
                     found.setdefault(there, []).append(name)
             self._nodes = state, found
-        shown, names = _seen(self._reads, scope).nodes.entries, self._nodes[1].get(address, [])
+        shown = _seen(self._reads, scope).nodes.entries
+        names = self._nodes[1].get(address, [])
         return [name for name in names if name in members or name in shown]
 
     def services_at(self, address: bytes) -> list[str]:

@@ -106,7 +106,8 @@ class DnsConnection(asyncio.Protocol):
         """Answer buffered queries until the time slice ends or the write buffer fills up."""
         if self._transport.is_closing():
             return
-        data, slices = self._buffer, scheduler()
+        data = self._buffer
+        slices = scheduler()
         at = count = 0
         while (
             not (self._is_write_paused or self._is_held)

@@ -111,10 +111,12 @@ class Datagrams(Generic[_Pending]):
         The replies are sent together after the whole batch is processed. A resolver that has sent
         many queries can then read several replies per wakeup.
         """
-        read, reply_to = self._socket.recvfrom, self._reply
+        read = self._socket.recvfrom
+        reply_to = self._reply
         replies: list[tuple[Source, Address, bytes]] = []
         source: Source = []
-        until_s, has_more = perf_counter() + TIME_SLICE_S, True
+        until_s = perf_counter() + TIME_SLICE_S
+        has_more = True
         for _ in range(BATCH):
             try:
                 if self._is_wildcard:

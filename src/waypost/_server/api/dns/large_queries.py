@@ -31,7 +31,8 @@ class LargeQueries:
 
     def __init__(self, replies: Replies, tasks: set[asyncio.Task[None]]) -> None:
         """``tasks`` contains the task that builds the replies while it runs."""
-        self._replies, self._tasks = replies, tasks
+        self._replies = replies
+        self._tasks = tasks
         self._waiting: dict[Hashable, list[tuple[LargeQuery, Deliver]]] = {}
         self._bytes = 0
 

@@ -174,7 +174,8 @@ class Names:
             return OfServer() if parts else Apex()
         *rest, site = parts[:-1] if parts[-1] == b"dc" and parts[:-1] else parts
         if not self._is_site(site):
-            rest, site = list(parts), self._datacenter
+            rest = list(parts)
+            site = self._datacenter
         match rest:
             case [] | [b"service" | b"node" | b"addr"] | [_, b"ns"] | [b"service", _, b"ns"]:
                 return Branch()

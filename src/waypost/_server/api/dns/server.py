@@ -266,7 +266,9 @@ class DnsServer:
 
         The reply is empty if the query should be ignored.
         """
-        data, over_tcp, revision = request.query, request.over_tcp, self._registry.node.revision
+        data = request.query
+        over_tcp = request.over_tcp
+        revision = self._registry.node.revision
         reply = self._replies.reply(data, over_tcp, scope)
         if isinstance(reply, LargeQuery):
             built = asyncio.Queue[Reply]()
@@ -315,7 +317,8 @@ class DnsServer:
 
     async def _targets_of(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
         """Resolve a weighted sample of an answer's CNAME records, and omit those that fail."""
-        forwarder, targets = self._forwarder_for(chosen, sender), dict[bytes, list[bytes]]()
+        forwarder = self._forwarder_for(chosen, sender)
+        targets = dict[bytes, list[bytes]]()
 
         async def resolve(record: bytes) -> None:
             if forwarder is None:

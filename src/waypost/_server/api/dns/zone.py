@@ -327,8 +327,10 @@ class Zone:
         self, question: Question, candidate: Candidate, names: tuple[str, ...]
     ) -> Steps[ZoneAnswer]:
         """Build the answer from the instances that exist when the first step runs."""
-        limit, tag = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX, candidate.tag
-        rule, rows = self._known.routing(candidate.service), self._known.rows(candidate.service)
+        limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
+        tag = candidate.tag
+        rule = self._known.routing(candidate.service)
+        rows = self._known.rows(candidate.service)
         start = int(self._random() * len(rows)) if len(rows) > SPLIT_RECORDS_MAX else 0
         rows = rows[start:] + rows[:start]
         records = yield from sample_of(rule, rows, tag, limit, SPLIT_RECORDS_MAX)
@@ -355,10 +357,8 @@ class Zone:
         aliases: dict[bytes, float] = {}
         for record, candidate in zip(records, candidates, strict=True):
             yield
-            host, share = (
-                read_host(record.instance.host),
-                offers[candidate].weight or _share(record),
-            )
+            host = read_host(record.instance.host)
+            share = offers[candidate].weight or _share(record)
             if isinstance(host, bytes):
                 shares[host] = shares.get(host, 0) + share
             elif host is not None:
@@ -393,9 +393,11 @@ class Zone:
                 label = hex_label(host)
                 head = b"%c%b\x04addr" % (len(label), label)
                 kind = _kind_of(host)
-                target, extra = head + domain, write_record(head + to_domain, kind, ttl_s, host)
+                target = head + domain
+                extra = write_record(head + to_domain, kind, ttl_s, host)
             else:
-                target, extra = write_name(host), b""
+                target = write_name(host)
+                extra = b""
             share, scale = (offer.weight, _COARSE) if offer.weight else (_share(record), own_scale)
             weight = min(max(round(share * scale), 1), WEIGHT_MAX)
             port = record.instance.port

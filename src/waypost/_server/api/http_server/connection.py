@@ -118,7 +118,8 @@ class HttpConnection(asyncio.Protocol):
         self._is_deferred = self._is_processing = self._is_paused = False
         self._parser = RequestParser(self)
         self._transport: asyncio.Transport | None = None
-        self._operator, self._agent = operator, agent
+        self._operator = operator
+        self._agent = agent
         self._client: HttpClient
         self._peer: tuple[str, bool]
         self._network = ""
@@ -302,7 +303,8 @@ class HttpConnection(asyncio.Protocol):
         self._scheduler.call_together(self._take_arrived)
 
     def _take_arrived(self) -> None:
-        data, self._arrived = self._arrived, b""
+        data = self._arrived
+        self._arrived = b""
         try:
             is_next = len(data) <= _PARSED_AT_ONCE and not self._unparsed
             if data and (self._is_discarding or (is_next and self._scheduler.has_time())):
@@ -560,7 +562,8 @@ class HttpConnection(asyncio.Protocol):
             return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
         if request.is_revoked and request.can_be_repeated:
             again = self._requests[0] = Request.of(self, self._client, request.head, b"")
-            again.keeps, again.is_repeated = request.keeps, True
+            again.keeps = request.keeps
+            again.is_repeated = True
             self._hold(0)
             self._forget_user()
         elif request.is_responding or (self._agent is not None and request.is_revoked):
@@ -598,7 +601,8 @@ class HttpConnection(asyncio.Protocol):
     def flush(self) -> None:
         """Send the data that ``write`` has buffered."""
         if self._outbox:
-            data, self._outbox = self._outbox, b""
+            data = self._outbox
+            self._outbox = b""
             self._send([data])
 
     def _send(self, parts: list[bytes]) -> None:
@@ -646,7 +650,8 @@ class HttpConnection(asyncio.Protocol):
             self._client.info.note_unread(0)
             if not self._requests or self._requests[0].task is None:
                 self._forget_user()
-        self._drained, self._unread = None, b""
+        self._drained = None
+        self._unread = b""
         self._process_pending()
         if len(self._requests) < 2:
             self.resume_reading()

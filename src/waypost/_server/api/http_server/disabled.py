@@ -19,7 +19,8 @@ class DisabledApi(HttpApi[AnyRoute]):
 
     def __init__(self, reads: ReadView, message: str) -> None:
         super().__init__(Router[AnyRoute](()), reads)
-        self._message, self._has_logged = message, False
+        self._message = message
+        self._has_logged = False
 
     def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
         return self

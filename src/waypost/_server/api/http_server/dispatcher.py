@@ -131,7 +131,9 @@ class ApiDispatcher:
         PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
         ACCOUNT.set(access.account)
-        api, started_s, resource = access.api, request.awaited_since or perf_counter(), None
+        api = access.api
+        started_s = request.awaited_since or perf_counter()
+        resource = None
         try:
             try:
                 resource, parameters = api.find(request)
@@ -177,7 +179,9 @@ class ApiDispatcher:
         A connection caches the result for its latest token until an identity changes.
         Raise an error if the credentials or the Host header are rejected.
         """
-        client, headers, query = request.client, request.headers, request.query_string
+        client = request.client
+        headers = request.headers
+        query = request.query_string
         key = (
             self._access_version,
             api,
@@ -214,8 +218,10 @@ class ApiDispatcher:
     def _principal_of(
         self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
     ) -> Principal | None:
-        client, headers = request.client, request.headers
-        principal, info = client.operator, client.info
+        client = request.client
+        headers = request.headers
+        principal = client.operator
+        info = client.info
         if principal is None and self.mode != "open" and request.path not in _HEALTH_PATHS:
             is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
             info.is_relayed = client.agent is not None or not is_direct
@@ -229,7 +235,8 @@ class ApiDispatcher:
 
     def _namespace_of(self, request: Request, principal: Principal | None) -> str:
         """Return the default namespace of a request. The console uses only full names."""
-        agent, identities = request.client.agent, self._registry.node.catalog.identities
+        agent = request.client.agent
+        identities = self._registry.node.catalog.identities
         if CONSOLE_HEADER in request.headers:
             return ""
         token = ""
@@ -277,7 +284,8 @@ class ApiDispatcher:
 
     def _reauthorize(self, request: Request, access: _Access) -> bool:
         """Give a request its identity's current grants. Return False if its handler must end."""
-        principal, before = access.principal, access.grants
+        principal = access.principal
+        before = access.grants
         if principal is None or before is None:
             return self.mode != "enforced"
         try:

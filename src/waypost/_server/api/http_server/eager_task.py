@@ -73,7 +73,8 @@ class EagerTask:
 
     def _step(self, _: object = None) -> None:
         """Resume the coroutine. A future that it has awaited raises its own exception."""
-        loop, coroutine = self._loop, self._coroutine
+        loop = self._loop
+        coroutine = self._coroutine
         task: Any = self
         assert coroutine is not None
         self._waiter = error = None

@@ -102,7 +102,8 @@ class HttpConnections:
 
     def make_room(self, network: str = "") -> bool:
         """Return True if a client may connect. Close an idle connection if there are too many."""
-        tracker, idle = self.dispatcher.connection_tracker, self._idle
+        tracker = self.dispatcher.connection_tracker
+        idle = self._idle
         self._update_order()
         is_full = len(self.open) >= CONNECTIONS_MAX
         if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:

@@ -84,7 +84,8 @@ class _FirstBytes(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        server, transport = self._server, self._transport
+        server = self._server
+        transport = self._transport
         uid = operator_at(transport.get_extra_info("socket"))
         if uid is not None and data.startswith(CONNECTION_STRING_REQUEST):
             if os.fsdecode(data.removeprefix(CONNECTION_STRING_REQUEST)) in ("", server.link_name):

@@ -193,7 +193,8 @@ class Request(msgspec.Struct, eq=False):
 
     def leave(self) -> None:
         """Mark the client as disconnected, and wake the handler."""
-        self._is_gone, self._buffer = True, b""
+        self._is_gone = True
+        self._buffer = b""
         _wake(self._waiter)
         _wake(self._gone)
         if self.is_held_back:
@@ -232,7 +233,8 @@ class Request(msgspec.Struct, eq=False):
             await self._waiter
         if self._is_gone:
             raise ClientGone
-        chunk, self._buffer = self._buffer, b""
+        chunk = self._buffer
+        self._buffer = b""
         if not self.is_complete:
             self._connection.resume_reading()
         return chunk

@@ -39,7 +39,8 @@ class RequestParser(BaseRequestParser):
 
     def forget_head(self) -> None:
         """Free the part of a head that has been parsed."""
-        self._url, self._headers = b"", {}
+        self._url = b""
+        self._headers = {}
         self.header_count = self._header_bytes = 0
 
     def close(self) -> None:
@@ -47,13 +48,15 @@ class RequestParser(BaseRequestParser):
         del self._parser, self._receiver
 
     def on_message_begin(self) -> None:
-        self.is_in_request, self.unfinished_bytes = True, 0
+        self.is_in_request = True
+        self.unfinished_bytes = 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self._is_in_body:  # The parser also reports trailers through this callback.
             self.header_count += 1
             self._header_bytes += len(name) + len(value)
-            key, text = name.decode().lower(), value.rstrip(b" \t").decode("latin-1")
+            key = name.decode().lower()
+            text = value.rstrip(b" \t").decode("latin-1")
             if self._headers.setdefault(key, text) != text:  # RFC 9110, section 5.3
                 self._headers[key] += f"; {text}" if key == "cookie" else f", {text}"
 
@@ -80,11 +83,14 @@ class RequestParser(BaseRequestParser):
         return [f"{name}: {value}".encode("latin-1") for name, value in headers.items()]
 
     def _head(self) -> RequestHead:
-        url, headers, parser = self._url, self._headers, self._parser
+        url = self._url
+        headers = self._headers
+        parser = self._parser
         if not url.startswith(b"/") and url != b"*":
             url = url[url.find(b"/", url.find(b"//") + 2) :]  # Strip "http://host".
         raw_path, _, query = url.partition(b"?")
-        method, self.unknown_method = self.unknown_method or parser.get_method(), b""
+        method = self.unknown_method or parser.get_method()
+        self.unknown_method = b""
         decoded = unquote_to_bytes(raw_path) if _PERCENT in raw_path else raw_path
         head = RequestHead(
             method.decode(),

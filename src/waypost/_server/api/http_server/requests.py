@@ -48,7 +48,8 @@ def check_head(head: RequestHead) -> None:
     """Reject a request whose URL or headers are malformed or too large."""
     if head.is_ordinary:
         return
-    path, query = head.raw_path, head.query_string
+    path = head.raw_path
+    query = head.query_string
     if len(path) + len(query) > URL_BYTES_MAX:
         raise UrlTooLong(
             f"The URL has {len(path) + len(query)} bytes, but the limit is {URL_BYTES_MAX}.",

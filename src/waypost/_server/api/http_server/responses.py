@@ -73,7 +73,8 @@ def framed_head(
     Returns:
         The head, whether the connection stays open, and whether the body is chunked.
     """
-    headers, is_chunked = list(given), False
+    headers = list(given)
+    is_chunked = False
     has_length = any(name == b"content-length" for name, _ in headers)
     if not has_length and status >= 200 and status not in (204, 304):
         if length is not None:

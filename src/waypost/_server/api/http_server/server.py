@@ -82,7 +82,8 @@ class HttpServer:
 
         Raise ``OSError`` if the address is in use or does not belong to this machine.
         """
-        listeners, loop = self._listen(self._port), asyncio.get_running_loop()
+        listeners = self._listen(self._port)
+        loop = asyncio.get_running_loop()
         address: tuple[str, int] = listeners[0].getsockname()[:2]
         self._servers = [
             await loop.create_server(partial(self._accepted, each), sock=each, backlog=BACKLOG)

@@ -63,7 +63,8 @@ def prepare_commands(
             f"{COMMANDS_PER_WRITE_MAX} per frame.",
             field="commands",
         )
-    is_registering, catalog = False, node.catalog
+    is_registering = False
+    catalog = node.catalog
     for place, command in enumerate(commands):
         if isinstance(command, Register):
             is_registering = True

@@ -74,7 +74,8 @@ class NativeConnection(FramedConnection):
         self._node = node
         self._registry = features.registry
         self._agent_apis = agent_apis
-        self._on_open, self._on_close = on_open, on_close
+        self._on_open = on_open
+        self._on_close = on_close
         self._reader = FrameReader(REQUEST_BYTES_MAX)
         self._unfinished_bytes = 0
         self._opened_ns = self.last_contact_ns
@@ -144,7 +145,8 @@ class NativeConnection(FramedConnection):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._is_open, self.transport = False, None
+        self._is_open = False
+        self.transport = None
         self.was_reset = exc is not None
         self.client_info.note_end(exc, has_unsent_data=self.is_slow)
         self._held_back.clear()
@@ -168,7 +170,8 @@ class NativeConnection(FramedConnection):
     def _take(self, frames: list[Frame]) -> None:
         self._is_pipelining = len(frames) > 1
         coming = iter(frames)
-        take, has_time = self.handler.take, self._scheduler.has_time
+        take = self.handler.take
+        has_time = self._scheduler.has_time
         try:
             for frame in coming:
                 if not has_time():
@@ -230,7 +233,8 @@ class NativeConnection(FramedConnection):
 
         Return True if the frame was handled here.
         """
-        peers, transport = self._node.peers, self.transport
+        peers = self._node.peers
+        transport = self.transport
         if transport is None:
             return False
         kind, frame_id, body = frames[0]

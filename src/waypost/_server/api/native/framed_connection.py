@@ -162,7 +162,8 @@ class FramedConnection(asyncio.Protocol, ABC):
         self._is_resuming = False
         if self.transport is None or self._needs_backpressure:
             return
-        frames, self._held_back = self._held_back, []
+        frames = self._held_back
+        self._held_back = []
         if not self._is_reading:
             self._is_reading = True
             self.transport.resume_reading()
@@ -285,7 +286,8 @@ class FramedConnection(asyncio.Protocol, ABC):
             return
         self.fault(0, why)
         self.flush()
-        self._is_open, self.client_info.is_dropped = False, True
+        self._is_open = False
+        self.client_info.is_dropped = True
         self._held_back.clear()
         try:
             transport.write_eof()

@@ -287,7 +287,9 @@ class RequestHandler:
     # Writes
 
     def _write(self, frame_id: int, body: bytes) -> None:
-        node, principal, session = self._node, self._principal, self.session
+        node = self._node
+        principal = self._principal
+        session = self.session
         if self.client and not frame_id:
             raise Invalid(
                 "A write cannot be deduplicated if its frame id is 0. Start frame ids at 1.",
@@ -356,12 +358,14 @@ class RequestHandler:
             case wire.CHOICE:
                 self._watches.on_choice(frame_id, body)
             case wire.INSPECT:
-                request, features = _bounded(wire.decode_inspect(body)), self._features
+                request = _bounded(wire.decode_inspect(body))
+                features = self._features
                 self._respond_later(
                     frame_id, wire.PIECE, lambda: inspect(request, features, self._reads)
                 )
             case wire.ROLLOUT:
-                rollout, rollouts = _bounded(decode_rollout(body)), self._features.rollouts
+                rollout = _bounded(decode_rollout(body))
+                rollouts = self._features.rollouts
                 self._respond_later(
                     frame_id, wire.PIECE, lambda: rollouts.handle(rollout, self._client_address)
                 )
@@ -491,7 +495,8 @@ class RequestHandler:
         task.add_done_callback(lambda _: sender.leave())
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
-        service, rounds = validate_service(load.service), self._features.load_rounds
+        service = validate_service(load.service)
+        rounds = self._features.load_rounds
         self._require(wire.LOAD, "report the load of", service)
         if load.id in (self._reads.catalog.service(service) or ()):
             rounds.report(replace(load, service=service))
@@ -503,7 +508,9 @@ class RequestHandler:
                 f"The report has {len(body)} bytes. Send at most {REPORT_BYTES_MAX} per frame.",
                 field="services",
             )
-        report, principal, traffic = decode_report(body), self._principal, self._features.traffic
+        report = decode_report(body)
+        principal = self._principal
+        traffic = self._features.traffic
         report.consumer = self._watches.consumer_name(principal, report.consumer)
         traffic.accept(principal, report)
         self._connection.send(wire.PACE, frame_id, wire.encode(traffic.interval_ms))
@@ -514,7 +521,8 @@ class RequestHandler:
                 f"The report has {len(body)} bytes. Send at most {ATTEMPT_REPORT_BYTES_MAX}.",
                 field="attempts",
             )
-        report, attempts = decode_attempt_report(body), self._features.attempts
+        report = decode_attempt_report(body)
+        attempts = self._features.attempts
         self._respond_later(frame_id, wire.PIECE, lambda: attempts.accept(report), 4 * len(body))
 
     def _hello(self, frame_id: int, hello: wire.Hello) -> None:
@@ -574,7 +582,8 @@ class RequestHandler:
             self._node.settings.site,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
-        going, self._connection.unsent_going = self._connection.unsent_going, None
+        going = self._connection.unsent_going
+        self._connection.unsent_going = None
         if going is not None:
             self._connection.send(wire.GOING, 0, going)
 
@@ -612,7 +621,8 @@ class RequestHandler:
 
         The response contains the cluster secret, so the request must arrive over TLS.
         """
-        peers, address = self._node.peers, self._client_address
+        peers = self._node.peers
+        address = self._client_address
         if not peers.are_possible or not self._connection.is_tls or self._tasks:
             raise ProtocolViolation(
                 "An invite must be sent over TLS to a node with a data directory, with no "
@@ -641,7 +651,8 @@ class RequestHandler:
         """
         if not body:
             return self._node.certificate
-        principal, secret = self._principal, self._node.keys.present
+        principal = self._principal
+        secret = self._node.keys.present
         if secret is None or principal is None or not principal.identity.credentials:
             raise Rejected(
                 "A client certificate can only be issued for a token. Set $WAYPOST to the "
@@ -713,7 +724,8 @@ class RequestHandler:
                 field="deadline",
             )
         if (why := drain.why) is not None:
-            overrides, key = self._features.overrides, (service, drain.id)
+            overrides = self._features.overrides
+            key = (service, drain.id)
             self._respond_later(
                 frame_id, wire.DRAINED, lambda: overrides.drain(key, why, drain.deadline_ms)
             )
@@ -735,7 +747,8 @@ class RequestHandler:
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "test the reachability of", service)
         instance = self._reads.record(service, verify.id).instance
-        reachability, account = self._features.reachability, self.session.account
+        reachability = self._features.reachability
+        account = self.session.account
         reachability.require_room(account)  # A refusal needs no task.
         test = partial(
             reachability.test_instance, (service, verify.id), instance.host, instance.port
@@ -748,7 +761,8 @@ class RequestHandler:
         return self._connection.client_info.address
 
     def _configure(self, frame_id: int, body: bytes) -> None:
-        request, operations = decode_configuration_request(body), self._features.configuration
+        request = decode_configuration_request(body)
+        operations = self._features.configuration
         self._respond_later(frame_id, wire.PIECE, lambda: operations.handle(request), len(body))
 
     def _respond_later(
@@ -771,7 +785,8 @@ class RequestHandler:
                 f"This connection already has {TASKS_MAX} slow requests in progress. Wait for "
                 "some of them to finish."
             )
-        client_info, size = holder or self._connection.client_info, _TASK_BYTES + size
+        client_info = holder or self._connection.client_info
+        size = _TASK_BYTES + size
         if is_urgent and len(self._tasks) < _URGENT_TASKS_MAX:
             size = 0
         client_info.hold_more(WATCHED, size)

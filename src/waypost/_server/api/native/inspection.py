@@ -68,14 +68,16 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
 def _whoami(node: Node) -> Whoami:
     if (principal := PRINCIPAL.get()) is None:
         return Whoami("", Grants(), node.catalog.mode)
-    identity, mode = principal.identity, node.catalog.mode
+    identity = principal.identity
+    mode = node.catalog.mode
     holder = next((p.holder for p in identity.credentials if p.sha256 == principal.sha256), "")
     return Whoami(identity.name, identity.grants, mode, left_ms(node, principal.until_ms), holder)
 
 
 async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict[str, str]:
     """Return the readable keys under a prefix, with their values decoded as text."""
-    texts, size = dict[str, str](), 0
+    texts = dict[str, str]()
+    size = 0
     async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix)):
         for pair in chunk:
             size += len(pair.key) + len(pair.value)
@@ -91,8 +93,10 @@ async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict
 
 async def checked_of(reads: ReadView, service: str) -> provider_wire.Checked:
     """Return the health checks of a service's instances and their nodes, worst status first."""
-    catalog, revision = reads.catalog, reads.revision
-    checks, states = catalog.checks, list[CheckState]()
+    catalog = reads.catalog
+    revision = reads.revision
+    checks = catalog.checks
+    states = list[CheckState]()
     node_by_id = {
         r.instance.id: r.instance.node async for r in cooperatively(catalog.records(service))
     }

@@ -182,7 +182,8 @@ class NativeServer:
         Stop waiting after a timeout, or if no client has disconnected for a while.
         """
         loop = asyncio.get_running_loop()
-        end, alone = loop.time() + _LEAVING_S_MAX, 0
+        end = loop.time() + _LEAVING_S_MAX
+        alone = 0
         self._send_going(LEAVING_MAX)
         while self._connections and alone < _IDLE_STEPS_MAX and loop.time() < end:
             before = len(self._connections)
@@ -225,15 +226,18 @@ class NativeServer:
                     await self._all_left.wait()
 
     async def _check_idle_connections(self) -> None:
-        loop, has_time = asyncio.get_running_loop(), scheduler().has_time
-        addresses, unchanged = self._node.client_addresses, 0
+        loop = asyncio.get_running_loop()
+        has_time = scheduler().has_time
+        addresses = self._node.client_addresses
+        unchanged = 0
         while True:
             due = loop.time() + _IDLE_CHECK_S
             await wakeups().sleep(_IDLE_CHECK_S)
             # If clients are being moved to other nodes, notify the next batch now. Otherwise,
             # clients that fail to move would hold up the rest.
             self._send_going(LEAVING_MAX)
-            before, addresses = addresses, self._node.client_addresses
+            before = addresses
+            addresses = self._node.client_addresses
             unchanged = unchanged + 1 if addresses == before and not self._node.is_cut_off else 0
             unchecked = self.connections
             while unchecked:

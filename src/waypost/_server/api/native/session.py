@@ -110,7 +110,8 @@ class ConnectionSession:
     ) -> None:
         """Complete an ATTACH request after its command has been committed."""
         self.attaching = ""
-        node, connection = self._node, self._connection
+        node = self._node
+        connection = self._connection
         connection.write_ended()
         (outcome,) = outcomes
         if isinstance(outcome, int):
@@ -131,7 +132,8 @@ class ConnectionSession:
 
     def not_attached(self, request_id: int, error: WaypostError) -> None:
         """Report a failed ATTACH request to the client."""
-        self.attaching, self.refusal = "", error
+        self.attaching = ""
+        self.refusal = error
         self._handler.failed(request_id, error)
 
     def detach(self, frame_id: int, session: str) -> None:

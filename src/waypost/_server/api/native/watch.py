@@ -316,7 +316,8 @@ class NativeWatches:
             self._catch_up_soon,
             is_resumed=watch.since > 0,
         )
-        self._open[watch_id], native.size = native, size
+        self._open[watch_id] = native
+        native.size = size
         if limited is not None and is_partial:
             native.grants = limited.identity.grants
         options = WatchOptions(

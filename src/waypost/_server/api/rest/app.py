@@ -91,7 +91,8 @@ class RestApi(HttpApi[Operation]):
         For a linearizable read, the first call returns a future that completes when this node is up
         to date.
         """
-        path, query = request.path, request.query_string
+        path = request.path
+        query = request.query_string
         name = path.removeprefix(_SERVICES_PREFIX)
         if name == path or (query and query != _LINEARIZABLE):
             return None

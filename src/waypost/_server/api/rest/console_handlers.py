@@ -160,9 +160,11 @@ async def file_response(request: Request, name: str) -> BufferedResponse:
     """Return a file of the console, or its page if ``name`` is empty."""
     name = name or "index.html"
     if name in _files("console"):
-        content, headers = _files("console")[name], _HEADERS
+        content = _files("console")[name]
+        headers = _HEADERS
     elif name in _files("console/vendor"):
-        content, headers = _files("console/vendor")[name], _LIBRARY_HEADERS
+        content = _files("console/vendor")[name]
+        headers = _LIBRARY_HEADERS
         if "gzip" in request.headers.get("accept-encoding", ""):
             content = await asyncio.to_thread(_packed_library, name)
             headers = headers | {"content-encoding": "gzip"}
@@ -178,7 +180,8 @@ async def console_file(call: Call) -> Response:
 
 async def overview(call: Call) -> Response:
     query = conditions_of(call, "any")
-    limit, name = call.query.number("limit", 50), call.query.one("name")
+    limit = call.query.number("limit", 50)
+    name = call.query.one("name")
     order = call.query.choice("order", ORDERS, "health")
     return json_response(
         await call.features.diagnostics.overview(
@@ -204,7 +207,8 @@ async def applications(call: Call) -> Response:
 
 
 async def history(call: Call) -> Response:
-    query, service = call.query, call.query.one("service")
+    query = call.query
+    service = call.query.one("service")
     request = Inspect(
         "history",
         service and call.service_of(service),
@@ -218,7 +222,8 @@ async def history(call: Call) -> Response:
 
 
 async def service_at(call: Call) -> Response:
-    at_ms, query = _time_parameter(call, "at", NOW_MS), conditions_of(call, "resolvable")
+    at_ms = _time_parameter(call, "at", NOW_MS)
+    query = conditions_of(call, "resolvable")
     past = await call.features.diagnostics.service_at(call.service, at_ms)
     rows = await select_in_slices(map(pack, past.records), query, past.rule)
     views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
@@ -311,22 +316,27 @@ def _full_key(call: Call, name: str) -> str:
 
 
 async def list_keys(call: Call) -> Response:
-    catalog, prefix = call.reads.catalog, _full_key(call, call.query.one("prefix"))
+    catalog = call.reads.catalog
+    prefix = _full_key(call, call.query.one("prefix"))
     call.features.keys.note_read(prefix)
-    after, limit, views = call.query.one("after"), _limit(call), list[KeyView]()
+    after = call.query.one("after")
+    limit = _limit(call)
+    views = list[KeyView]()
     async for chunk in cooperatively(catalog.keys.chunks_under(prefix)):
         for pair in (each for each in chunk if short_key(each.key) > after):
             if len(views) == limit:
                 return json_response(KeysResponse(views, has_more=True))
             text = pair.value[:VALUE_BYTES_SHOWN].decode(errors="replace")
             value = text if text.encode() == pair.value else None
-            key, holder = short_key(pair.key), short_key(pair.holder)
+            key = short_key(pair.key)
+            holder = short_key(pair.holder)
             views.append(KeyView(key, value, len(pair.value), pair.revision, holder))
     return json_response(KeysResponse(views, has_more=False))
 
 
 async def change_key(call: Call, body: KeyBody) -> Response:
-    keys, key = call.features.keys, _full_key(call, body.key)
+    keys = call.features.keys
+    key = _full_key(call, body.key)
     if body.value is None:
         revision, is_done = await keys.drop(DropKey(key, cas=body.revision))
     else:
@@ -361,7 +371,8 @@ async def identities(call: Call) -> Response:
 
 async def audit(call: Call) -> Response:
     require_request(AUDIT, "read the audit log")
-    offset, limit = call.query.number("offset"), _limit(call)
+    offset = call.query.number("offset")
+    limit = _limit(call)
     if offset > AUDIT_OFFSET_MAX:
         raise Invalid(
             f"The offset must be at most {AUDIT_OFFSET_MAX}. Run 'waypost audit' to read older "

@@ -36,7 +36,8 @@ class _Part(Collector):
         self._samples = family.samples[start : start + _SAMPLES_AT_ONCE]
 
     def collect(self) -> list[prometheus_client.Metric]:
-        name, kind = self._family.name, self._family.kind
+        name = self._family.name
+        kind = self._family.kind
         part = prometheus_client.Metric(name.removesuffix("_total"), self._family.help, kind)
         for labels, value in self._samples:
             if kind != "histogram":

@@ -155,7 +155,8 @@ async def batch(call: Call, body: Batch) -> Response:
     share one log entry.
     """
     await in_slices(body.check())
-    tasks, started = list[asyncio.Task[BatchResult]](), 0
+    tasks = list[asyncio.Task[BatchResult]]()
+    started = 0
     async with asyncio.TaskGroup() as group:
         for item in body.items:
             if started >= _STARTED_AT_ONCE:
@@ -170,7 +171,8 @@ async def batch(call: Call, body: Batch) -> Response:
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
-    registry, service = call.registry, call.service_of(item.service)
+    registry = call.registry
+    service = call.service_of(item.service)
     match item:
         case RegisterItem():
             instance = item.instance(full_name(item.service, call.request.namespace), item.id)

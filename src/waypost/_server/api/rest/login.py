@@ -82,7 +82,9 @@ async def get_session(call: Call) -> Response:
 
 
 async def log_in(call: Call, body: LoginBody) -> Response:
-    features, request, principal = call.features, call.request, PRINCIPAL.get()
+    features = call.features
+    request = call.request
+    principal = PRINCIPAL.get()
     if refusal := _login_refusal(features, request):
         raise failed(request, Rejected(refusal))
     if principal is None or principal.sha256 != _hash_of(body):

@@ -175,12 +175,15 @@ class EventStream:
         await self._add(request, b"]}\n\n")
 
     async def _write_batch(self, request: Request, batch: ChangeBatch) -> None:
-        index, services, changes = self._streams.roles, self._services, batch.changes
+        index = self._streams.roles
+        services = self._services
+        changes = batch.changes
         names = {*batch.rerouted, *(each.record.instance.service for each in changes)}
         if services:
             names.intersection_update(services)
             changes = [each for each in changes if each.record.instance.service in services]
-        roles, rows = dict[ServiceName, ServiceRoles](), list[Row]()
+        roles = dict[ServiceName, ServiceRoles]()
+        rows = list[Row]()
         for name in sorted(names):
             roles[name] = await index.current(name)
             rows += index.reassigned(name, roles[name], batch, self._sent, self._resumed_at)

@@ -53,7 +53,8 @@ async def traefik_configuration(call: Call) -> Response:
 
 
 async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> list[bytes]:
-    rows, rule = reads.catalog.rows(name), reads.catalog.routing(name)
+    rows = reads.catalog.rows(name)
+    rule = reads.catalog.routing(name)
     reads.require_sites(name)
     reads.require_providers(name)
 
@@ -71,7 +72,8 @@ async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> lis
 
 async def _weights_by_url(rows: list[Row], rule: RoutingRule | None) -> dict[str, int]:
     """Return the weights of the instances that receive calls, in the same order on every node."""
-    offers, weights = await in_slices(offers_of(rule, rows)), Counter[str]()
+    offers = await in_slices(offers_of(rule, rows))
+    weights = Counter[str]()
     async for record in cooperatively(map(unpack, rows)):
         if (offer := offers.of(record)).role == "serving":
             weights[_url_of(record.instance)] += offer.exact_weight

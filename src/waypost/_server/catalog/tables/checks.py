@@ -90,7 +90,8 @@ class CheckTable:
         Only the latest log entry is tracked, and the data is not part of the replicated state.
         """
         if self._reported_at != revision:
-            self._reported, self._reported_at = {}, revision
+            self._reported = {}
+            self._reported_at = revision
         return self._reported
 
     def revision_of(self, service: ServiceName) -> Revision:
@@ -140,7 +141,8 @@ class CheckTable:
         if not checked.checks and not of_node:
             self.store(key, None)
             return checked.declared, checked.why
-        states, before = (*checked.checks, *of_node), self.instances.get(key)
+        states = (*checked.checks, *of_node)
+        before = self.instances.get(key)
         heard = [state for state in states if not state.is_silent]
         was_evicted = checked.is_evicted or (before is not None and before.is_evicted)
         is_evicted = was_evicted and len(heard) < len(states)

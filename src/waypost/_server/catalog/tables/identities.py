@@ -101,7 +101,8 @@ class IdentityTable:
 
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""
-        before, version = self.by_name.get(identity.name), self.callers_version
+        before = self.by_name.get(identity.name)
+        version = self.callers_version
         self.drop(identity.name)
         is_same = before and (before.stamp, calls_of(before)) == (
             identity.stamp,

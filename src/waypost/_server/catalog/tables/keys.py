@@ -212,7 +212,8 @@ class KeyTable:
 
     def _cut_out(self, prefix: str) -> list[Pair]:
         """Remove and return all pairs whose keys start with ``prefix``."""
-        chunks, starts = self._chunks, self._starts
+        chunks = self._chunks
+        starts = self._starts
         gone: list[Pair] = []
         number = max(0, bisect_right(starts, prefix) - 1)
         while number < len(chunks):

@@ -87,15 +87,21 @@ class OverrideTable:
 
 def overridden(provided: Register, values: OperatorValues) -> Register:
     """Return a registration with an operator's values in place of the provider's."""
-    instance, health, why, cause = provided.instance, provided.health, provided.why, provided.cause
+    instance = provided.instance
+    health = provided.health
+    why = provided.why
+    cause = provided.cause
     # The metadata is the only place where an operator can set a weight through the Eureka API.
     weights = values.weight, weight_in(values.meta), instance.weight
     weight = next((each for each in weights if each is not None), None)
     if values.enabled is False:
-        health, why = "draining", maintenance_why(values.why)
+        health = "draining"
+        why = maintenance_why(values.why)
         cause = "maintenance_down" if values.is_down else "maintenance"
     elif values.enabled and cause == "nacos_disabled":
         # Any other drain stays in effect, because its provider may be shutting down.
-        health, why, cause = "passing", "", ""
+        health = "passing"
+        why = ""
+        cause = ""
     instance = replace(instance, weight=weight, meta=instance.meta | values.meta)
     return Register(instance, provided.session, health, why, cause)

@@ -105,13 +105,15 @@ class OwnerTable:
 
     def put(self, resource: Resource, share: Share) -> None:
         """Set the owner and the usage of a resource."""
-        owner, before = share.owner, self.owned.get(resource, _NOTHING)
+        owner = share.owner
+        before = self.owned.get(resource, _NOTHING)
         if before is not _NOTHING and before.owner != owner:
             self.release(resource)
             before = _NOTHING
         if before is _NOTHING:
             if owner not in self.totals:
-                self.totals[owner], self._resources[owner] = Share(owner), {}
+                self.totals[owner] = Share(owner)
+                self._resources[owner] = {}
             self._resources[owner][resource] = None
         total = self.totals[owner]
         # Reuse one string object for the owner name in all entries, to save memory.
@@ -145,9 +147,11 @@ class OwnerTable:
     def overrun(self, name: str, quota: Quota) -> Refused | None:
         """Return a refusal if an identity or its tenant already uses more than it may."""
         tenant = tenant_of(name)
-        own, total = self.total_of(name), self.total_of_tenant(tenant)
+        own = self.total_of(name)
+        total = self.total_of_tenant(tenant)
         for what in quota.__struct_fields__:
-            has, limit = getattr(total, what), getattr(quota, what)
+            has = getattr(total, what)
+            limit = getattr(quota, what)
             if has > limit:
                 return _refusal(tenant, f"{has} {what}", what, limit)
             # The subject must have had room for its last unit.
@@ -160,7 +164,10 @@ class OwnerTable:
 
         All entries in ``charges`` must have the same owner.
         """
-        owner, instances, checks, size = "", 0, 0, 0
+        owner = ""
+        instances = 0
+        checks = 0
+        size = 0
         for resource, share in charges.items():
             owner = share.owner
             instances += share.instances
@@ -180,7 +187,8 @@ class OwnerTable:
 
     def _beyond(self, owner: str, what: str, wants: int, limit: int) -> Refused | None:
         """Return a refusal unless an identity has room for more of one field of its quota."""
-        tenant, held = tenant_of(owner), getattr(self.totals.get(owner, _NOTHING), what)
+        tenant = tenant_of(owner)
+        held = getattr(self.totals.get(owner, _NOTHING), what)
         has = held if tenant == owner else getattr(self.total_of_tenant(tenant), what)
         if has + wants > limit:
             return _refusal(tenant, f"{has} {what} and requested {wants} more", what, limit)

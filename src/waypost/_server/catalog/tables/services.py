@@ -132,8 +132,10 @@ class ServiceTable:
         Watchers and the history then never see ``before``. Nothing is merged if the record is
         unchanged, or if ``before`` is not among the recent changes of the current write.
         """
-        changes, instance = self.changes, before.instance
-        row, latest = pack(before), self.by_name[instance.service].rows[instance.id]
+        changes = self.changes
+        instance = before.instance
+        row = pack(before)
+        latest = self.by_name[instance.service].rows[instance.id]
         if row == latest:
             return
         # Limit the search, because a node's check can change any number of instances in one write.

@@ -172,7 +172,8 @@ def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Ro
     This function searches the raw bytes for the session id, so the result may include unrelated
     records that contain the id in another field.
     """
-    names, packed_id = iter(session.held), pack(session.id)
+    names = iter(session.held)
+    packed_id = pack(session.id)
     found: dict[InstanceKey, Row] = {}
     for key in zip(names, names, strict=True):
         service = services.by_name.get(key[0])

@@ -115,7 +115,8 @@ class Expirer:
     async def snapshot(self) -> None:
         """Write a snapshot of the current state, and delete the log entries that it covers."""
         ordered = self._log
-        index, at = ordered.index, ordered.position
+        index = ordered.index
+        at = ordered.position
         if index != self._engine.applied or ordered.is_sealed:
             return  # Skip the snapshot while the state is loading or after the epoch has ended.
         ordered.entries_since_snapshot = ordered.bytes_since_snapshot = 0

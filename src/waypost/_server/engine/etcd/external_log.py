@@ -240,7 +240,9 @@ class EtcdEpoch:
 
     async def _find(self) -> Found:
         """Read the part of the log that this node is missing, creating the log if needed."""
-        me, epoch, core = self._me, self.epoch, self._core
+        me = self._me
+        epoch = self.epoch
+        core = self._core
         held = max(0, core.last - epoch.first + 2)
         if held == 1:
             await self._wait_for_turn()
@@ -295,7 +297,8 @@ class EtcdEpoch:
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
         log.info("Restoring the state from the etcd snapshot at entry %d.", index)
-        engine, epoch = self._engine, self.epoch
+        engine = self._engine
+        epoch = self.epoch
         if index < epoch.first:
             snap = SnapshotMeta(index, epoch.seal_ballot, KIND_SEAL, chain)
         else:
@@ -416,7 +419,8 @@ class EtcdLogs:
         # Do not cancel these tasks, which would leave the leases of earlier epochs running.
         self._is_stopping = True
         await asyncio.gather(*self._finishing, return_exceptions=True)
-        present, self.present = self.present, None
+        present = self.present
+        self.present = None
         if present is not None:
             await present.leave()
             present.client.close()
@@ -435,7 +439,8 @@ class EtcdLogs:
 
         The client from the preflight check is reused if it has the same settings.
         """
-        ready, self._ready = self._ready, None
+        ready = self._ready
+        self._ready = None
         if ready is not None and ready[0] == settings:
             return ready[1]
         if ready is not None:
@@ -443,7 +448,8 @@ class EtcdLogs:
         return EtcdClient(settings)
 
     def _leave(self) -> None:
-        over, self.present = self.present, None
+        over = self.present
+        self.present = None
         if over is not None:
             over.is_over = True
             task = asyncio.get_running_loop().create_task(self._finish(over))
@@ -456,7 +462,8 @@ class EtcdLogs:
         If this node is the first leader of the next epoch, also delete the old epoch's data from
         etcd.
         """
-        engine, number = self._engine, over.epoch.number
+        engine = self._engine
+        number = over.epoch.number
         assert engine is not None
 
         def is_followed() -> bool:

@@ -313,7 +313,9 @@ class EtcdLog:
 
     async def _require_same_log(self) -> None:
         """Raise ``CorruptData`` if etcd was restored or emptied since this node started."""
-        client, keys, at = self.client, self.keys, self.position
+        client = self.client
+        keys = self.keys
+        at = self.position
         registry_id = await read_registry_id(client, keys)
         if registry_id is None:
             raise loss_error(keys)
@@ -354,7 +356,8 @@ class EtcdLog:
 
     async def _take(self, found: Found) -> None:
         """Deliver the snapshot in ``found``, if there is one, and then its entries."""
-        begun, init = found.snapshot, found.init
+        begun = found.snapshot
+        init = found.init
         if found.chunks:
             # This node's pending appends may be included in the snapshot, but there is no way to
             # check. Report their outcome as unknown.
@@ -391,8 +394,10 @@ class EtcdLog:
                 pass
             self._read_wanted.clear()
             self._fail_late_requests()
-            request_ids, self._barriers = self._barriers, []
-            requested_at, requested_ns = asyncio.get_running_loop().time(), self._clock()
+            request_ids = self._barriers
+            self._barriers = []
+            requested_at = asyncio.get_running_loop().time()
+            requested_ns = self._clock()
             known = self.position.version  # Saved now, because the position may advance meanwhile.
             try:
                 response = await self.client.snapshot_of(
@@ -470,7 +475,8 @@ class EtcdLog:
                 log.critical("This node can no longer follow the log in etcd: %r", error)
                 self._failure = failure
                 self._request_ids.clear()
-                self._barriers, self._passing = [], []
+                self._barriers = []
+                self._passing = []
                 self._follower.ended(failure)
 
     async def _root_cause(self, error: Exception) -> Exception:
@@ -484,7 +490,8 @@ class EtcdLog:
         return error
 
     def _fail_requests(self, error: WaypostError) -> None:
-        request_ids, self._request_ids = self._request_ids, {}
+        request_ids = self._request_ids
+        self._request_ids = {}
         for request_id, _ in request_ids.values():
             self._follower.refused(request_id, error)
 

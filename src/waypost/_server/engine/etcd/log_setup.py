@@ -68,7 +68,8 @@ async def create_registry(client: EtcdClient, root: str) -> bool:
 
     The first node that starts then creates the registry's log.
     """
-    key, cluster = current_key(root), secrets.token_hex(8)
+    key = current_key(root)
+    cluster = secrets.token_hex(8)
     nid = secrets.randbelow((1 << 32) - 1) + 1
     epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: NO_MEMBER}, first=1)
     value = _current(cluster, epoch, has_log=False)
@@ -89,7 +90,8 @@ async def init_registry(client: EtcdClient, root: str) -> bool:
     Raises:
         CorruptData: The existing registry has another format, was restored or is incomplete.
     """
-    key, prefix = current_key(root), f"{root.rstrip('/')}/".encode()
+    key = current_key(root)
+    prefix = f"{root.rstrip('/')}/".encode()
     # Read the keys first. Otherwise, a registry that is being created could look like leftovers.
     stored = await client.range(rpc.range_request(prefix, prefix[:-1] + b"0", keys_only=True))
     named = (await client.range(rpc.range_request(key))).one

@@ -28,7 +28,8 @@ snapshot.
 """
 _TIMEOUT_S: Final = 5.0
 """The timeout for each check. The value matches the timeout for real writes (``WRITE_S``)."""
-_NO_SPACE, _CORRUPT = 1, 2
+_NO_SPACE = 1
+_CORRUPT = 2
 
 
 async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> list[str]:

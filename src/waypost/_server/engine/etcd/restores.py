@@ -66,7 +66,8 @@ async def require_not_restored(
     stored, head = (each.one for each in response.ranges)
     if not (stored.create_revision and head.create_revision):
         return  # The log has not been created yet or was deleted, which the caller handles.
-    init, header = decoded(stored.value, Init, keys.init), response.header
+    init = decoded(stored.value, Init, keys.init)
+    header = response.header
     if init.cluster_id == _RESTORED:
         raise restore_error(client, "another node has detected the restore")
     if init.cluster_id != f"{client.cluster_id:x}":
@@ -102,7 +103,8 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
     else:
         is_detected = False
     response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.alive, keys.alive_end)])
-    stored, alive = response.ranges[0].one, response.ranges[1].kvs
+    stored = response.ranges[0].one
+    alive = response.ranges[1].kvs
     if not stored.create_revision:
         return
     init = decoded(stored.value, Init, keys.init)

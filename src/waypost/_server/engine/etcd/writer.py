@@ -149,7 +149,8 @@ class Writer:
                     raise
                 continue
             if response.succeeded:
-                self._created, self._version = response.header.revision, 1
+                self._created = response.header.revision
+                self._version = 1
                 return
         raise Superseded(
             f"Another process keeps taking over the node name {self._node!r} in etcd. Give each "

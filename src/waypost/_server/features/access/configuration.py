@@ -61,9 +61,13 @@ class ConfigurationOperations:
         webhooks: Webhooks,
         callers_of: Callable[[ServiceName], Sequence[str]],
     ) -> None:
-        self._callers_of, self._protection = callers_of, protection
-        self._registry, self._node = registry, registry.node
-        self._identities, self._issuers, self._webhooks = identities, issuers, webhooks
+        self._callers_of = callers_of
+        self._protection = protection
+        self._registry = registry
+        self._node = registry.node
+        self._identities = identities
+        self._issuers = issuers
+        self._webhooks = webhooks
 
     async def handle(self, request: ConfigurationRequest) -> ConfigurationResult:
         """Perform a request for the current principal.
@@ -173,7 +177,8 @@ class ConfigurationOperations:
 
     async def _admit(self, command: Apply, writes: list[EntryChange], *, is_diff: bool) -> Apply:
         """Check the changed trust rules and webhooks, and add the origins of the webhooks."""
-        services, stored = dict(command.services), self._node.catalog.declarations.services
+        services = dict(command.services)
+        stored = self._node.catalog.declarations.services
         # The client's address allows nothing, as a CI runner's soon belongs to another machine.
         origin = origin_of("", PRINCIPAL.get())
         admitted = {""}
@@ -224,7 +229,8 @@ class ConfigurationOperations:
         ]
 
     async def _export(self, applicant: Applicant, namespace: str) -> ConfigurationResult:
-        catalog, changes = self._node.catalog, list[EntryChange]()
+        catalog = self._node.catalog
+        changes = list[EntryChange]()
         entries = dict[EntryKey, Entry]()
         async for key in cooperatively(stored_keys(catalog)):
             source = catalog.declarations.sources.get(key)
@@ -249,7 +255,8 @@ class ConfigurationOperations:
         return ConfigurationResult(changes, Apply("").with_entries(entries), warnings)
 
     def _result(self, command: Apply, changes: list[EntryChange]) -> ConfigurationResult:
-        keys, wanted = (each.key for each in changes if each.action != "keep"), command.entries()
+        keys = (each.key for each in changes if each.action != "keep")
+        wanted = command.entries()
         entries = {key: entry for key in keys if (entry := self._shown(key, wanted.get(key)))}
         return ConfigurationResult(changes, Apply("").with_entries(entries))
 

@@ -71,8 +71,12 @@ class Logins:
         match = _FORM.fullmatch(text)
         if match is None:
             return None
-        node, table = self._node, self._node.catalog.identities
-        payload, name, ends_ms, nonce = match[1], match[2], int(match[3]), int(match[4])
+        node = self._node
+        table = self._node.catalog.identities
+        payload = match[1]
+        name = match[2]
+        ends_ms = int(match[3])
+        nonce = int(match[4])
         identity = table.by_name.get(name)
         if (
             identity is None

@@ -77,12 +77,16 @@ class IdentityOperations:
             return await self._handle_for_holder(request)
         is_read = request.operation == "list"
         self._require_admin(or_viewer=is_read)
-        node, principal = self._node, PRINCIPAL.get()
+        node = self._node
+        principal = PRINCIPAL.get()
         await node.barrier()
         if principal is not None:
             principal.refresh()
         self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
-        outcome, sent_to, keys_failure, ended = 0, list[str](), "", Ended()
+        outcome = 0
+        sent_to = list[str]()
+        keys_failure = ""
+        ended = Ended()
         warning = ""
         match request.operation:
             case "list":
@@ -127,14 +131,17 @@ class IdentityOperations:
 
     async def _handle_for_holder(self, request: AccessRequest) -> AccessState:
         """Store or check a holder's token. The result has only what a connection string needs."""
-        node, principal, name = self._node, PRINCIPAL.get(), request.name
+        node = self._node
+        principal = PRINCIPAL.get()
+        name = request.name
         validate_identity_name(name)
         if len(request.sha256) != 32:
             raise Invalid("The request needs the SHA-256 hash of a token.", field="sha256")
         await node.barrier()
         if principal is not None:
             principal.refresh()
-        holder, grants = request.holder, identity_grants(principal)
+        holder = request.holder
+        grants = identity_grants(principal)
         if principal is None or grants.admin or not grants.deploy:
             self._require_admin(or_viewer=False)
         elif name in grants.deploy:
@@ -193,7 +200,8 @@ class IdentityOperations:
 
     async def _change_identity(self, request: AccessRequest) -> tuple[int, str]:
         """Commit an allow, rotate or revoke request, and return its outcome and a warning."""
-        command, warning = _command_of(request, has_operators=bool(self._node.fingerprint)), ""
+        command = _command_of(request, has_operators=bool(self._node.fingerprint))
+        warning = ""
         if request.operation != "revoke":
             await self._check(request, command)
         if request.operation == "rotate" and request.ms:
@@ -235,10 +243,12 @@ class IdentityOperations:
 
     async def _change_rule(self, rule: str, command: Command) -> tuple[int, Ended]:
         """Commit a command, and remove the resources of the identities that it revokes."""
-        node, before = self._node, dict[str, tuple[Identity, int, int]]()
+        node = self._node
+        before = dict[str, tuple[Identity, int, int]]()
         async for identity in cooperatively(list(node.catalog.identities.by_name.values())):
             if rule_name_of(identity.name) == rule:
-                owners, name = node.catalog.owners, identity.name
+                owners = node.catalog.owners
+                name = identity.name
                 locks = sum(kind == LOCK_SESSION for kind, _ in owners.resources_of(name))
                 before[name] = identity, owners.total_of(name).instances, locks
         outcome = await self._commit(command)
@@ -323,7 +333,8 @@ class IdentityOperations:
         return max(map(unwrap, done.outcomes))
 
     def _require_admin(self, *, or_viewer: bool) -> None:
-        principal, catalog = PRINCIPAL.get(), self._node.catalog
+        principal = PRINCIPAL.get()
+        catalog = self._node.catalog
         grants = identity_grants(principal)
         if grants.admin or (or_viewer and grants.viewer):
             return
@@ -337,7 +348,8 @@ class IdentityOperations:
     def _view(self, identity: Identity) -> IdentityView:
         left_ms = ends_in_ms(self._node, identity)
         instances = self._node.catalog.owners.total_of(identity.name).instances
-        tokens, is_expired = len(identity.credentials), not left_ms and bool(identity.expired)
+        tokens = len(identity.credentials)
+        is_expired = not left_ms and bool(identity.expired)
         holders = _holders_of(identity)
         return IdentityView(
             identity.name, identity.grants, tokens, left_ms, instances, is_expired, holders

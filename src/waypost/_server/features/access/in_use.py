@@ -86,7 +86,8 @@ class InUseCheck:
     """Finds the clients of all nodes that a change would cut off."""
 
     def __init__(self, registry: NodeRegistry, peers: PeerChannels) -> None:
-        self._registry, self._node = registry, registry.node
+        self._registry = registry
+        self._node = registry.node
         self._clients = registry.connection_tracker.clients
         self._restarted_ns = self._node.clock() if self._node.keys.were_stored else 0
         self._channel = peers.channel("find clients in use", self._respond)
@@ -127,7 +128,8 @@ class InUseCheck:
         return (lines or first_lines(moved)) + first_lines(owned)
 
     async def _on_all_nodes(self, loss: Loss) -> list[Findings]:
-        node, body = self._node, encode(loss)
+        node = self._node
+        body = encode(loss)
 
         async def on_peer(name: str) -> Findings:
             with suppress(Unavailable):
@@ -154,7 +156,8 @@ class InUseCheck:
             sessions.add(principal.session if principal else "")
             return principal is None or principal is not author
 
-        lines, is_lost = list[str](), cache(partial(self._is_lost, loss))
+        lines = list[str]()
+        is_lost = cache(partial(self._is_lost, loss))
         async for client in cooperatively(
             [*self._clients.select(is_other), *self._clients.of_dns()]
         ):
@@ -207,7 +210,8 @@ class InUseCheck:
 
     async def _disconnected(self, loss: Loss, node: str, connected: set[str]) -> list[str]:
         """Describe the providers that may return to a node with any of their credentials."""
-        catalog, lines = self._node.catalog, list[str]()
+        catalog = self._node.catalog
+        lines = list[str]()
         names = set(catalog.identities.by_name if loss.fingerprint else loss.tokens.values())
         async for name in cooperatively(names):
             prefix = session_of(name, "")
@@ -299,12 +303,14 @@ def loss_of(before: Catalog, command: Command) -> Loss:
     after.services.author = Author("", OPERATOR, "")
     if isinstance(COMMANDS[type(command)](after, command), Refused):
         return Loss()  # The write will report the reason.
-    old, new = before.identities, after.identities
+    old = before.identities
+    new = after.identities
     new_mode = "" if after.mode == before.mode else after.mode
     grants = dict[str, tuple[Grants, Grants | None]]()
     for name in {DNS, *old.by_name}:
         if new_mode or old.by_name.get(name) is not new.by_name.get(name):
-            had, has = _grants_in(before, name), _grants_in(after, name)
+            had = _grants_in(before, name)
+            has = _grants_in(after, name)
             if had is not None and (has is None or not _includes(has, had)):
                 grants[name] = had, has
     return Loss(

@@ -90,7 +90,8 @@ class InboundReports:
 
     def instances_of(self, service: ServiceName) -> Iterator[Reported]:
         """Yield the registered instances of a service, and then the lost ones."""
-        catalog, reports = self._node.catalog, dict(self._reports.get(service, {}))
+        catalog = self._node.catalog
+        reports = dict(self._reports.get(service, {}))
         addresses = set[tuple[str, int]]()
         for instance in (each.instance for each in catalog.records(service)):
             addresses.add((instance.host, instance.port))
@@ -117,7 +118,8 @@ class InboundReports:
 
     def _store(self, report: InboundReport) -> bool:
         """Store a report and return True, if it is from the current process of its instance."""
-        catalog, key = self._node.catalog, (report.service, report.id)
+        catalog = self._node.catalog
+        key = (report.service, report.id)
         record = catalog.find(*key)
         if record is None or record.instance.incarnation != report.incarnation:
             return False
@@ -157,7 +159,8 @@ class InboundReports:
 
     def _may_still_serve(self, key: InstanceKey, removed: Record) -> bool:
         """Return True if an instance was evicted for its silence, or its identity was revoked."""
-        catalog, known = self._node.catalog, self._find(key)
+        catalog = self._node.catalog
+        known = self._find(key)
         if removed.cause == "lost":  # A closed port would have ended the session too.
             return catalog.sessions.find(removed.session) is not None
         return bool(known and known.owner and known.owner not in catalog.identities.by_name)

@@ -32,7 +32,8 @@ def read_key_set(rule: TrustRule) -> list[Any]:
         with Path(rule.jwks_file).open("rb") as file:
             document = _parsed(file.read(DOCUMENT_BYTES_MAX))
     else:
-        context, headers = _tls_context(rule), _headers(rule)
+        context = _tls_context(rule)
+        headers = _headers(rule)
         document = _get(rule.jwks_url or _discover(rule, context, headers), context, headers)
     match document:
         case {"keys": list()}:
@@ -97,7 +98,8 @@ def _get(text: str, context: ssl.SSLContext, headers: dict[str, str]) -> Any:
 
 
 def _follow_redirects(http: httpx2.Client, url: httpx2.URL) -> bytes:
-    body, deadline = bytearray(), time.monotonic() + 2 * FETCH_S
+    body = bytearray()
+    deadline = time.monotonic() + 2 * FETCH_S
     for _ in range(1 + _REDIRECTS_MAX):
         with http.stream("GET", url) as response:
             if response.next_request is not None:

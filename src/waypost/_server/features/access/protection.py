@@ -59,7 +59,8 @@ class ServiceProtection:
     """The operations behind inbound proxies and ``waypost mtls SERVICE``."""
 
     def __init__(self, registry: NodeRegistry) -> None:
-        self._registry, self._node = registry, registry.node
+        self._registry = registry
+        self._node = registry.node
         self._reports = InboundReports(self._node)
         self._stamps: dict[ServiceName, tuple[object, dict[str, str]]] = {}
         """The permitted callers of each service, with their ``IdentityTable.callers_version``."""
@@ -84,10 +85,12 @@ class ServiceProtection:
 
     async def _admission(self, service: ServiceName) -> Admission:
         catalog = self._node.catalog
-        table, trust = catalog.identities, catalog.trust
+        table = catalog.identities
+        trust = catalog.trust
         version, stamps = self._stamps.get(service, (None, {}))
         if version is not table.callers_version:
-            version, identities = table.callers_version, list(table.by_name.values())
+            version = table.callers_version
+            identities = list(table.by_name.values())
             stamps = {
                 each.name: each.stamp
                 async for each in cooperatively(identities)
@@ -129,7 +132,8 @@ class ServiceProtection:
 
         ``new_grants`` has the grants that the same change gives to identities.
         """
-        lines, ends_ns = list[str](), self._node.clock() + _REPORT_WAIT_NS
+        lines = list[str]()
+        ends_ns = self._node.clock() + _REPORT_WAIT_NS
         while True:
             instances = await list_cooperatively(self._reports.instances_of(service))
             unknown = {
@@ -158,15 +162,19 @@ class ServiceProtection:
         """Return True if the current callers of a registered inbound proxy are unknown."""
         if each.is_lost or not has_mutual_tls(each.instance):
             return False
-        received, now_ns = each.received, self._node.clock()
+        received = each.received
+        now_ns = self._node.clock()
         return not (received and received.has_callers and now_ns - received.at_ns < _RECENT_NS)
 
     async def state_of(self, service: ServiceName) -> Protection:
         """Return the state of a service, without the parts that the principal may not see."""
         instances = await list_cooperatively(self._reports.instances_of(service))
         admission = await self._admission(service)
-        unconfirmed, outdated, reports = list[str](), list[str](), list[InboundReport]()
-        digest, total = admission.digest, 0
+        unconfirmed = list[str]()
+        outdated = list[str]()
+        reports = list[InboundReport]()
+        digest = admission.digest
+        total = 0
         async for instance, received, is_lost in cooperatively(instances):
             if received is None:
                 if admission.is_enforced or has_mutual_tls(instance):
@@ -203,7 +211,8 @@ class ServiceProtection:
     async def _callers(self, instances: list[Reported], admission: Admission) -> list[SeenCaller]:
         """Merge the reports. The current grants decide, so that a new grant counts at once."""
         verified = dict[tuple[str, Verdict], int]()
-        others, now_ns = dict[tuple[str, Verdict], int](), self._node.clock()
+        others = dict[tuple[str, Verdict], int]()
+        now_ns = self._node.clock()
         seen = (
             (caller, max(0, now_ns - each.received.at_ns - _RECENT_NS) // 10**9)
             for each in instances
@@ -212,7 +221,8 @@ class ServiceProtection:
         )
         async for caller, late_s in cooperatively(seen):
             if verdict := self._verdict_on(caller, admission):
-                latest, ago_s = verified if verdict == "verified" else others, caller.ago_s + late_s
+                latest = verified if verdict == "verified" else others
+                ago_s = caller.ago_s + late_s
                 if (key := (caller.name, verdict)) in latest or len(latest) < _LISTED_MAX:
                     latest[key] = min(ago_s, latest.get(key, ago_s))
         return [SeenCaller(*key, some[key]) for some in (others, verified) for key in sorted(some)]

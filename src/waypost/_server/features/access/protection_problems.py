@@ -41,7 +41,9 @@ class ProtectionProblems:
         reports: InboundReports,
         admission_of: Callable[[ServiceName], Awaitable[Admission]],
     ) -> None:
-        self._node, self._reports, self._admission_of = node, reports, admission_of
+        self._node = node
+        self._reports = reports
+        self._admission_of = admission_of
         self._overdue: dict[ServiceName, str] = {}
         self._behind: dict[ServiceName, _Behind] = {}
         self._expected_ns: dict[ServiceName, int] = {}
@@ -53,7 +55,8 @@ class ProtectionProblems:
         node.problems.add_filtered(self._problems)
 
     def _tick(self) -> None:
-        node, is_idle = self._node, self._task is None or self._task.done()
+        node = self._node
+        is_idle = self._task is None or self._task.done()
         if is_idle and node.clock() - self._reviewed_ns >= RELAY_NS:
             self._reviewed_ns = node.clock()
             if services := self._reports.services():
@@ -62,14 +65,17 @@ class ProtectionProblems:
                 )
                 node.problems.watch(self._task, "review of mutual TLS")
             else:
-                self._overdue, self._behind, self._expected_ns = {}, {}, {}
+                self._overdue = {}
+                self._behind = {}
+                self._expected_ns = {}
 
     def _close(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
     async def _review(self, services: set[ServiceName]) -> None:
-        overdue, behind = dict[ServiceName, str](), dict[ServiceName, _Behind]()
+        overdue = dict[ServiceName, str]()
+        behind = dict[ServiceName, _Behind]()
         expected_ns = dict[ServiceName, int]()
         async for service in cooperatively(services):
             await in_slices(self._reports.expire(service))
@@ -85,12 +91,16 @@ class ProtectionProblems:
             is_due = all(each.is_lost or has_mutual_tls(each.instance) for each in instances)
             if is_due and not admission.is_enforced and any(e.expects_enforcement for e in reports):
                 expected_ns[service] = self._expected_ns.get(service, self._reviewed_ns)
-        self._overdue, self._behind, self._expected_ns = overdue, behind, expected_ns
+        self._overdue = overdue
+        self._behind = behind
+        self._expected_ns = expected_ns
 
     async def _find_behind(
         self, service: ServiceName, instances: list[Reported], admission: Admission
     ) -> _Behind:
-        before, behind, digest = self._behind.get(service, {}), _Behind(), admission.digest
+        before = self._behind.get(service, {})
+        behind = _Behind()
+        digest = admission.digest
         async for instance, received, _ in cooperatively(instances):
             known = received.report.known if received else b""
             matters = admission.is_enforced or (received and received.report.enforced_at)
@@ -104,7 +114,8 @@ class ProtectionProblems:
         yield from per_service("CredentialEnding", "error", "mutual TLS", _OVERDUE, notes)
         if self._node.is_cut_off:
             return
-        before_ns, notes = self._node.clock() - GRACE_NS, dict[str, str]()
+        before_ns = self._node.clock() - GRACE_NS
+        notes = dict[str, str]()
         for service, behind in self._behind.items():
             ids = sorted(key[0] for key, since_ns in behind.items() if since_ns <= before_ns)
             if ids and shows(service):

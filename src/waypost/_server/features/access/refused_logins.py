@@ -68,7 +68,8 @@ class RefusedLogins:
         self._note(name, RENEWAL_S if rule_name_of(name) else 0)
 
     def _note(self, name: str, grace_s: float = 0) -> None:
-        now_s, before = self._now_s(), self._refusals.pop(name, None)
+        now_s = self._now_s()
+        before = self._refusals.pop(name, None)
         if before is None and not self._shares.take(name):
             return
         counts_from_s = min(now_s + grace_s, before.counts_from_s if before else inf)
@@ -86,7 +87,8 @@ class RefusedLogins:
         if (now_s := self._now_s()) - self._reviewed_s < _REVIEW_S:
             return
         self._reviewed_s, table = now_s, self._node.catalog.identities
-        locked_out, refused = list[str](), list[str]()
+        locked_out = list[str]()
+        refused = list[str]()
         for name, refusal in list(self._refusals.items()):
             until_ms = self._valid_until_ms(name)
             if (

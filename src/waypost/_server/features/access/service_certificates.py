@@ -41,7 +41,8 @@ async def sign(node: Node, request: SignRequest) -> Signed:
         Invalid: The request is malformed.
         Unavailable: The node has not received the current cluster secret yet.
     """
-    principal, keys = PRINCIPAL.get(), node.keys
+    principal = PRINCIPAL.get()
+    keys = node.keys
     service = request.service and validate_service(request.service)
     # Running programs must survive 'waypost secure --back'. The mixed mode also checks grants.
     if keys.present is None or (service and node.catalog.mode == "open"):
@@ -51,7 +52,8 @@ async def sign(node: Node, request: SignRequest) -> Signed:
     identity = Identity(ANYONE, Grants(), 0) if principal is None else principal.identity
     if service and not (identity.grants.admin or may_register(identity.grants, service)):
         raise denied(identity, f"serve {service!r}")
-    signer, stamp = keys.present.services_key, identity.stamp or mutual_tls.NO_STAMP
+    signer = keys.present.services_key
+    stamp = identity.stamp or mutual_tls.NO_STAMP
     now = datetime.datetime.fromtimestamp(node.wall_ms() / 1000, datetime.UTC)
     chain = [
         service_certificate(

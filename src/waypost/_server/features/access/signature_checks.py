@@ -85,7 +85,8 @@ class SignatureChecks:
                 self._logins.add(account)
 
     def _run(self) -> None:
-        loop, slices = asyncio.get_running_loop(), scheduler()
+        loop = asyncio.get_running_loop()
+        slices = scheduler()
         self._is_scheduled = True
         while self._queue:
             if (wait_s := self._paid_until_s - _BURST_S - loop.time()) > 0:
@@ -94,7 +95,8 @@ class SignatureChecks:
             if not slices.has_time():
                 slices.defer(self._run, Priority.INPUT)
                 return
-            began_s, waiting = thread_time(), self._queue.pop()
+            began_s = thread_time()
+            waiting = self._queue.pop()
             assert waiting is not None
             account, check, result = waiting
             if result.cancelled():

@@ -96,7 +96,8 @@ class TrustedIssuers:
             return accepted
         with self._checks.login(sender) as in_turn:
             login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
-            candidates, misses = list[Candidate](), list[NearMiss]()
+            candidates = list[Candidate]()
+            misses = list[NearMiss]()
             for rule in oldest_first(self._node.catalog.identities.rules.values()):
                 if claimed_issuer(login.payload) != rule.issuer:
                     continue
@@ -127,7 +128,8 @@ class TrustedIssuers:
 
         with suppress(Unauthenticated):
             validate_jwt_size(text)
-            payload, candidates = unverified_claims(text), list[Candidate]()
+            payload = unverified_claims(text)
+            candidates = list[Candidate]()
             for rule in oldest_first(self._node.catalog.identities.rules.values()):
                 if claimed_issuer(payload) != rule.issuer or not _has_audience(
                     payload, rule.audience
@@ -165,7 +167,8 @@ class TrustedIssuers:
 
     async def _no_rule(self, login: _Login, miss: NearMiss | None) -> Unauthenticated:
         """Log why the claims of a JWT match no rule, and return the error for its client."""
-        issuer, subject = quoted(claimed_issuer(login.payload)), quoted(login.payload["sub"])
+        issuer = quoted(claimed_issuer(login.payload))
+        subject = quoted(login.payload["sub"])
         message = (
             f"No trust rule matches the JWT of the issuer {issuer} for the subject {subject}. Ask "
             "an admin to check the node's log."
@@ -182,7 +185,8 @@ class TrustedIssuers:
     async def _choose(self, login: _Login, candidates: list[Candidate]) -> Choice:
         """Try all sources of keys at once, and wait only for those that can change the choice."""
         rivals = [each for each in candidates if _has_audience(login.payload, each[0].audience)]
-        signers, lacking = dict[str, str](), set[str]()
+        signers = dict[str, str]()
+        lacking = set[str]()
         refusals: list[tuple[Candidate, Unauthenticated | Unavailable]] = []
 
         async def attempt(rule: TrustRule, match: Match) -> None:

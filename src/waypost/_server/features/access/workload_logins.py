@@ -108,14 +108,17 @@ class WorkloadLogins:
         *,
         is_shared: bool,
     ) -> LoginToken:
-        node, identity = self._node, f"{name}@{rule.name}"
+        node = self._node
+        identity = f"{name}@{rule.name}"
         now_ms = node.writes.cluster_ms(node.clock())
         if is_shared and node.is_cut_off and (latest := self._latest_token(rule, identity, claims)):
-            token, until_ms = latest, now_ms + RENEWAL_GRACE_MS
+            token = latest
+            until_ms = now_ms + RENEWAL_GRACE_MS
         elif is_shared:
             token, until_ms = self._shared_token(rule, identity, claims, now_ms)
         else:
-            token, until_ms = token_of(secrets.token_bytes(SECRET_BYTES)), now_ms + rule.lifetime_ms
+            token = token_of(secrets.token_bytes(SECRET_BYTES))
+            until_ms = now_ms + rule.lifetime_ms
         new = Credential(sha256_of(token), until_ms, claims=claims, is_shared=is_shared)
         if new.sha256 not in node.catalog.identities.by_token_hash:
             # No quota covers this write, so keep the refused attempts out of the log.
@@ -147,7 +150,8 @@ class WorkloadLogins:
         principal = current_workload()
         if principal is None:
             raise Denied("The token does not come from a login. Use 'waypost revoke' to end it.")
-        identity, token_hash = principal.identity, principal.sha256
+        identity = principal.identity
+        token_hash = principal.sha256
         if any(each.is_shared and each.sha256 == token_hash for each in identity.credentials):
             return False
         done = await self._registry.write([EndLogin(identity.name, token_hash)])
@@ -178,7 +182,8 @@ class WorkloadLogins:
         self, rule: TrustRule, identity: str, claims: Claims, now_ms: int
     ) -> tuple[str, int]:
         """Return the token of the current period, and the cluster time at which it expires."""
-        keys, period_ms = self._node.operator_keys, rule.lifetime_ms // _PERIODS
+        keys = self._node.operator_keys
+        period_ms = rule.lifetime_ms // _PERIODS
         if not keys:
             raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
         until_ms = now_ms // period_ms * period_ms + _span_ms(rule)

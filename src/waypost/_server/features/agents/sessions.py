@@ -153,10 +153,12 @@ class AgentOperations:
         if report.has_lost_checks:
             with suppress(Overloaded):  # The session is renewed, and the next report tries again.
                 await self._fail_lost(report)
-        checks, version = node.catalog.checks, secrets.token_bytes(_VERSION_BYTES)
+        checks = node.catalog.checks
+        version = secrets.token_bytes(_VERSION_BYTES)
         if checks.of_node(report.name):
             version = checks.versions.setdefault(report.name, version)
-        session, namespace = self._session_id(report.name), identity_namespace(PRINCIPAL.get())
+        session = self._session_id(report.name)
+        namespace = identity_namespace(PRINCIPAL.get())
         changes = self._summarize_changes()
         return agent_wire.AgentState(session, version, changes, namespace, node.settings.apis)
 
@@ -205,7 +207,8 @@ class AgentOperations:
 
     async def _write_results(self, commands: list[Command]) -> None:
         """Commit results, which count toward the agent until then even if it disconnects."""
-        node, part = self._node, encode_part(commands)
+        node = self._node
+        part = encode_part(commands)
         for command in commands:
             validate_fields(command)
         node.admit("register")
@@ -220,7 +223,8 @@ class AgentOperations:
         done.result()
 
     def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
-        catalog, key = self._node.catalog, (result.service, result.id)
+        catalog = self._node.catalog
+        key = (result.service, result.id)
         state = catalog.checks.find(key, result.node, result.check_id)
         is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
         return is_here and state is not None and agent_of(state.check)[0] == name
@@ -228,18 +232,22 @@ class AgentOperations:
     async def entries(self, name: NodeName) -> agent_wire.AgentEntries:
         """List a machine's entries, and fail the checks that exceed their owner's share."""
         require_request(wire.AGENT_ENTRIES, RUN_AGENT, name)
-        keys, ttls_ms = list(self._node.catalog.nodes.each_on(name)), dict[str, int]()
+        keys = list(self._node.catalog.nodes.each_on(name))
+        ttls_ms = dict[str, int]()
         states = await self._states(name)
         async for state in cooperatively(states):
             # Tenants can use the same id, and must not shorten each other's TTL.
-            check_id, ttl_ms = abbreviated(state.check.id), state.check.ttl_ms
+            check_id = abbreviated(state.check.id)
+            ttl_ms = state.check.ttl_ms
             ttls_ms[check_id] = max(ttls_ms.get(check_id, 0), ttl_ms * (state.check.kind == "ttl"))
         sized = [
             (self._owner_of(each), len(wire.encode((each.service, each.id, each.check))), each)
             async for each in cooperatively(_probed(name, states))
         ]
         sized = in_turns(sized, lambda each: each[0], lambda each: each[1])
-        probed, unprobed, left = dict[str, list[CheckState]](), list[CheckState](), PROBED_BYTES_MAX
+        probed = dict[str, list[CheckState]]()
+        unprobed = list[CheckState]()
+        left = PROBED_BYTES_MAX
         async for owner, size, state in cooperatively(sized):
             if (left := left - size) < 0:
                 unprobed.append(state)

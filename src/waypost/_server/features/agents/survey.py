@@ -64,11 +64,14 @@ class AgentSurvey:
 
     def update(self) -> Steps[None]:
         """Review all agents, unless none can have changed."""
-        node, checks = self._node, self._node.catalog.checks
+        node = self._node
+        checks = self._node.catalog.checks
         if checks.revision == self._revision and not self._silent:
             return
         self._revision, now_ms = checks.revision, node.writes.cluster_ms(node.clock())
-        up, silent, gone = 0, list[str](), list[str]()
+        up = 0
+        silent = list[str]()
+        gone = list[str]()
         for states in list(checks.nodes.values()):
             if is_live_agent(session := agent_session(states)):
                 up += 1

@@ -16,7 +16,8 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     record = catalog.find(service, instance_id)
     if record is None:
         return ProbeResult("critical", f"Instance {target} is not registered.")
-    health, held = record.health, catalog.checks.instances.get((service, instance_id))
+    health = record.health
+    held = catalog.checks.instances.get((service, instance_id))
     owner = catalog.find(state.service, state.id)
     is_suspect = record.suspect
     if held is not None and owner is not None and owner.instance.node == record.instance.node:

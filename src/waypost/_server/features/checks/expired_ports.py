@@ -68,7 +68,8 @@ class ExpiredPorts:
                     group.create_task(self._test(port))
 
     def _port_of(self, key: InstanceKey) -> _Port | None:
-        catalog, checks = self._node.catalog, self._node.catalog.checks
+        catalog = self._node.catalog
+        checks = self._node.catalog.checks
         if (silence := checks.silence_of(key)) is None:
             return None
         if (known := self._ports.get(key)) is not None and known.silence == silence:
@@ -86,7 +87,8 @@ class ExpiredPorts:
         if self._port_of(port.key) is not port:
             return
         record = self._node.catalog.services.record(port.key)
-        host, number = record.instance.host, record.instance.port
+        host = record.instance.host
+        number = record.instance.port
         if number == NO_PORT or has_silent_session(record):
             return
         state = await self._reachability.port_state(host, number, port.origin, port.owner)

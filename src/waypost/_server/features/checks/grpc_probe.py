@@ -29,8 +29,14 @@ sending frames.
 """
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _GOAWAY = 0, 1, 3, 4, 7
-_END_STREAM, _END_HEADERS, _PADDED = 1, 4, 8
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_GOAWAY = 7
+_END_STREAM = 1
+_END_HEADERS = 4
+_PADDED = 8
 _STREAM: Final = 1
 _SERVING: Final = 1
 _STATUS_NAMES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
@@ -83,7 +89,8 @@ class GrpcResponseReader:
                 return self._failure("The response has too many frames or an oversized frame.")
             if len(self._buffer) < 9 + size:
                 return None
-            kind, flags = self._buffer[3], self._buffer[4]
+            kind = self._buffer[3]
+            flags = self._buffer[4]
             stream = int.from_bytes(self._buffer[5:9], "big") & 0x7FFF_FFFF
             payload = self._buffer[9 : 9 + size]
             self._buffer = self._buffer[9 + size :]

@@ -124,7 +124,8 @@ class HttpResponseReader:
         """Parse more response bytes. Return the probe result, or None if more data is needed."""
         while data:
             room = (HEAD_BYTES_MAX if self._head is None else _RESPONSE_BYTES_MAX) - self._received
-            chunk, data = data[:room], data[room:]
+            chunk = data[:room]
+            data = data[room:]
             self._received += len(chunk)
             is_complete = self._read(chunk)
             if self._preludes > PRELUDES_MAX:
@@ -248,7 +249,8 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
         host = next((value for name, value in check.headers.items() if name.lower() == "host"), "")
         if after.scheme == before.scheme and after.netloc in (host, f"{host}:{before.port}"):
             after = after._replace(netloc=before.netloc)
-            target, is_absolute = after.geturl(), False
+            target = after.geturl()
+            is_absolute = False
         is_trusted = _is_same_server(before, after)
     except ValueError:
         return None

@@ -76,7 +76,8 @@ class Probes:
         """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":
             return await self._run(check)
-        timeout_s, responder = check.probe_timeout_ms / 1000, _Responder()
+        timeout_s = check.probe_timeout_ms / 1000
+        responder = _Responder()
         try:
             return await self._follow(check, timeout_s, responder)
         except TimeoutError:
@@ -115,7 +116,8 @@ class Probes:
         loop = asyncio.get_running_loop()
         next_check = check
         for _ in range(REDIRECTS_MAX + 1):
-            responder.stage, responder.reader = "looking up the host", None
+            responder.stage = "looking up the host"
+            responder.reader = None
             host, _, is_tls = where(next_check)
             await self._dialer.load_names(host, check.registered_from)
             # The time to load the certificates must not count against the target.
@@ -140,7 +142,9 @@ class Probes:
         host, port, _ = where(check)
 
         async def talk(address: str) -> ProbeResult:
-            responder.host, responder.address, responder.stage = host, address, "connecting"
+            responder.host = host
+            responder.address = address
+            responder.stage = "connecting"
             server_name = check.tls_server_name or host
             return await _exchange(check, address, port, server_name, context, responder)
 
@@ -218,9 +222,11 @@ async def _exchange(
     request = b""
     reader: ResponseReader | None = None
     if check.kind == "http":
-        request, reader = http_probe.request_of(check), http_probe.HttpResponseReader(check)
+        request = http_probe.request_of(check)
+        reader = http_probe.HttpResponseReader(check)
     elif check.kind == "grpc":
-        request, reader = grpc_probe.request_of(check), grpc_probe.GrpcResponseReader(check)
+        request = grpc_probe.request_of(check)
+        reader = grpc_probe.GrpcResponseReader(check)
     responder.reader = reader
     connection = _ProbeConnection(request, responder)
     transport: asyncio.Transport | None = None

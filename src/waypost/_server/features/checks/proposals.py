@@ -49,7 +49,8 @@ class Proposals:
 
     def report(self, entry: RosterEntry, result: ProbeResult) -> None:
         """Propose a new status and output for a check."""
-        status, output = result.status, result.output
+        status = result.status
+        output = result.output
         causes = result.is_silent, result.is_slow, result.is_answered
         self.offer(entry, ReportCheck(*entry.key, status, output, *causes))
 
@@ -57,7 +58,8 @@ class Proposals:
         """Propose commands for a check, unless the node is overloaded or has no quorum."""
         if self._is_held() or self._node.is_cut_off:
             return
-        node, part = self._node, encode_part([*commands])
+        node = self._node
+        part = encode_part([*commands])
         owner = node.catalog.owners.owner_of_check(entry.key)
         try:
             node.admit("register")

@@ -79,6 +79,7 @@ class Reaper:
         return state.check.kind != "ttl" or not self._lacks_member()
 
     def _is_kept(self, state: CheckState) -> bool:
-        nodes, services = self._node.catalog.nodes, self._node.catalog.services
+        nodes = self._node.catalog.nodes
+        services = self._node.catalog.services
         keys = nodes.each_on(state.node) if state.node else [(state.service, state.id)]
         return any(key in services.silent and is_resolvable(services.record(key)) for key in keys)

@@ -108,7 +108,8 @@ class Roster:
         if checks is not self._table:
             known = (node or (service, id_) for service, id_, node in self._of)
             changed = [*checks.instances, *checks.nodes, *known]
-        self._table, checks.changed = checks, {}
+        self._table = checks
+        checks.changed = {}
         for each in changed:
             if isinstance(each, str):
                 self._take(("", "", each), checks.of_node(each), changes)

@@ -243,7 +243,8 @@ class CheckRunner:
         A member that can still write to an external log keeps its checks even without a link to
         this node. Otherwise both would run them, and expire the TTLs that the other one renews.
         """
-        node, status = self._node, self._node.engine.status
+        node = self._node
+        status = self._node.engine.status
         self._members, now = status.members, node.clock()
         return tuple(
             name
@@ -322,7 +323,8 @@ class CheckRunner:
         """
         if not is_remote(check) or not result.is_refused:
             return is_remote(check)
-        catalog, state = self._node.catalog, entry.state
+        catalog = self._node.catalog
+        state = entry.state
         record = catalog.find(state.service, state.id)
         if record is None or (session := catalog.sessions.find(record.session)) is None:
             return False
@@ -413,7 +415,8 @@ class CheckRunner:
     async def _run(self, entry: RosterEntry, member: NodeName) -> None:
         ACCOUNT.set(entry.account)
         check = requested = entry.state.check
-        best, catalog = self._best_node(entry, self._members), self._node.catalog
+        best = self._best_node(entry, self._members)
+        catalog = self._node.catalog
         is_stand_in = best not in ("", self._node.name)
         if is_stand_in:
             requested = from_outside(catalog, entry.key, check)
@@ -491,7 +494,8 @@ class CheckRunner:
 
     def _keeps_service_down(self, entry: RosterEntry) -> bool:
         """Return True if a failing check belongs to the only instance, and the failure is new."""
-        node, state = self._node, entry.state
+        node = self._node
+        state = entry.state
         is_alone = len(node.catalog.services.by_name.get(entry.key[0], ())) == 1
         age_ms = node.writes.cluster_ms(node.clock()) - state.since_ms
         if state.status == "critical":

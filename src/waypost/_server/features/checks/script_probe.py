@@ -71,8 +71,10 @@ def _started(check: Check) -> "subprocess.Popen[bytes]":
 
 async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeResult:
     """Collect output until the script exits or times out, and return the probe result."""
-    name, timeout_s = check.args[0], check.probe_timeout_ms / 1000
-    ended, output = _end_of(process), _Output()
+    name = check.args[0]
+    timeout_s = check.probe_timeout_ms / 1000
+    ended = _end_of(process)
+    output = _Output()
     try:
         await asyncio.get_running_loop().connect_read_pipe(
             lambda: output, cast("IO[bytes]", process.stdout)

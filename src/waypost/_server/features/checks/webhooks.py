@@ -23,7 +23,8 @@ class Webhooks:
     """Sends requests to webhooks. An ``origin`` has the meaning of ``Check.registered_from``."""
 
     def __init__(self, probes: Probes, dialer: Dialer) -> None:
-        self._probes, self._dialer = probes, dialer
+        self._probes = probes
+        self._dialer = dialer
         self.origin_of = dialer.allowed.registered_from
 
     async def validate(self, url: str, origin: str, field: str) -> None:

@@ -39,7 +39,9 @@ class CallFaults:
     """Combines the reported calls with the registry's own address tests."""
 
     def __init__(self, node: Node, reachability: Reachability, traffic: Traffic) -> None:
-        self._node, self._reachability, self._traffic = node, reachability, traffic
+        self._node = node
+        self._reachability = reachability
+        self._traffic = traffic
         self._by_node: dict[str, tuple[list[InstanceKey], int]] = {}
         """The instances that each node cannot connect to, and the time of its message."""
         self._unreached: dict[ServiceName, set[InstanceId]] = {}
@@ -94,7 +96,8 @@ class CallFaults:
             own = [key async for key in cooperatively(failed) if self._is_unreached(key)]
             if own:
                 self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
-            self._by_node[node.name], self._unreached = (own, node.clock()), {}
+            self._by_node[node.name] = (own, node.clock())
+            self._unreached = {}
             for sender, (keys, at_ns) in list(self._by_node.items()):
                 if node.clock() - at_ns >= 2 * ROUND_S * 1e9:
                     del self._by_node[sender]

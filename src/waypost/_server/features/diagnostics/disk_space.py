@@ -56,7 +56,8 @@ class DiskSpace:
         self.total_bytes, self.free_bytes = (total, free) if total else (None, None)
 
     def _problems(self) -> Iterator[NodeProblem]:
-        total, free = self.total_bytes, self.free_bytes
+        total = self.total_bytes
+        free = self.free_bytes
         if total is not None and free is not None and is_low(total, free):
             message = (
                 f"The disk of the data directory has only {free >> 20} of {total >> 20} MiB free. "

@@ -87,7 +87,8 @@ async def with_rules(
         return page
     events: list[PastSplit | PastCallSettings] = []
     async for change in cooperatively(list(reversed(history.changes))):
-        revision, service = change.revision, change.service
+        revision = change.revision
+        service = change.service
         is_full = len(events) >= request.limit and revision < events[-1].revision
         if is_full or revision < page.before or change.time_ms < request.time_ms:
             break
@@ -99,9 +100,11 @@ async def with_rules(
     )
     if not events or len(revisions) < request.limit:
         has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
-        oldest, is_complete = page.before, page.is_complete and not has_gap
+        oldest = page.before
+        is_complete = page.is_complete and not has_gap
     else:
-        oldest, is_complete = revisions[-request.limit], True
+        oldest = revisions[-request.limit]
+        is_complete = True
     events = [each for each in events if each.revision >= oldest]
     return PastChanges(
         [each for each in page.changes if each.revision >= oldest],
@@ -113,11 +116,13 @@ async def with_rules(
 
 
 def _past_rule(change: RuleChange, *, with_names: bool) -> PastSplit | PastCallSettings:
-    author, when = change.author, (change.revision, change.time_ms)
+    author = change.author
+    when = (change.revision, change.time_ms)
     who = (author.name, author.address) if with_names else ("", "")
     if change.calls is not None:
         return PastCallSettings(*when, author.protocol, *who, change.service, change.calls)
-    split, why = split_of(change.service, change.rule, with_names=with_names), ""
+    split = split_of(change.service, change.rule, with_names=with_names)
+    why = ""
     if split.rollout is not None:
         why = f"version {split.rollout.version}: {rollout_text(split.rollout)}"
     elif author.is_node:
@@ -138,12 +143,14 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         begins = datetime.fromtimestamp(first_ms / 1000, UTC)
         raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
     # Capture both sources before pausing, so that the history ends where the records begin.
-    present, rows = catalog.records(service), rows_of(catalog.history, service, catalog.revision)
+    present = catalog.records(service)
+    rows = rows_of(catalog.history, service, catalog.revision)
     records = {record.instance.id: record async for record in cooperatively(present)}
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(rows):
         record = unpack(row)
-        instance_id, is_later = record.instance.id, at_ms > time_ms
+        instance_id = record.instance.id
+        is_later = at_ms > time_ms
         if not (is_later or uncertain):
             break
         if is_later or instance_id in uncertain:

@@ -86,7 +86,8 @@ class Losses:
         return len(self._node.catalog.service(name) or ())
 
     def _add(self, record: Record, why: str, left: int) -> None:
-        catalog, instance = self._node.catalog, record.instance
+        catalog = self._node.catalog
+        instance = record.instance
         rule = catalog.routing(instance.service)
         if rule and not rule.accepts(instance.version):
             return  # The rollout reports this crash, and the instance needs no replacement.

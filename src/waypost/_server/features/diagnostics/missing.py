@@ -40,7 +40,9 @@ class MissingServices:
     """The services that are down without having an instance."""
 
     def __init__(self, node: Node, view: ReadView, traffic: Traffic) -> None:
-        self._node, self._view, self._traffic = node, view, traffic
+        self._node = node
+        self._view = view
+        self._traffic = traffic
         self._watched_s: dict[ServiceName, float] = {}
         """The time since which each watched service has had no instance."""
         self._own: list[_Call] = []
@@ -69,7 +71,8 @@ class MissingServices:
 
     def crash_of(self, name: ServiceName) -> Crash | None:
         """Return the crash of a service's last instance, unless it has been repaired."""
-        node, crash = self._node, self._node.catalog.crashes.get(name)
+        node = self._node
+        crash = self._node.catalog.crashes.get(name)
         # The catalog forgets a crash only when it applies an entry.
         if crash is None or node.writes.cluster_ms(node.clock()) >= crash.at_ms + CRASH_MS:
             return None
@@ -87,20 +90,23 @@ class MissingServices:
 
     def update(self) -> Steps[None]:
         """Find the missing services that clients call, and notify the peers."""
-        now_s, consumers = self._node.clock() / 1e9, self._node.observers.consumers
+        now_s = self._node.clock() / 1e9
+        consumers = self._node.observers.consumers
         calls = [
             *self._traffic.call_health.unrouted,
             *(yield from self._watched(now_s)),
             *consumers.repeated_lookups(self._node.catalog.services.by_name, WANTED_S),
         ]
-        own, counts = list[_Call](), Counter[str]()
+        own = list[_Call]()
+        counts = Counter[str]()
         for name, account in dict.fromkeys(calls):
             tenant = tenant_of(account)
             if counts[tenant] < CALLED_PER_TENANT_MAX and self._counts(name):
                 own.append((name, account))
                 counts[tenant] += 1
             yield
-        had_calls, self._own = bool(self._own), own
+        had_calls = bool(self._own)
+        self._own = own
         if had_calls or self._own:
             self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
         self._relayed = {k: v for k, v in self._relayed.items() if now_s - v[1] < _RELAYED_S}
@@ -120,8 +126,10 @@ class MissingServices:
         return not (name == OWN_SERVICE or is_declared or self.has_instances(name))
 
     def _watched(self, now_s: float) -> Steps[list[_Call]]:
-        watches, calls = self._node.observers.consumers.by_service, list[_Call]()
-        before, self._watched_s = self._watched_s, {}
+        watches = self._node.observers.consumers.by_service
+        calls = list[_Call]()
+        before = self._watched_s
+        self._watched_s = {}
         for name in watches.keys() - self._node.catalog.services.by_name.keys():
             since_s = self._watched_s[name] = before.get(name, now_s)
             accounts = set[str]()

@@ -67,7 +67,8 @@ class RecentIncrease:
 
     def update(self, now_ns: int) -> int:
         """Sample the counter, and return its increase."""
-        samples, count = self._samples, self._read()
+        samples = self._samples
+        count = self._read()
         while samples and now_ns - samples[0][0] > WINDOW_NS:
             _, self._before_window = samples.popleft()
         if not samples or (count != samples[-1][1] and now_ns - samples[-1][0] >= _SAMPLE_NS):
@@ -86,12 +87,15 @@ class Monitor:
         rollouts: RolloutSurvey,
         states: ServiceStates,
     ) -> None:
-        self._node, self._missing, self._traffic = node, missing, traffic
+        self._node = node
+        self._missing = missing
+        self._traffic = traffic
         self.agents = AgentSurvey(node)
         self.services = ServiceProblems(node, traffic)
         self.programs = ProgramStates(node)
         self.placements = PlacementStates(node, states.losses)
-        self._rollouts, self._states = rollouts, states
+        self._rollouts = rollouts
+        self._states = states
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)

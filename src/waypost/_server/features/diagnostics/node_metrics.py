@@ -29,7 +29,8 @@ Alerts depend on the metrics of the others, so one tenant's services must not di
 
 def metrics_of(registry: NodeRegistry) -> list[Metric]:
     """Return the node, consensus and process metrics."""
-    node, status = registry.node, registry.status()
+    node = registry.node
+    status = registry.status()
     ending = sum(left_ms < WARN_OF_END_MS for left_ms in tokens_left_ms(node).values())
     catalog = node.catalog
     return [
@@ -106,11 +107,10 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
 
 
 def _consensus_metrics(node: Node) -> list[Metric]:
-    status, trace = node.engine.member_status, node.engine.trace
-    voters, count = (
-        [each for each in node.peers.members() if each.votes],
-        len(node.engine.status.members),
-    )
+    status = node.engine.member_status
+    trace = node.engine.trace
+    voters = [each for each in node.peers.members() if each.votes]
+    count = len(node.engine.status.members)
     followers = [each for each in voters if each.role == "follower" and status.role == "leader"]
     lags = [({"peer": each.name}, float(max(0, status.commit - each.held))) for each in followers]
     buckets = zip((*map(str, SYNC_BUCKETS_S), "+Inf"), accumulate(trace.syncs), strict=True)

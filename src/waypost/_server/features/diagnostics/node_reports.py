@@ -70,14 +70,16 @@ class NodeReports:
         backup_schedule: Callable[[], BackupSchedule] | None,
     ) -> None:
         """Create the object. ``backup_schedule`` is None if the node saves no backups."""
-        self._node, self._disk = node, disk
+        self._node = node
+        self._disk = disk
         self._channel = peers.channel(REPORT, self._respond)
         self._backup_schedule = backup_schedule
 
     def _own(self, topic: Topic, subject: str) -> NodeReport:
         node = self._node
         details = self._details() if topic == "details" else None
-        engine, status = node.engine, node.engine.member_status
+        engine = node.engine
+        status = node.engine.member_status
         report = NodeReport(
             node.name,
             engine.status.role,
@@ -123,7 +125,8 @@ class NodeReports:
         Event timestamps are converted to Unix time on this node's clock.
         """
         node = self._node
-        peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
+        peers = node.peers
+        to_unix_ms = node.wall_ms() - monotonic() * 1000
         request = msgspec.msgpack.encode((topic, subject))
 
         async def fetch_report(name: str) -> NodeReport | None:

@@ -131,8 +131,11 @@ class Diagnostics:
         placements: PlacementStates,
         protection_of: Callable[[str], Awaitable[Protection | None]],
     ) -> None:
-        self._protection_of, self._programs = protection_of, programs
-        self._missing, self._states, self._problems = missing, states, problems
+        self._protection_of = protection_of
+        self._programs = programs
+        self._missing = missing
+        self._states = states
+        self._problems = problems
         self._placements = placements
         self._registry = registry
         self._node = registry.node
@@ -163,7 +166,8 @@ class Diagnostics:
     async def releases(self, service: str) -> Releases:
         """Return a service's deployments and splits during the hour that its traffic covers."""
         self._require(service)
-        catalog, since_ms = self._node.catalog, self._node.wall_ms() - SLOTS * SLOT_S * 1000
+        catalog = self._node.catalog
+        since_ms = self._node.wall_ms() - SLOTS * SLOT_S * 1000
         page = await past.with_rules(
             PastChanges([]),
             catalog.rule_history,
@@ -200,13 +204,16 @@ class Diagnostics:
         """
         reports = await self._reports.gather("state")
         catalog = self._registry.visible().catalog
-        names, namespaces = list[str](), set[str]()
+        names = list[str]()
+        namespaces = set[str]()
         async for known in cooperatively(self._known_names() if limit else []):
             namespaces.add(namespace_of(known) or NO_NAMESPACE)
             if name.lower() in known and _is_in(namespace, known):
                 names.append(known)
         services = await self.worst_first(names, query, order) if limit else []
-        states, without_reports, with_bad_calls = Counter[str](), 0, 0
+        states = Counter[str]()
+        without_reports = 0
+        with_bad_calls = 0
         async for health in cooperatively(services):
             states[health.state] += 1
             without_reports += health.traffic is None
@@ -247,7 +254,8 @@ class Diagnostics:
         ]
 
     async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
-        catalog, failures = self._registry.visible().catalog, dict[str, Failure]()
+        catalog = self._registry.visible().catalog
+        failures = dict[str, Failure]()
         async for each in cooperatively(services):
             if not FAILING.isdisjoint(each.by_health):
                 async with aclosing(failures_of(catalog, each.service)) as found:
@@ -304,7 +312,8 @@ class Diagnostics:
         """Return the state of a service, with its declaration and its problems."""
         self._node.admit("list")
         require_request(wire.RESOLVE, "describe", service)
-        health, crash = await self._health(service), self._missing.crash_of(service)
+        health = await self._health(service)
+        crash = self._missing.crash_of(service)
         declared = self._node.catalog.declarations.services.get(service)
         may_inspect = _may_inspect(service)
         return ServiceDetails(
@@ -338,7 +347,8 @@ class Diagnostics:
         )
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
-        catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows
+        catalog = self._node.catalog
+        select_rows = self._node.observers.responses.select_rows
         before = self._matches.copy() if self._query == query else {}
         known: dict[str, tuple[Revision | None, bool]] = {}
         async for name in cooperatively(names):
@@ -352,7 +362,8 @@ class Diagnostics:
         return [name async for name in cooperatively(names) if known[name][1]]
 
     def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:
-        node, by_name = self._node, {report.name: report for report in reports}
+        node = self._node
+        by_name = {report.name: report for report in reports}
         newest = max((report.committed for report in reports), default=0)
         known: dict[str, tuple[str, bool]] = dict.fromkeys(
             node.engine.status.members, ("member", True)
@@ -406,7 +417,8 @@ class Diagnostics:
 
         A dependency belongs to the namespaces of both its ends.
         """
-        counts, shows = Counter[tuple[str, str]](), self._registry.visible().catalog.shows
+        counts = Counter[tuple[str, str]]()
+        shows = self._registry.visible().catalog.shows
         shown_as = self._consumer_names()
         for report in await self._reports.gather("dependencies"):
             for each in report.dependencies:
@@ -481,7 +493,8 @@ class Diagnostics:
     async def calls(self, service: str) -> SampledCalls:
         if not _may_inspect(service):
             require_request(wire.CLUSTER, "view the calls to", service)
-        reports, shown_as = await self._reports.gather("calls", service), self._consumer_names()
+        reports = await self._reports.gather("calls", service)
+        shown_as = self._consumer_names()
         calls = [
             msgspec.structs.replace(call, consumer=shown_as(call.consumer))
             for report in reports

@@ -105,7 +105,8 @@ class ProgramStates:
             state, why = self._of_job(name, running, ended)
         count = len(running)
         if not with_all_runs:
-            running, ended = running[-_LISTED_MAX:], ended[-1:]
+            running = running[-_LISTED_MAX:]
+            ended = ended[-1:]
         runs = [_view(each, is_running=True) for each in running]
         runs += [_view(each, is_running=False) for each in reversed(ended)]
         health = ProgramHealth(name, kind, state, why, count, minimum, runs)

@@ -41,7 +41,8 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
     versions = {
         each.instance.id: each.instance.version async for each in cooperatively(before.records)
     }
-    counts, last_stopped = Counter(versions.values()), ""
+    counts = Counter(versions.values())
+    last_stopped = ""
     rows = takewhile(
         lambda row: row[0] > since_ms, history.rows_of(catalog.history, service, catalog.revision)
     )
@@ -49,7 +50,8 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
     found = deque[Deployment](maxlen=RELEASES_MAX)
     async for time_ms, kind, row in cooperatively(reversed(changes)):
         instance = unpack(row).instance
-        version, was_empty = instance.version, not versions
+        version = instance.version
+        was_empty = not versions
         if kind != "down":
             if version and not counts[version] and not (was_empty and version == last_stopped):
                 found.appendleft(Deployment(time_ms, version))

@@ -35,7 +35,8 @@ _MESSAGES: Final = {
 
 def _problems_of(rule: RoutingRule, fleet: Fleet, now_ms: int) -> dict[str, str]:
     """Return the kinds of a service's problems, each with the version that it is about, or ""."""
-    problems, shares = dict[str, str](), fleet.shares(rule)
+    problems = dict[str, str]()
+    shares = fleet.shares(rule)
     unused = sum(count for version, count in fleet.healthy.items() if not shares[version])
     if unused > fleet.healthy.total() / 2:
         problems["InstancesUnused"] = ""
@@ -56,7 +57,8 @@ class RolloutSurvey:
     """The services whose rules needed attention at the latest ``update``."""
 
     def __init__(self, node: Node, controller: RolloutController) -> None:
-        self._node, self._controller = node, controller
+        self._node = node
+        self._controller = controller
         self._problems: dict[ServiceName, dict[str, str]] = {}
 
     def update(self) -> Steps[None]:
@@ -84,7 +86,8 @@ class RolloutSurvey:
 
     async def metrics(self, shows: Shows) -> list[Metric]:
         """Return the metrics of the services that the reader may see."""
-        catalog, found = self._node.catalog, self._problems
+        catalog = self._node.catalog
+        found = self._problems
         ranked = list[tuple[bool, int, ServiceName]]()
         samples = defaultdict[str, Samples](list)
         async for service, rule in cooperatively(list(catalog.routing_rules.items())):

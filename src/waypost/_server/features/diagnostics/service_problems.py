@@ -76,7 +76,8 @@ class ServiceProblems:
     """The services that are down or degraded, and the dependencies among them."""
 
     def __init__(self, node: Node, traffic: Traffic) -> None:
-        self._node, self._traffic = node, traffic
+        self._node = node
+        self._traffic = traffic
         self.judgments: dict[ServiceName, Judgment] = {}
         self.dependencies: dict[ServiceName, list[ServiceName]] = {}
         """The failing services that each of these services has recently called."""
@@ -102,7 +103,8 @@ class ServiceProblems:
             yield
         depths = dict[ServiceName, int]()
         for _ in range(_DEPTH_MAX):
-            before, depths = depths, {}
+            before = depths
+            depths = {}
             for caller, names in found.items():
                 depths[caller] = 1 + max(before.get(name, 0) for name in names)
                 yield

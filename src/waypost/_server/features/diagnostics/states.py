@@ -82,7 +82,10 @@ class ServiceStates:
     def __init__(
         self, node: Node, missing: MissingServices, traffic: Traffic, faults: CallFaults
     ) -> None:
-        self._node, self._missing, self._traffic, self._faults = node, missing, traffic, faults
+        self._node = node
+        self._missing = missing
+        self._traffic = traffic
+        self._faults = faults
         self.losses = Losses(node)
         self._cache: dict[ServiceName, _Instances] = {}
         self._evicted_from: set[ServiceName] = set()
@@ -97,7 +100,8 @@ class ServiceStates:
                 self._evicted_from.discard(name)
 
     def _note_removals(self, _: Revision, applied: Applied) -> None:
-        calls, registered = self._traffic.instance_calls, self._node.catalog.services.by_name
+        calls = self._traffic.instance_calls
+        registered = self._node.catalog.services.by_name
         for record in applied.crashed:
             if is_resolvable(record) and record.instance.service in registered:
                 self._evicted_from.add(record.instance.service)
@@ -113,7 +117,8 @@ class ServiceStates:
 
     def judge(self, name: ServiceName) -> Steps[Judgment]:
         """Return the state of a service."""
-        instances, catalog = (yield from self._instances(name)), self._node.catalog
+        instances = yield from self._instances(name)
+        catalog = self._node.catalog
         declared = catalog.declarations.services.get(name)
         minimum = declared.min_instances if declared else None
         health = replace(instances.health, min_instances=minimum)
@@ -139,7 +144,8 @@ class ServiceStates:
             kinds = Counter(fault.kind for _, fault in faults)
             cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
             if (cause is None and faults) or (cause == "failing" and kinds["failing"]):
-                cause, advice = _cause_of(kinds["failing"], kinds["blocked"], health.pickable), ""
+                cause = _cause_of(kinds["failing"], kinds["blocked"], health.pickable)
+                advice = ""
             if is_common := bool(faults and not first):
                 worst = min((fault for _, fault in faults), key=lambda each: each.kind != "failing")
                 advice = _joined(explain_common_fault(worst), advice)
@@ -188,11 +194,15 @@ class ServiceStates:
         return catalog.service_revision(name), catalog.checks.revision_of(name)
 
     def _instances(self, name: ServiceName) -> Steps[_Instances]:
-        catalog, revisions = self._node.catalog, self._revisions(name)
+        catalog = self._node.catalog
+        revisions = self._revisions(name)
         if (cached := self._cache.get(name)) is not None and cached.revisions == revisions:
             return cached
         found = _Instances(ServiceHealth(name, 0, 0, {}), revisions)
-        pickable, rejected, counts, versions = 0, 0, Counter[str](), Counter[str]()
+        pickable = 0
+        rejected = 0
+        counts = Counter[str]()
+        versions = Counter[str]()
         for record in catalog.records(name):
             counts["suspect" if record.suspect else record.health] += 1
             versions[record.instance.version] += 1
@@ -204,7 +214,8 @@ class ServiceStates:
                 found.has_failures = True
                 found.has_suspects |= is_resolvable(record)
                 if len(found.failed) <= _NAMED_MAX and not self._is_rejected(record):
-                    word, why = "suspect" if record.suspect else "critical", reason_of(record)
+                    word = "suspect" if record.suspect else "critical"
+                    why = reason_of(record)
                     note = f"{located(record.instance)} is {word}{why and f' ({why})'}."
                     found.failed[record.instance.id] = note
             yield
@@ -222,7 +233,8 @@ class ServiceStates:
     def _needs_silent(self, name: ServiceName) -> Steps[bool]:
         """Return True if a service has a silent instance that its heard ones cannot replace."""
         catalog = self._node.catalog
-        census, silent_by_version = Census(catalog.routing(name)), dict[str, Record]()
+        census = Census(catalog.routing(name))
+        silent_by_version = dict[str, Record]()
         for record in catalog.records(name):
             census.add(record)
             if record.suspect and is_resolvable(record):

@@ -43,7 +43,8 @@ class ServiceAddresses:
     """The current and recent addresses of one service."""
 
     def __init__(self, catalog: Catalog, service: ServiceName, now_ms: int) -> None:
-        self.catalog, self.revision = catalog, catalog.history.revision
+        self.catalog = catalog
+        self.revision = catalog.history.revision
         self.built_ms = self.now_ms = now_ms
         self._by_id: dict[InstanceId, _Holder] = {}
         self._by_address: dict[_Address, dict[tuple[InstanceId, str], _Holder]] = {}
@@ -100,13 +101,15 @@ class InstanceAddresses:
     """The indexes of the services on which sources have recently reported by address."""
 
     def __init__(self, catalog: Callable[[], Catalog], cluster_ms: Callable[[], int]) -> None:
-        self._catalog, self._cluster_ms = catalog, cluster_ms
+        self._catalog = catalog
+        self._cluster_ms = cluster_ms
         self._indexes: dict[ServiceName, ServiceAddresses] = {}
         """The indexes, oldest first."""
 
     def of(self, service: ServiceName) -> Steps[ServiceAddresses]:
         """Return the up-to-date index of a service. The caller must check the client's grants."""
-        catalog, now_ms = self._catalog(), self._cluster_ms()
+        catalog = self._catalog()
+        now_ms = self._cluster_ms()
         index = self._indexes.get(service)
         if index is None or index.catalog is not catalog or index.revision < catalog.history.floor:
             self._indexes.pop(service, None)
@@ -133,8 +136,10 @@ class InstanceAddresses:
 
 
 def _build(index: ServiceAddresses, service: ServiceName) -> Steps[None]:
-    catalog, now_ms = index.catalog, index.built_ms
-    records, recent = catalog.records(service), list[EntryChanges]()
+    catalog = index.catalog
+    now_ms = index.built_ms
+    records = catalog.records(service)
+    recent = list[EntryChanges]()
     for entry in catalog.history.backwards(service, index.revision + 1):
         if entry.at_ms < now_ms - LEFT_MS:
             break

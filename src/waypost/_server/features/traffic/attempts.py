@@ -22,7 +22,8 @@ class AttemptReports:
     """Receives the reports of the HTTP API and of ``waypost report``."""
 
     def __init__(self, traffic: Traffic, addresses: InstanceAddresses) -> None:
-        self._traffic, self._addresses = traffic, addresses
+        self._traffic = traffic
+        self._addresses = addresses
 
     async def accept(self, report: AttemptReport, namespace: str = "") -> ReportReceipt:
         """Record the current principal's report, in time slices.
@@ -39,7 +40,9 @@ class AttemptReports:
             item = attempt, _status_of(attempt)
             by_service.setdefault(service_in(attempt.service, namespace), []).append(item)
         principal = PRINCIPAL.get()
-        tally, unknown, denial = Tally(), dict[ServiceName, list[str]](), None
+        tally = Tally()
+        unknown = dict[ServiceName, list[str]]()
+        denial = None
         async for service, attempts in cooperatively(by_service.items()):
             try:  # The response would reveal whether an address belongs to the service.
                 require_report(principal, report.source, service)
@@ -73,7 +76,8 @@ def _count(
     period_ms: int,
 ) -> bool:
     """Count an attempt, and the call that it ends. Return False if its address is unknown."""
-    count, latency_ms = attempt.count, attempt.latency_ms
+    count = attempt.count
+    latency_ms = attempt.latency_ms
     if not attempt.address:
         tally.calls[service, "no_instance"] += count
         return True

@@ -58,7 +58,8 @@ class _Caller:
         """The time of the latest call that found no instance."""
 
     def add(self, counts: CallCounts, now_s: float) -> None:
-        periods, period = self.periods, _Period(now_s, counts.answered, counts.failed)
+        periods = self.periods
+        period = _Period(now_s, counts.answered, counts.failed)
         # Reports come slightly early or late, so a period is shorter than their interval.
         if periods and now_s - periods[-1].began_s < REPORT_S / 2:
             began_s, answered, failed = periods.pop()
@@ -76,7 +77,8 @@ class _Caller:
             is_enough = not failed or answered + failed >= SAMPLE_MIN / FAILING_SHARE
             if is_enough and now_s - period.began_s >= _LATEST_S:
                 break
-            answered, failed = answered + period.answered, failed + period.failed
+            answered = answered + period.answered
+            failed = failed + period.failed
         self.is_failing = level_of(failed, answered + failed) == "failing"
 
 

@@ -69,7 +69,8 @@ class _Failures(msgspec.Struct, gc=False):
             self.note_instance(each)
         last_s = max(self.last_s, other.last_s)
         self.weight = self.rank(last_s) + other.rank(last_s)
-        self.first_s, self.last_s = min(self.first_s, other.first_s), last_s
+        self.first_s = min(self.first_s, other.first_s)
+        self.last_s = last_s
 
     @property
     def statuses(self) -> dict[str, int]:
@@ -91,10 +92,12 @@ def _pattern_for(key: tuple[str, str], routes: _Routes, *, may_add: bool) -> tup
 
     A reporter cannot tell a slug, as in /blog/first-post, from a word.
     """
-    segments, version = key[0].split("/"), key[1]
+    segments = key[0].split("/")
+    version = key[1]
     others = [route.split("/") for route, its_version in routes if its_version == version]
     for at in range(len(segments) - 1, 0, -1) if segments[0] else ():  # gRPC has no method.
-        before, after = segments[:at], segments[at + 1 :]
+        before = segments[:at]
+        after = segments[at + 1 :]
         siblings = sum(len(e) > at and e[:at] == before and e[at + 1 :] == after for e in others)
         pattern = "/".join([*before, "*", *after]), version
         if pattern != key and (pattern in routes or (may_add and siblings >= _SIBLINGS_MIN)):
@@ -120,7 +123,8 @@ class FailingRoutes:
         """Add the failed attempts of a validated report. ``rejected`` is the last such version."""
         if reporter.source == "tcp":
             return
-        routes, is_provider = self.services.setdefault(name, {}), reporter.source == "provider"
+        routes = self.services.setdefault(name, {})
+        is_provider = reporter.source == "provider"
         others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
         for route, status, count in row.routes:
             if failures := self._entry(routes, (route, row.version), reporter.identity, now_s):

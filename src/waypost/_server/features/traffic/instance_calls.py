@@ -92,7 +92,8 @@ class _Attempts(msgspec.Struct, gc=False):
     """The number, first time and last time of each machine's attempts without a response."""
 
     def add(self, counts: Counts, failed: int, machine: str, now_s: float) -> None:
-        periods, answered = self.periods, counts.requests - counts.errors
+        periods = self.periods
+        answered = counts.requests - counts.errors
         if not periods or now_s - periods[-1].began_s >= REPORT_S / 2:
             periods.append(_Period(now_s))
             del periods[:-_OTHERS_MIN]
@@ -126,7 +127,8 @@ class _Attempts(msgspec.Struct, gc=False):
                 answered >= _EVIDENCE and not failed
             ):
                 break
-            answered, failed = answered + period.answered, failed + period.failed
+            answered = answered + period.answered
+            failed = failed + period.failed
         return level_of(failed, answered + failed) == "failing"
 
     def often_fail(self) -> bool:
@@ -166,10 +168,12 @@ class _Attempts(msgspec.Struct, gc=False):
 
     def quickest(self) -> int:
         """Return the lowest latency bucket of the latest responses, or -1 if there are too few."""
-        count, bucket = 0, BUCKETS
+        count = 0
+        bucket = BUCKETS
         for period in reversed(self.periods):
             if period.median >= 0:
-                count, bucket = count + period.answered, min(bucket, period.quickest)
+                count = count + period.answered
+                bucket = min(bucket, period.quickest)
             if count >= _EVIDENCE:
                 return bucket
         return -1
@@ -183,7 +187,8 @@ class _Side(msgspec.Struct, gc=False):
     reported_s: float = -inf
 
     def faults(self, now_s: float) -> Steps[dict[InstanceId, InstanceFault]]:
-        faults, quickest = dict[InstanceId, InstanceFault](), dict[InstanceId, int]()
+        faults = dict[InstanceId, InstanceFault]()
+        quickest = dict[InstanceId, int]()
         latest = dict[InstanceId, tuple[int, int]]()
         for instance_id, each in list(self.instances.items()):
             latest[instance_id] = each.latest()
@@ -231,7 +236,8 @@ def _compare_failures(
     faults: dict[InstanceId, InstanceFault], latest: dict[InstanceId, tuple[int, int]]
 ) -> Steps[None]:
     """Mark the faults whose failures are about as frequent on the other instances."""
-    total, faultless = Counter[str](), Counter[str]()
+    total = Counter[str]()
+    faultless = Counter[str]()
     for instance_id, (failed, attempts) in latest.items() if faults else ():
         for counts in (total,) if instance_id in faults else (total, faultless):
             counts.update(failed=failed, attempts=attempts)
@@ -277,7 +283,8 @@ class InstanceCalls:
         service = self._services.get(name)
         if service is None:
             service = self._services[name] = _Service((_Side(), _Side()))
-        is_caller, caller = reporter.source != "provider", (reporter.consumer, reporter.identity)
+        is_caller = reporter.source != "provider"
+        caller = (reporter.consumer, reporter.identity)
         if is_caller and (len(service.callers) < _CALLERS_MAX or caller in service.callers):
             service.callers[caller] = now_s
         side = service.sides[is_caller]
@@ -320,7 +327,8 @@ class InstanceCalls:
             return {}
         providers, callers = self._services[name].sides
         now_s = self._expired_s + RETAINED_S
-        served, called = (yield from providers.faults(now_s)), (yield from callers.faults(now_s))
+        served = yield from providers.faults(now_s)
+        called = yield from callers.faults(now_s)
         faults = served | called | {key: e for key, e in served.items() if e.kind == "failing"}
         for key in served.keys() & called.keys():  # Only one side may know the other instances.
             stands_out = served[key].stands_out or called[key].stands_out

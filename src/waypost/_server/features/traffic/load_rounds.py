@@ -110,7 +110,8 @@ class LoadRounds:
             self._timer.cancel()
 
     def _relay(self) -> None:
-        reports, self._unrelayed = self._unrelayed, []
+        reports = self._unrelayed
+        self._unrelayed = []
         if reports:
             self._channel.broadcast(wire.encode(reports))
 
@@ -137,7 +138,8 @@ class LoadRounds:
         Nothing is sent if the weights are uniform now and were also uniform in the previous update.
         """
         reports = self._services[service]
-        weights, frames = reports.take(), len(reports) / _INSTANCES_PER_FRAME
+        weights = reports.take()
+        frames = len(reports) / _INSTANCES_PER_FRAME
         if weights or service in self._uneven:
             body = wire.encode(weights)
             for listener in list(self._listeners.get(service, ())):

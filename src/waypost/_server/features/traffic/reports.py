@@ -109,7 +109,9 @@ class Traffic:
         self._channel = peers.channel("traffic", self._take_relayed)
         self.shortest_s = REPORT_S
         """The interval between a client's reports while the node is not busy."""
-        self._catalog, self._clock, self._wall_ms = catalog, clock, wall_ms
+        self._catalog = catalog
+        self._clock = clock
+        self._wall_ms = wall_ms
         # Start from the wall clock, so that the slots of all nodes begin at the same times.
         self._offset_s = wall_ms() / 1000 - clock() / 1e9
         self.store = TrafficStore(self._now_s())
@@ -119,7 +121,8 @@ class Traffic:
         self.since_ms = wall_ms()
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
-        self._own_slot, self._own_rows = 0, SharedLimit(ROWS_PER_SLOT_MAX)
+        self._own_slot = 0
+        self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
         self._versions: dict[ServiceName, _Versions] = {}
         self._unrelayed: list[_Relayed] = []
         self._unrelayed_rows = 0
@@ -226,7 +229,8 @@ class Traffic:
 
         A version stays known after its instances are gone, because they may have crashed.
         """
-        records, stored = self._catalog().service(name) or {}, self.store.services.get(name)
+        records = self._catalog().service(name) or {}
+        stored = self.store.services.get(name)
         versions = stored.versions if stored else ()
         known: list[InstanceCounts] = []
         for row in rows:
@@ -242,7 +246,9 @@ class Traffic:
 
     def _registered_versions(self, name: ServiceName, instances: int) -> frozenset[str]:
         """Return the versions of a service's instances, for the sources that know no instance."""
-        catalog, scan, now_s = self._catalog(), self._versions.get(name), self._now_s()
+        catalog = self._catalog()
+        scan = self._versions.get(name)
+        now_s = self._now_s()
         if (revision := catalog.service_revision(name)) is None:
             return frozenset()
         if scan is None or (
@@ -265,7 +271,8 @@ class Traffic:
 
     def _add(self, reporter: Reporter, report: TrafficReport, ended_s: float) -> int:
         """Store a report and notify the callbacks. Return the cost of the report, in rows."""
-        period, size = (ended_s - max(report.period_ms, 1) / 1000, ended_s), _ROWS_PER_FRAME
+        period = (ended_s - max(report.period_ms, 1) / 1000, ended_s)
+        size = _ROWS_PER_FRAME
         for name, rows in report.services.items():
             if not rows:
                 continue
@@ -303,17 +310,23 @@ class Traffic:
     def _relay(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        reports, self._unrelayed, self._unrelayed_rows, self._timer = self._unrelayed, [], 0, None
+        reports = self._unrelayed
+        self._unrelayed = []
+        self._unrelayed_rows = 0
+        self._timer = None
         if reports:
             self._channel.broadcast(msgspec.msgpack.encode((self._now_s(), reports)))
 
     def tick(self) -> None:
         """Adjust the interval between reports, and start closing the slots that are complete."""
-        now_s, interval_s = self._now_s(), max(self.shortest_s, self._slowed_s)
+        now_s = self._now_s()
+        interval_s = max(self.shortest_s, self._slowed_s)
         if now_s - self._paced_s >= 2 * interval_s:
             load = self._rows / (now_s - self._paced_s) / ROWS_PER_S
             self._slowed_s = min(interval_s * load, INTERVAL_S_MAX)
-            self._rows, self._paced_s, self._wait_s = 0, now_s, interval_s
+            self._rows = 0
+            self._paced_s = now_s
+            self._wait_s = interval_s
         # Clients learn a new interval with their next report, so the previous one still counts.
         complete_s = now_s - max(interval_s, self._wait_s) - _LATE_S
         is_closing = self._closing is not None and not self._closing.done()

@@ -82,7 +82,8 @@ class RoutingOperations:
 
 async def take_listed(items: Iterable[_T]) -> tuple[list[_T], bool]:
     """Return the first items that fit in a list, and whether any were left out."""
-    listed, size = list[_T](), 0
+    listed = list[_T]()
+    size = 0
     async for item in cooperatively(items):
         if (size := size + len(msgspec.json.encode(item))) > LISTED_BYTES_MAX:
             return listed, True

@@ -89,7 +89,8 @@ class Series:
     def append(self, slot: int, sums: Sums) -> None:
         if self._points:
             self._points += _NO_POINT * min(slot - self._end, SLOTS)
-        p50_ms, p99_ms = sums.quantile_ms(0.5), sums.quantile_ms(0.99)
+        p50_ms = sums.quantile_ms(0.5)
+        p99_ms = sums.quantile_ms(0.99)
         errors = sums.errors if sums.has_error_rate else nan
         self._points.extend((sums.requests, errors, p50_ms or nan, p99_ms or nan))
         del self._points[: -SLOTS * _FIELDS]
@@ -162,7 +163,8 @@ class StoredService:
 class _OpenSlot:
     def __init__(self) -> None:
         self.services: dict[ServiceName, ServiceSlot] = {}
-        self.version_rows, self.detail_rows = SharedLimit(ROWS_MAX), SharedLimit(ROWS_MAX)
+        self.version_rows = SharedLimit(ROWS_MAX)
+        self.detail_rows = SharedLimit(ROWS_MAX)
 
 
 class Reporter(NamedTuple):
@@ -210,7 +212,8 @@ class TrafficStore:
     ) -> None:
         """Add a validated report. The part of its period that lies in closed slots is dropped."""
         began_s, ended_s = period
-        identity, latest = reporter.identity, floor(ended_s / SLOT_S)
+        identity = reporter.identity
+        latest = floor(ended_s / SLOT_S)
         service = self._service(name, identity, latest)
         if service is None:
             return
@@ -227,10 +230,12 @@ class TrafficStore:
             if reporter.is_own and reporter.source != "provider":
                 series.counter(reporter.source).add_counts(counts, reporter.source)
         for number in range(max(floor(began_s / SLOT_S), self._first_open), latest + 1):
-            from_s, to_s = max(began_s, number * SLOT_S), min(ended_s, (number + 1) * SLOT_S)
+            from_s = max(began_s, number * SLOT_S)
+            to_s = min(ended_s, (number + 1) * SLOT_S)
             if to_s <= from_s:
                 continue
-            share, opened = (to_s - from_s) / (ended_s - began_s), self._open[number]
+            share = (to_s - from_s) / (ended_s - began_s)
+            opened = self._open[number]
             slot = opened.services.get(name) or opened.services.setdefault(name, ServiceSlot(to_s))
             slot.began_s = min(slot.began_s, from_s)
             slot.is_partial |= _OTHER_VERSIONS in stored
@@ -303,7 +308,8 @@ class TrafficStore:
                 if (service := self.services.get(name)) is not None:
                     _close(service, number, slot)
                 yield
-        before, self.end = self.end, end
+        before = self.end
+        self.end = end
         unreported: dict[ServiceName, Unreported] = {}
         for name in list(self.services):
             if (service := self.services.get(name)) is not None:
@@ -331,7 +337,8 @@ class TrafficStore:
 
     def window(self, name: ServiceName) -> Window | None:
         """Return the slots behind a service's current figures, or None if there is no traffic."""
-        service, start = self.services.get(name), self.end - WINDOW_SLOTS
+        service = self.services.get(name)
+        start = self.end - WINDOW_SLOTS
         if service is None:
             return None
         slots = [slot for number, slot in service.recent.items() if start <= number < self.end]
@@ -348,7 +355,8 @@ class TrafficStore:
         if service is None:
             return None
         if service.summary[0] != self.end:
-            summary, window = None, self.window(name)
+            summary = None
+            window = self.window(name)
             if window is not None:
                 slots = window.slots
                 total = total_of(window.versions().values())
@@ -420,8 +428,10 @@ def _add_totals(
     by_version: dict[str, Counts],
     share: float,
 ) -> None:
-    identity, key = reporter.identity, (reporter.consumer, reporter.identity)
-    versions, consumer = slot.versions, slot.consumers.get(key)
+    identity = reporter.identity
+    key = (reporter.consumer, reporter.identity)
+    versions = slot.versions
+    consumer = slot.consumers.get(key)
     if consumer is None and len(slot.consumers) < CONSUMERS_MAX:
         consumer = _create(opened.detail_rows, slot.consumers, key, identity)
     for version, counts in by_version.items():
@@ -440,7 +450,8 @@ def _add_served(
     by_version: dict[str, Counts],
     share: float,
 ) -> None:
-    rows, served = opened.version_rows, slot.served
+    rows = opened.version_rows
+    served = slot.served
     for version, counts in by_version.items():
         if sums := served.get(version) or _create(rows, served, version, reporter.identity):
             sums.add_counts(counts, "provider", share)
@@ -458,7 +469,8 @@ def _add_instances(
     rows: list[InstanceCounts],
     share: float,
 ) -> None:
-    identity, source = reporter.identity, reporter.source
+    identity = reporter.identity
+    source = reporter.source
     instances = slot.served_by_instance if source == "provider" else slot.instances
     for row in rows:
         key = row.id, row.version

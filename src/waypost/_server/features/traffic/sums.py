@@ -148,7 +148,9 @@ class Sums:
 
     def figures(self, seconds: float) -> TrafficFigures:
         """Return the figures for a period of the given length."""
-        requests, errors, overdue = round(self.requests), round(self.errors), round(self.overdue)
+        requests = round(self.requests)
+        errors = round(self.errors)
+        overdue = round(self.overdue)
         p99_ms = self.quantile_ms(0.99)
         has_hangs = overdue and (p99_ms or 0) < OVERDUE_S * 1000
         return TrafficFigures(

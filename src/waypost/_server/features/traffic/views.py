@@ -43,7 +43,8 @@ _K = TypeVar("_K", str, tuple[str, str])
 
 async def traffic_list(traffic: Traffic, shows: Callable[[str], bool]) -> TrafficList:
     """Return the current traffic of the services that ``shows`` accepts."""
-    store, services = traffic.store, dict[ServiceName, TrafficSummary]()
+    store = traffic.store
+    services = dict[ServiceName, TrafficSummary]()
     async for name in cooperatively(await sorted_cooperatively(list(store.services))):
         if shows(name) and (summary := store.summary(name)) is not None:
             services[name] = summary
@@ -62,7 +63,9 @@ async def service_traffic(
     ``shown_as`` returns the name to show for a consumer. If it is None, consumers are omitted.
     """
     store = traffic.store
-    end, service, summary = store.end, store.services.get(name), store.summary(name)
+    end = store.end
+    service = store.services.get(name)
+    summary = store.summary(name)
     window = store.window(name) or Window([], 1.0)
     total = (service.total if service else Series("", end)).read(end - SLOTS, end)
     series: dict[str, TrafficSeries] = {
@@ -158,7 +161,8 @@ async def _figures(window: Window, parts: Iterable[tuple[_K, Sums]]) -> dict[_K,
 async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> list[Metric]:
     """Return the attempts of this node's own clients, so that nodes can be summed."""
     samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
-    unlisted, store = 0, traffic.store
+    unlisted = 0
+    store = traffic.store
     async for name, version, source, sums in cooperatively(store.own_counts()):
         if not shows(name):
             continue

@@ -151,7 +151,8 @@ class EtcdClient:
         """Close all connections, failing any calls in progress."""
         if self._login is not None:
             self._login.cancel()
-        channels, self._channels = self._channels, {}
+        channels = self._channels
+        self._channels = {}
         for channel in channels.values():
             channel.close()
 
@@ -297,7 +298,8 @@ class EtcdClient:
         return login.result()
 
     async def _log_in(self) -> str:
-        loop, settings = asyncio.get_running_loop(), self._settings
+        loop = asyncio.get_running_loop()
+        settings = self._settings
         if loop.time() - self._logged_in_s > _TOKEN_LASTS_S:
             self._failed_logins = 0
         self._logged_in_s = math.inf

@@ -23,7 +23,8 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
     """
     shares, sizes = _classify(_lines(paths))
     allowed = _allowances(sizes, bytes_max)
-    has_gaps, line = False, b""
+    has_gaps = False
+    line = b""
     for share, line in zip(shares, _lines(paths), strict=True):
         # A line without an identity marks the gaps of an earlier copy, or is damaged.
         if share[0] and sizes[share] <= allowed[share]:

@@ -213,7 +213,8 @@ class AuditTrail:
             yield NodeProblem("AuditLogFailing", "error", message)
 
     def _write_access_log(self) -> None:
-        seen, self._seen = list(self._seen.values()), {}
+        seen = list(self._seen.values())
+        self._seen = {}
         if seen:
             self._disk.submit(self._access_log.append, [_encode_lines(seen)])
 

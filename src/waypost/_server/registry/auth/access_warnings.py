@@ -25,7 +25,8 @@ class AccessWarnings:
     """The problems with the credentials of one node's clients."""
 
     def __init__(self, node: Node, clients: SeenClients) -> None:
-        self._node, self._clients = node, clients
+        self._node = node
+        self._clients = clients
         self._exposed: dict[str, tuple[Principal, str]] = {}
 
     def exposed(self, principal: Principal, address: str) -> None:
@@ -45,7 +46,8 @@ class AccessWarnings:
 
     def problems(self) -> list[NodeProblem]:
         """Return warnings about insecure clients, leaked or expiring tokens, and rotations."""
-        node, clients = self._node, self._clients
+        node = self._node
+        clients = self._clients
         insecure: list[tuple[str, str]] = []
         if node.catalog.mode == "mixed":
             fix = "Create a connection string with 'waypost allow'."
@@ -83,7 +85,8 @@ class AccessWarnings:
 
     def _ending_tokens(self) -> Iterator[str]:
         """Describe the ending tokens that are an identity's last, or that are still in use."""
-        node, table = self._node, self._node.catalog.identities
+        node = self._node
+        table = self._node.catalog.identities
         for name, ms in tokens_left_ms(node).items():
             if ms < WARN_OF_END_MS:
                 yield (

@@ -142,10 +142,13 @@ class ClientInfo(Holder):
             self._all.clients.remember(self)
         if self._usage is not None:
             self._all.lapsed.add(self)
-        self.principal, self.is_counted, self.insecure_reason = None, False, ""
+        self.principal = None
+        self.is_counted = False
+        self.insecure_reason = ""
 
     def _adopt(self, principal: Principal | None) -> Principal | None:
-        before, self.principal = self.principal, principal
+        before = self.principal
+        self.principal = principal
         if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
         self.insecure_reason = NO_TOKEN if principal is None else NO_TLS * self.is_exposed

@@ -250,7 +250,8 @@ class Holdings:
         displace the unfinished requests of its own address, which any tenant may share through a
         proxy or an agent.
         """
-        resource, accounts = self._ledger.resources[what], list[str]()
+        resource = self._ledger.resources[what]
+        accounts = list[str]()
         if tenant_of(account) == _WITHOUT_TOKEN and resource.held_by_tenant(_WITHOUT_TOKEN):
             largest = resource.largest(_WITHOUT_TOKEN)
             # The factor keeps two busy addresses from closing each other's connections in turn.

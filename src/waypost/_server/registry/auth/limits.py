@@ -82,7 +82,8 @@ class _Tenant:
     def __init__(self, now_ns: int, writes: int) -> None:
         self.pending = _Pending()
         self.unread = UnreadResponses()
-        self.second_ns, self.writes_left = now_ns, writes
+        self.second_ns = now_ns
+        self.writes_left = writes
 
 
 class Ledger:
@@ -150,7 +151,8 @@ class Usage:
 
     def is_far_from_limits(self, commands: int, size: int) -> bool:
         """Return True if ``begin_write`` would accept a write, however it were divided."""
-        of_all, tenant = self._ledger.pending, self._tenant
+        of_all = self._ledger.pending
+        tenant = self._tenant
         written = self._written if self._second_ns == tenant.second_ns else 0
         return (
             2 * (of_all.commands + commands) < _WAITING_COMMANDS_MAX
@@ -165,7 +167,9 @@ class Usage:
             Overloaded: The client has too many pending writes or has exceeded its write rate.
         """
         tenant = self._tenant
-        own, of_tenant, of_all = self._pending, tenant.pending, self._ledger.pending
+        own = self._pending
+        of_tenant = tenant.pending
+        of_all = self._ledger.pending
         # Below half of one tenant's limits, nobody can have reached a share.
         if 2 * of_all.commands >= _WAITING_COMMANDS_MAX or 2 * of_all.bytes >= _WAITING_BYTES_MAX:
             self._require_room("pending writes", "commands", _WAITING_COMMANDS_MAX)
@@ -184,7 +188,9 @@ class Usage:
         of_all.commands, of_all.bytes = of_all.commands + commands, of_all.bytes + size
 
     def end_write(self, commands: int, size: int) -> None:
-        own, of_tenant, of_all = self._pending, self._tenant.pending, self._ledger.pending
+        own = self._pending
+        of_tenant = self._tenant.pending
+        of_all = self._ledger.pending
         own.commands, own.bytes = own.commands - commands, own.bytes - size
         of_tenant.commands, of_tenant.bytes = of_tenant.commands - commands, of_tenant.bytes - size
         of_all.commands, of_all.bytes = of_all.commands - commands, of_all.bytes - size
@@ -216,14 +222,17 @@ class Usage:
         A large write may exceed the budget of a window. The next window then starts proportionally
         later, so the average rate stays within the limit.
         """
-        tenant, limit, now_ns = self._tenant, self.limits.writes, self._ledger.clock()
+        tenant = self._tenant
+        limit = self.limits.writes
+        now_ns = self._ledger.clock()
         due_ns = tenant.second_ns + _SECOND_NS * (limit - min(tenant.writes_left, 0)) // limit
         if now_ns < due_ns:
             wait_s = (due_ns - now_ns) / 1e9
             raise self._too_many(
                 "writes per second", limit, is_own=tenant.writes_left > 0, wait_s=wait_s
             )
-        tenant.second_ns, tenant.writes_left = now_ns, limit
+        tenant.second_ns = now_ns
+        tenant.writes_left = limit
 
     def _too_many(
         self, what: str, limit: int, *, is_own: bool, is_shared: bool = False, wait_s: float = 1.0

@@ -97,7 +97,9 @@ class Needs:
             is_list = need[0] in (LIST, READ_KEYS)
             if (is_list or at_ns > since_ns) and len(kept) < 2 * NEEDS_MAX:
                 kept.setdefault(need, at_ns)
-        self.resolved, self._others, self._earlier = {}, {}, kept
+        self.resolved = {}
+        self._others = {}
+        self._earlier = kept
 
     def _latest(self) -> list[Need]:
         return [*((RESOLVE, name) for name in self.resolved), *self._others]

@@ -139,7 +139,8 @@ class Principal:
         """
         self.usage: Usage | None = None
         """The counters that track this principal's resource usage, or None if no limits apply."""
-        self.needs, self.last_request = Needs(), LastRequest()
+        self.needs = Needs()
+        self.last_request = LastRequest()
         self.session = ""
         """The session that is attached to the client's native connection, if any."""
         self._acts_for: ActFor | None = None
@@ -170,7 +171,8 @@ class Principal:
     def copy(self) -> "Principal":
         """Return a copy whose identity can change independently."""
         other = copy.copy(self)
-        other._acts_for, other._allowed = None, set()
+        other._acts_for = None
+        other._allowed = set()
         return other
 
     def acting_as(self, role: Callable[[Identity], Identity]) -> "Principal":
@@ -221,7 +223,8 @@ class Principal:
     def acts_for(self) -> ActFor:
         """The command that names the principal at the start of each of its writes."""
         if self._acts_for is None:
-            identity, quota = self.identity, None if self.usage is None else self.usage.quota
+            identity = self.identity
+            quota = None if self.usage is None else self.usage.quota
             self._acts_for = ActFor(
                 identity.name, identity.generation, self.protocol, self.address, quota
             )
@@ -248,7 +251,8 @@ class Principal:
             is_decoded: Whether ``commands`` already have the types that ``decode_part`` returns.
             retries: How often the write was refused because its identity had changed.
         """
-        acts_for, usage = self.acts_for, self.usage
+        acts_for = self.acts_for
+        usage = self.usage
         whole = [acts_for, *commands]
         part = encode_part(whole)
         if usage is not None:
@@ -318,7 +322,8 @@ class OperatorPrincipal(Principal):
         The token becomes invalid when the cluster secret that signed it is replaced.
         """
         super().__init__(writes, sha256_of(token))
-        self.protocol, self.address = protocol, "" if uid == NO_USER else f"uid {uid}"
+        self.protocol = protocol
+        self.address = "" if uid == NO_USER else f"uid {uid}"
 
     def refresh(self) -> None:
         needs_token = self._token and not self.changes_of_secret

@@ -75,7 +75,9 @@ class SeenClients:
         self, node: Node, present: Iterable[ClientDescription], clock: Callable[[], int]
     ) -> None:
         """``present`` is a live collection of the open connections."""
-        self._node, self._present, self.clock = node, present, clock
+        self._node = node
+        self._present = present
+        self.clock = clock
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
         self._shares = SharedLimit(_RECENT_MAX)
         self.departed: dict[str, dict[str, SeenClient]] = {}
@@ -93,7 +95,8 @@ class SeenClients:
 
     def remember(self, client: ClientDescription) -> None:
         """Record a request of a client that may disconnect until its next one."""
-        principal, recent = client.principal, self._recent
+        principal = client.principal
+        recent = self._recent
         token_hash = b"" if principal is None else principal.sha256
         name = identity_name(principal)
         key = name, client.address, client.protocol, client.insecure_reason, token_hash
@@ -107,7 +110,8 @@ class SeenClients:
             if not self._shares.take(name):
                 return
         last = known[0] if known else LastRequest()
-        last.at_ns, recent[key] = self.clock(), (last, principal)
+        last.at_ns = self.clock()
+        recent[key] = (last, principal)
         if principal is not None:
             principal.last_request = last
 
@@ -211,7 +215,8 @@ def _seen(
 ) -> SeenClient:
     if principal is None:
         return SeenClient(ANYONE, b"", address, protocol, reason, fingerprint)
-    name, token_hash = principal.identity.name, principal.sha256
+    name = principal.identity.name
+    token_hash = principal.sha256
     return SeenClient(name, token_hash, address, protocol, reason, fingerprint, principal.needs)
 
 

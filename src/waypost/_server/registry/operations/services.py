@@ -181,7 +181,8 @@ class NodeRegistry:
         Raises:
             Invalid: A field of the instance, a check or ``why`` is malformed or too large.
         """
-        node, principal = self.node, PRINCIPAL.get()
+        node = self.node
+        principal = PRINCIPAL.get()
         instance = validate_instance(instance)
         if why:
             validate_why(why)
@@ -251,7 +252,8 @@ class NodeRegistry:
                 "be renewed. To renew an instance over HTTP, register it over HTTP."
             )
         held = self.node.owned(record.session)
-        is_suspect, origin = has_silent_session(record), origin_of(sender, PRINCIPAL.get())
+        is_suspect = has_silent_session(record)
+        origin = origin_of(sender, PRINCIPAL.get())
         if held is not None and not is_suspect:
             self.node.sessions.renewed(held, self.node.clock(), origin)
         else:
@@ -331,7 +333,8 @@ class NodeRegistry:
         # If the instance was already draining, the last write changed nothing, so watchers never
         # receive that write's revision.
         revision = self.visible().record(service, instance_id).revision
-        watches, peers = self.node.observers.watches, self.node.peers
+        watches = self.node.observers.watches
+        peers = self.node.peers
         remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms, instance_id))
         try:
             # Count the local watchers now. A task would start too late to count a blocking query,
@@ -412,7 +415,8 @@ class NodeRegistry:
     async def cluster(self, request: ClusterRequest) -> ClusterState:
         """List or change the members of the cluster, or raise the cluster version."""
         require_request(wire.CLUSTER, "view or change cluster members")
-        node, peers = self.node, self.node.peers
+        node = self.node
+        peers = self.node.peers
         if request.operation != "status" and not effective_identity(PRINCIPAL.get()).grants.admin:
             raise Denied("Only an admin may change the cluster. Use an admin token.")
         if request.operation == "upgrade":
@@ -421,7 +425,8 @@ class NodeRegistry:
             if peers.are_possible:
                 return await peers.handle(ClusterRequest("status"))
             # An in-memory node can be upgraded too, but its cluster has no members.
-            status, revision = node.engine.status, node.revision
+            status = node.engine.status
+            revision = node.revision
             engine = status.engine, status.epoch, status.released, status.leader
             return ClusterState(node.name, node.cluster, *engine, revision, revision, [])
         return await peers.handle(request)

@@ -114,7 +114,8 @@ class Writer:
         return done
 
     def _flush(self) -> None:
-        batches, self._open = self._open, {}
+        batches = self._open
+        self._open = {}
         for combined in batches.values():
             combined.submit()
 
@@ -123,13 +124,17 @@ class _Combined:
     """The registrations of one sender, and the ``Owner`` of the write that they share."""
 
     def __init__(self, node: Node, usage: Usage | None, acts_for: ActFor, protocol: str) -> None:
-        self._node, self._usage, self._acts_for, self._protocol = node, usage, acts_for, protocol
+        self._node = node
+        self._usage = usage
+        self._acts_for = acts_for
+        self._protocol = protocol
         self.members: list[tuple[Principal, list[Command], Done]] = []
         self._size = 0, 0
         """The number of commands and of bytes that count toward the limits."""
 
     def submit(self) -> None:
-        node, usage = self._node, self._usage
+        node = self._node
+        usage = self._usage
         commands = [command for _, own, _ in self.members for command in own]
         try:
             part = encode_part([self._acts_for, *commands])

@@ -96,7 +96,8 @@ class LinearizableReads:
         if request_id != self._request_id:
             return
         self._request_id = 0
-        failed, self._present = self._present, []
+        failed = self._present
+        self._present = []
         if isinstance(error, Unavailable):
             log.debug("Retrying a linearizable read: %s", error)
             self._next = failed + self._next
@@ -110,7 +111,8 @@ class LinearizableReads:
         self._failure = error
         self._request_id = 0
         _fail(self._present + self._next, error)
-        self._present, self._next = [], []
+        self._present = []
+        self._next = []
         for timer in (self._starting, self._watchdog):
             if timer is not None:
                 timer.cancel()
@@ -119,7 +121,8 @@ class LinearizableReads:
         """Request a new barrier if reads are waiting and no barrier is in progress."""
         if self._request_id or self._starting is not None or not self._next:
             return
-        self._present, self._next = self._next, []
+        self._present = self._next
+        self._next = []
         self._last_request_id -= 1
         self._request_id = self._last_request_id
         self._start_read(self._request_id)

@@ -43,7 +43,8 @@ async def select_in_slices(
     rows: Iterable[Row], query: Query, rule: RoutingRule | None = None
 ) -> list[Row]:
     """Return the rows that ``select`` would choose, working in time slices."""
-    matches, candidates = list[tuple[str, Row]](), list[Candidate]()
+    matches = list[tuple[str, Row]]()
+    candidates = list[Candidate]()
     async for batch in cooperatively(batches(rows)):
         records = matching(map(unpack, batch), query)
         matches += [(record.instance.id, pack(record)) for record in records]
@@ -75,7 +76,8 @@ def sample_of(
             yield
         if records:
             return records[:limit]
-    matches, candidates = list[Row](), list[Candidate]()
+    matches = list[Row]()
+    candidates = list[Candidate]()
     for batch in batches(rows):
         records = _tagged(batch, tag)
         matches += map(pack, records) if tag else batch
@@ -83,7 +85,8 @@ def sample_of(
         yield
     offers = yield from offers_for(rule, candidates)
     room = {version: math.ceil(share * shared_limit) for version, share in offers.shares.items()}
-    records, remaining = [], iter(candidates)
+    records = []
+    remaining = iter(candidates)
     for batch in batches(matches):
         for row, candidate in zip(batch, remaining, strict=False):
             left = room.get(candidate.version, limit)

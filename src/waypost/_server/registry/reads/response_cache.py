@@ -78,9 +78,12 @@ class ResponseCache:
         return self._summaries.get(service) or await in_slices(self._summarize(service))
 
     def _summarize(self, service: str) -> Steps[ServiceSummary]:
-        rows, revision = self._catalog.rows(service), self._catalog.service_revision(service)
+        rows = self._catalog.rows(service)
+        revision = self._catalog.service_revision(service)
         assert rows, "a listed service must have instances"
-        pickable, since_ms, oldest = 0, list[int](), list[Record]()
+        pickable = 0
+        since_ms = list[int]()
+        oldest = list[Record]()
         for batch in batches(rows):
             if oldest:
                 yield

@@ -33,7 +33,8 @@ class ServiceRoles(Roles):
     def __init__(self, rows: list[Row], rule: RoutingRule | None, revision: Revision = 0) -> None:
         super().__init__()
         self.began = self._latest = revision
-        self.queue, self._rule = rows, rule
+        self.queue = rows
+        self._rule = rule
         self.removed: dict[int, None] = {}
         """The positions in ``queue`` of the rows that are removals."""
         self.changed_at: dict[Candidate, Revision] = {}
@@ -44,7 +45,8 @@ class ServiceRoles(Roles):
 
     def note(self, revision: Revision, rule: RoutingRule | None) -> None:
         """Record a revision that has changed the service, and the rule after it."""
-        self._latest, self._rule = revision, rule
+        self._latest = revision
+        self._rule = rule
 
     async def update(self) -> None:
         """Apply at least the changes that are queued now."""
@@ -55,8 +57,12 @@ class ServiceRoles(Roles):
             await pause()
 
     def _apply(self) -> Steps[None]:
-        revision, rule, rows, removed = self._latest, self._rule, self.queue, self.removed
-        self.queue, self.removed = [], {}
+        revision = self._latest
+        rule = self._rule
+        rows = self.queue
+        removed = self.removed
+        self.queue = []
+        self.removed = {}
         for position, record in enumerate(map(unpack, rows)):
             self.put(record.instance.id, None if position in removed else record)
             yield
@@ -69,7 +75,8 @@ class ServiceRoles(Roles):
             self.changed_at = {g: at for g, at in self.changed_at.items() if g in self.groups}
         if self._applied < 0:
             self.began = revision
-        self._applied, self._work = revision, None
+        self._applied = revision
+        self._work = None
 
 
 class RoleIndex:
@@ -83,11 +90,13 @@ class RoleIndex:
         self._tracked.clear()
 
     def replace(self, catalog: Catalog) -> None:
-        self._catalog, self._tracked = catalog, {}
+        self._catalog = catalog
+        self._tracked = {}
 
     def applied(self, entry: EntryChanges) -> None:
         """Queue a log entry's changes to the tracked services."""
-        catalog, tracked = self._catalog, self._tracked
+        catalog = self._catalog
+        tracked = self._tracked
         if not tracked:
             return
         # Only the changes in the history move calls, and only they reach a stream that catches up.

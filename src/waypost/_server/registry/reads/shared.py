@@ -82,7 +82,8 @@ class SharedResponses:
         with the same ``lane``, such as a service name, are built one at a time. Thousands of
         distinct queries for one service therefore use little memory and do not delay other lanes.
         """
-        needed, builds = version(), self._builds
+        needed = version()
+        builds = self._builds
         while (value := self.find(key, *needed)) is None:
             if key in self._entries and self._entries[key].number > builds:
                 return cast("_T", self._entries[key].value)  # Its build began after this call.

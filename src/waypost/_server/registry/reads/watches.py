@@ -188,7 +188,8 @@ class _Barrier:
     __slots__ = ("connections", "done", "instance_id", "revision", "service", "total", "waiting")
 
     def __init__(self, service: str, revision: int, instance_id: str) -> None:
-        self.service, self.instance_id = service, instance_id
+        self.service = service
+        self.instance_id = instance_id
         self.connections = 0
         self.revision = revision
         self.total = 0
@@ -287,13 +288,15 @@ class Watches:
             raise error
         self._crashed(f"watcher {type(watcher.reader).__name__}", error)
         if watcher.is_active or watcher in self._internal.get(watcher.service, ()):
-            watcher.is_lagging, self._suspended[watcher] = True, None
+            watcher.is_lagging = True
+            self._suspended[watcher] = None
 
     def suspend_all(self) -> None:
         """Pause all watchers until ``repair``, because they may have missed a change."""
         for watchers in (*self._internal.values(), *self._by_service.values()):
             for watcher in watchers:
-                watcher.is_lagging, self._suspended[watcher] = True, None
+                watcher.is_lagging = True
+                self._suspended[watcher] = None
 
     def repair(self) -> None:
         """Send a snapshot to each suspended watcher."""
@@ -318,7 +321,8 @@ class Watches:
 
     def publish(self, entry: EntryChanges, rerouted: Collection[ServiceName] = ()) -> None:
         """Send an entry's changes to their watchers. Unwatched changes are not decoded."""
-        clients, internal = self._by_service, self._internal
+        clients = self._by_service
+        internal = self._internal
         if not clients and not internal:
             return
         is_all_watched = ALL in clients or ALL in internal

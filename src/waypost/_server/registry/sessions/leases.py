@@ -203,9 +203,11 @@ class OwnedSessions:
 
     def reconcile_changed(self, find: Find, now_ns: int) -> None:
         """Start or stop tracking each changed session, depending on which node now owns it."""
-        changed, self._unchecked = self._unchecked, []
+        changed = self._unchecked
+        self._unchecked = []
         for session_id in dict.fromkeys(changed):
-            session, held = find(session_id), self._held.get(session_id)
+            session = find(session_id)
+            held = self._held.get(session_id)
             if session is not None and session.node != self._me:
                 self.moved(session_id)
             elif (session and session.attachment) != (held and held.attachment):
@@ -304,7 +306,8 @@ class OwnedSessions:
         """Let a session's lease run on after this node has closed its connection."""
         held = self._held.get(session)
         if held is not None and held.connection is connection:
-            held.last_contact_ns, held.connection = _last_contact(held), None
+            held.last_contact_ns = _last_contact(held)
+            held.connection = None
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.
@@ -340,7 +343,8 @@ class OwnedSessions:
     def _check(self, held: OwnedSession, now_ns: int) -> None:
         """Check one session. A report that was not committed is repeated at the next check."""
         held.last_contact_ns = _last_contact(held)
-        idle_ns, step = now_ns - held.last_contact_ns, held.ttl_ns // PINGS_PER_LEASE
+        idle_ns = now_ns - held.last_contact_ns
+        step = held.ttl_ns // PINGS_PER_LEASE
         if held.silent is None and idle_ns < (limit_ns := _trusted_ns(held)):
             if held.connection is not None and idle_ns >= step:
                 held.connection.ping()
@@ -390,7 +394,8 @@ def _fall_silent(held: OwnedSession) -> _Silent:
 
     The table may evict some of its instances, which a client notices only when it attaches again.
     """
-    connection, held.connection = held.connection, None
+    connection = held.connection
+    held.connection = None
     silent = held.silent = held.silent or _Silent(may_be_filtered=connection is not None)
     if connection is not None:
         connection.session_expired()

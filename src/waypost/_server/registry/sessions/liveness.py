@@ -83,12 +83,16 @@ class Liveness:
             move_clients: Redirects the node's clients to other nodes.
             hold_ms: The longest time for which a silent instance is kept.
         """
-        self._name, self._writes, self._clock = name, writes, clock
-        self._is_cut_off, self._move_all = is_cut_off, move_clients
+        self._name = name
+        self._writes = writes
+        self._clock = clock
+        self._is_cut_off = is_cut_off
+        self._move_all = move_clients
         self._is_stopping = False
         self._pending: set[Command] = set()
         """The proposals without an outcome. Repeating them would only slow down a slow log."""
-        self._sweeper, self._serving_since_ns = Sweeper(self._propose, hold_ms), clock()
+        self._sweeper = Sweeper(self._propose, hold_ms)
+        self._serving_since_ns = clock()
         self.sessions = OwnedSessions(name, self._propose, self.report)
         self.expired = 0
         """The number of instances that this node has evicted."""
@@ -153,7 +157,8 @@ class Liveness:
 
     def tick(self, now_ns: int) -> None:
         """Check the leases and, on the leader, propose any due evictions and token expirations."""
-        catalog, writes = self._writes.catalog, self._writes
+        catalog = self._writes.catalog
+        writes = self._writes
         self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
         if self._is_cut_off():
             self._was_cut_off = True
@@ -194,7 +199,8 @@ class Liveness:
             self._lost_nodes.begin(now_ns)
 
     def _expire_credentials(self, now_ns: int) -> None:
-        catalog, clock = self._writes.catalog, self._writes.cluster_clock
+        catalog = self._writes.catalog
+        clock = self._writes.cluster_clock
         if now_ns - self._ended_ns < SWEEP_NS:
             return
         now_ms = clock.stamp(catalog, now_ns)

@@ -33,7 +33,8 @@ class PortEvidence(msgspec.Struct):
         if self.is_dead:
             return True
         if state == "closed" and self.may_be_filtered and not is_loopback(host):
-            self.has_refused, self.opened_ns = True, None
+            self.has_refused = True
+            self.opened_ns = None
         elif not self.has_refused:
             self.may_be_filtered, self.is_dead = False, state == "closed"
         elif state == "open":

@@ -34,7 +34,8 @@ class Sweeper:
     """Proposes the evictions that the table decides."""
 
     def __init__(self, propose: Callable[[Sweep], None], hold_ms: int) -> None:
-        self._propose, self._hold_ms = propose, hold_ms
+        self._propose = propose
+        self._hold_ms = hold_ms
         self._pass: Iterator[int] | None = None
         """The running pass, which yields the size of each record that it reads."""
         self._due_ms = 0
@@ -49,7 +50,9 @@ class Sweeper:
 
     def stop(self) -> None:
         """Forget the running pass, because this node does not lead, or its catalog was replaced."""
-        self._pass, self._due_ms, self._latest = None, 0, {}
+        self._pass = None
+        self._due_ms = 0
+        self._latest = {}
 
     def tick(self, catalog: Catalog, now_ms: int, serving_ms: int) -> None:
         """Do some of the work. ``serving_ms`` is the time for which the node has had a quorum."""
@@ -64,7 +67,8 @@ class Sweeper:
         self._pass = None
 
     def _run(self, catalog: Catalog, now_ms: int, serving_ms: int) -> Iterator[int]:
-        keys, returned_ms = list(catalog.services.silent), now_ms - serving_ms
+        keys = list(catalog.services.silent)
+        returned_ms = now_ms - serving_ms
         yield from self._search_history(catalog, keys, returned_ms)
         services: dict[ServiceName, Census] = {}
         evictions: list[tuple[ServiceName, InstanceId, Revision, str]] = []
@@ -120,7 +124,8 @@ class Sweeper:
                 latest[address] = self._latest.get(address, (0, key, ""))
                 if address not in self._latest:
                     new_since_ms.append(_owned_ms(record, record.silence, returned_ms))
-        history, after = catalog.history, self._searched
+        history = catalog.history
+        after = self._searched
         if new_since_ms:
             before = history.revision_before(min(new_since_ms))
             after = min(after, before) if self._latest else before

@@ -181,7 +181,8 @@ def _split_of(
 ) -> tuple[RoutingRule | None, Weights]:
     """Return the rule and the weights with which each site's instances follow their own split."""
     serving = [*([] if is_spilled else [here]), *(site.catalog for site in chosen)]
-    rule, weights = serving[0].routing(name), dict[tuple[str, InstanceId], int]()
+    rule = serving[0].routing(name)
+    weights = dict[tuple[str, InstanceId], int]()
     if not all(is_same_split(rule, each.routing(name)) for each in serving):
         rule = None
         weights |= weights_across((list(c.records(name)), c.routing(name)) for c in serving)

@@ -117,7 +117,8 @@ class Site:
 
         A service in ``updates`` keeps its rule unless ``rules`` has an entry for it.
         """
-        catalog, self.revision = self.catalog, revision
+        catalog = self.catalog
+        self.revision = revision
         entry = EntryChanges(max(revision, catalog.revision + 1))
         rerouted: list[ServiceName] = []
         for name, rows in updates.items():
@@ -134,7 +135,8 @@ class Site:
 
     def _update_rule(self, name: ServiceName, rule: RoutingRule | None, revision: Revision) -> bool:
         """Store a service's rule, and return True if the rule has changed."""
-        rules, service = self.catalog.routing_rules, self.catalog.services.by_name.get(name)
+        rules = self.catalog.routing_rules
+        service = self.catalog.services.by_name.get(name)
         if service is None:
             rules.pop(name, None)
             return False

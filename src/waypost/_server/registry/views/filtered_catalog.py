@@ -109,7 +109,8 @@ class FilteredCatalog:
 
     @property
     def events(self) -> EventLog:
-        shown, events = EventLog(), self._whole.events.latest
+        shown = EventLog()
+        events = self._whole.events.latest
         shown.latest.extend(each for each in events if may(self.identity, FireEvent("", each.name)))
         return shown
 
@@ -398,7 +399,8 @@ class _FilteredHistory:
         self.revision = whole.revision
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
-        found, shows = self._whole.at_or_after(at_ms), self._catalog.allows
+        found = self._whole.at_or_after(at_ms)
+        shows = self._catalog.allows
         if found is None:
             return None
         return (each for each in found if shows(each.record.instance.service))

@@ -290,7 +290,8 @@ class ReadView(ABC):
             await self.catch_up(request.service)
         self.require_sites_for(request)
         known = self.catalog.service(request.service) is not None
-        revision, age_ms = self.revision, self.age_ms_of(request.service, request.max_stale_ms)
+        revision = self.revision
+        age_ms = self.age_ms_of(request.service, request.max_stale_ms)
         rows = await self.select_rows(request.service, request.query)
         return Resolution(revision, age_ms, self.source, known, rows)
 
@@ -326,7 +327,8 @@ class ReadView(ABC):
 
         Unhealthy instances can be listed regardless, because operators need to see them.
         """
-        service, health = request.service, request.query.health
+        service = request.service
+        health = request.query.health
         if health in ("resolvable", "passing") or (
             health == "any" and self.catalog.service(service) is None
         ):

@@ -59,7 +59,8 @@ class Feed:
 
     def send_snapshot(self, revision: int, records: Records) -> None:
         """Replace the buffered items with a snapshot, which supersedes them."""
-        reads, names = self._reads, records.services() if self._is_named else ()
+        reads = self._reads
+        names = records.services() if self._is_named else ()
         remote = {name: reads.catalog.routing(name) for name in names if not reads.is_local(name)}
         self._pending = [FeedSnapshot(revision, records, remote)]
         self._pending_changes = _PENDING_CHANGES_MAX

@@ -99,7 +99,8 @@ class LocalView(ReadView):
         return await self._responses.summarize(service)
 
     def resolve_encoded(self, request: wire.Resolve) -> bytes | None:
-        service, revision = request.service, self.revision
+        service = request.service
+        revision = self.revision
         if request.max_stale_ms >= 0 or request.min_revision > revision:
             self.require_fresh(request.max_stale_ms, request.min_revision)
         age_ms = self.age_ms_of(service, request.max_stale_ms)
@@ -147,7 +148,9 @@ class LocalView(ReadView):
     def at_site(self, name: str) -> ReadView:
         if not name:
             return self
-        name, sites, local = name.lower(), self._require_sites(), self._local
+        name = name.lower()
+        sites = self._require_sites()
+        local = self._local
         if name == sites.own_name:
             return local
         if name not in local._at_site:
@@ -214,8 +217,10 @@ class SiteView(LocalView):
 
     def __init__(self, local: LocalView, site: Site) -> None:
         super().__init__(local._node, local._sites, local._rollback)
-        self._local, self._site = local, site
-        self._responses, self._watches = site.responses, site.watches
+        self._local = local
+        self._site = site
+        self._responses = site.responses
+        self._watches = site.watches
 
     @property
     def leader(self) -> str:
@@ -252,7 +257,8 @@ class MergedView(LocalView):
 
     def __init__(self, local: LocalView, merged: MergedSites) -> None:
         super().__init__(local._node, local._sites, local._rollback)
-        self._local, self._merged = local, merged
+        self._local = local
+        self._merged = merged
         self._responses = merged.responses
 
     @property

@@ -75,7 +75,8 @@ class ClusterClock:
 
     def take_record_due(self, catalog: Catalog, now_ns: int) -> bool:
         """Return True if the leader should write an entry now, only to record the time."""
-        now_ms, wall_ms = self.stamp(catalog, now_ns), self._wall_ms()
+        now_ms = self.stamp(catalog, now_ns)
+        wall_ms = self._wall_ms()
 
         def has_jumped_since(then_ms: int, then_wall_ms: int) -> bool:
             return abs((wall_ms - then_wall_ms) - (now_ms - then_ms)) > JUMP_MS
@@ -89,9 +90,11 @@ class ClusterClock:
         is_needed = is_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
         if is_repeated or not is_needed:
             return False
-        table, invites = catalog.identities, catalog.trust.invites.values()
+        table = catalog.identities
+        invites = catalog.trust.invites.values()
         has_tokens = table.next_end_ms or table.next_forget_ms
         if has_tokens or any(each.until_ms > catalog.now_ms for each in invites):
-            self._recorded_ms, self._recorded_wall_ms = now_ms, wall_ms
+            self._recorded_ms = now_ms
+            self._recorded_wall_ms = wall_ms
             return True
         return False

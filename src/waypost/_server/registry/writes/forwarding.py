@@ -190,7 +190,8 @@ class Forwarding:
 
     def tick(self, now_ns: int, leader: int) -> None:
         """Handle the writes that have timed out, and send the queued writes."""
-        stall_ns, self._ticked_ns = now_ns - self._ticked_ns, now_ns
+        stall_ns = now_ns - self._ticked_ns
+        self._ticked_ns = now_ns
         if stall_ns > STALL_NS:
             self.extend(stall_ns)
         for request_id, sent in list(self._sent.items()):
@@ -214,7 +215,8 @@ class Forwarding:
 
     def take_open(self) -> Proposal:
         """Remove and return the writes that have not been sent yet."""
-        waiting, self._open = self._open, Proposal()
+        waiting = self._open
+        self._open = Proposal()
         self._uncount(waiting)
         return waiting
 
@@ -242,8 +244,10 @@ class Forwarding:
         A write that was never sent fails with ``Unavailable``. A write that was sent to a previous
         leader fails with ``TimedOut``, because that leader may have applied it.
         """
-        waiting, self._open = self._open, Proposal()
-        uncertain, unsent = Proposal(), Proposal()
+        waiting = self._open
+        self._open = Proposal()
+        uncertain = Proposal()
+        unsent = Proposal()
         for item in waiting.items:
             (uncertain if item[4] in self._uncertain else unsent).items.append(item)
         no_leader = f"No leader accepted the change within {HOLD_NS / 1e9:g} s"
@@ -268,7 +272,8 @@ class Forwarding:
         Writes that have a deduplication id (``Origin``) are safe to retry and are queued again. All
         other writes fail with ``TimedOut``.
         """
-        uncertain, repeatable = Proposal(), Proposal()
+        uncertain = Proposal()
+        repeatable = Proposal()
         proposal = sent.proposal
         for item in proposal.items:
             (uncertain if item[4] is None else repeatable).items.append(item)

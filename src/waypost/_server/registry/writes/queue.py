@@ -92,7 +92,8 @@ class WriteQueue:
 
     def waiting(self) -> tuple[int, int]:
         """Return the number of pending commands and their total size in bytes."""
-        replica, forwarding = self._replica, self.forwarding
+        replica = self._replica
+        forwarding = self.forwarding
         return (
             replica.waiting_commands + forwarding.waiting_commands,
             replica.waiting_bytes + forwarding.waiting_bytes,
@@ -159,7 +160,8 @@ class WriteQueue:
     def _start_gathering(self) -> None:
         if self._gathering_end is not None:
             self._gathering_end.cancel()
-        self._is_gathering, self._is_crowded = True, False
+        self._is_gathering = True
+        self._is_crowded = False
         self._gathering_end = self._timers.call_later(GATHER_S, self._stop_gathering)
 
     def _stop_gathering(self) -> None:
@@ -206,9 +208,11 @@ class WriteQueue:
     def changed(self, log: OrderedLog) -> bool:
         """Reroute pending writes after a leader change. Return True if this node became leader."""
         self._log = log
-        replica, forwarding = self._replica, self.forwarding
+        replica = self._replica
+        forwarding = self.forwarding
         before = self.leads, self.leader_nid
-        led, self.leads = self.leads, log.can_append
+        led = self.leads
+        self.leads = log.can_append
         leader = log.leader_nid
         # With the etcd engine, there is no leader and every node appends directly. After a switch
         # to etcd, the former leader is still running and will respond to the writes that were
@@ -285,7 +289,8 @@ class WriteQueue:
 
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle a peer frame that contains forwarded writes or their outcomes."""
-        forwarding, replica = self.forwarding, self._replica
+        forwarding = self.forwarding
+        replica = self._replica
         if kind == FORWARD:
             self._take_forward(src, peer_frames.decode_forward(body))
         elif kind == FORWARDED:

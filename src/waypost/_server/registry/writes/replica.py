@@ -142,7 +142,8 @@ class Replica:
     """A node's copy of the catalog, together with the writes that are waiting to be applied."""
 
     def __init__(self, catalog: Catalog, on_bug: OnBug = _reraise) -> None:
-        self.catalog, self._on_bug = catalog, on_bug
+        self.catalog = catalog
+        self._on_bug = on_bug
         self.waiting_commands = 0
         """The number of pending commands. Admission control uses this count to detect overload."""
         self.waiting_bytes = 0
@@ -188,7 +189,9 @@ class Replica:
         assert batch.items, "the open batch must not be empty"
         self._open = batch.cut(BATCH_BYTES_MAX, _writes_in_next_entry(batch.items))
         self._last_batch_id += 1
-        encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
+        encoded = batch.parts
+        origins = batch.origins
+        protocols = batch.protocols
         decoded = LogBatch(stamp_ms, batch.commands, origins, wall_ms, protocols)
         self._sealed[self._last_batch_id] = batch, decoded
         return self._last_batch_id, encode_batch(stamp_ms, encoded, origins, wall_ms, protocols)
@@ -218,7 +221,8 @@ class Replica:
 
     def take_open(self) -> Proposal:
         """Remove and return the writes of the open batch."""
-        proposal, self._open = self._open, Proposal()
+        proposal = self._open
+        self._open = Proposal()
         self._uncount(proposal)
         return proposal
 

@@ -40,8 +40,10 @@ class SlowLog:
 
     def tick(self, now_ns: int, revision: int, *, is_committing: bool) -> int:
         """Return the part of the time since the last tick that does not count toward timeouts."""
-        elapsed_ns, self._ticked_ns = now_ns - self._ticked_ns, now_ns
+        elapsed_ns = now_ns - self._ticked_ns
+        self._ticked_ns = now_ns
         if revision != self._revision or not is_committing:
-            self._revision, self._progressed_ns = revision, now_ns
+            self._revision = revision
+            self._progressed_ns = now_ns
         is_slow = 0 < now_ns - self._progressed_ns < HUNG_NS
         return elapsed_ns - elapsed_ns // SLOWDOWN if is_slow else 0

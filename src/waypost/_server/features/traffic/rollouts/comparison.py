@@ -98,7 +98,9 @@ class _Timings:
     __slots__ = ("cold", "old", "usual", "warm")
 
     def __init__(self) -> None:
-        self.warm, self.cold, self.old = Counts(), Counts(), Counts()
+        self.warm = Counts()
+        self.cold = Counts()
+        self.old = Counts()
         self.usual = Counts()
         """All earlier calls to the old version, which define a slow call."""
 
@@ -108,7 +110,8 @@ class Comparison:
 
     def __init__(self, plan: RolloutPlan, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that a proof needs at least."""
-        self._plan, self.intervals_min = plan, intervals_min
+        self._plan = plan
+        self.intervals_min = intervals_min
         self.evidence: dict[Signal, Evidence] = {
             each: Evidence(intervals_min) for each in SIGNALS if each != "cold"
         }
@@ -116,7 +119,9 @@ class Comparison:
         """The evidence that the old version fails more often than the new one."""
         self.slowdown = Slowdown()
         """The latency of the calls to cold instances, since there were last none."""
-        self._new, self._old, self._usual = Counts(), Counts(), Counts()
+        self._new = Counts()
+        self._old = Counts()
+        self._usual = Counts()
         self._compared_new = Counts()
         """All earlier calls to the new version, as ``_usual`` has those to the old one."""
         self._paths: dict[Path, _Timings] = {}
@@ -159,7 +164,8 @@ class Comparison:
         ``odds_min`` is the ratio of new to old calls that the canary's share stands for. Pass it
         if the pending calls may include old ones that were not divided in that ratio.
         """
-        new, old = self._new, self._old
+        new = self._new
+        old = self._old
         if not ((new.requests or new.overdue) and old.requests):
             return False
         if interval != self.compared_in:
@@ -184,7 +190,8 @@ class Comparison:
         return True
 
     def _compare_errors(self, new: Counts, old: Counts) -> None:
-        odds, margin = ERROR_FACTOR * self._skew * new.requests / old.requests, self._error_margin
+        odds = ERROR_FACTOR * self._skew * new.requests / old.requests
+        margin = self._error_margin
         self.evidence["errors"].add(new.errors, old.errors + margin * old.requests, odds)
         # A repair can turn an error into the client error that was always due.
         repaired = _repaired(new.errors, new.requests, old.errors, old.requests)
@@ -227,11 +234,13 @@ class Comparison:
         timings.usual.add(timings.old)
         is_near = bool(timings.usual.latency)
         old, usual = (timings.old, timings.usual) if is_near else (all_old, self._usual)
-        distance_s, timings.old = 0 if is_near else DISTANCE_S, Counts()
+        distance_s = 0 if is_near else DISTANCE_S
+        timings.old = Counts()
         if not (old_count := _count_above(old, -1)):
             return
         warm, cold, timings.warm, timings.cold = timings.warm, timings.cold, Counts(), Counts()
-        warm_count, cold_count = _count_above(warm, -1), _count_above(cold, -1)
+        warm_count = _count_above(warm, -1)
+        cold_count = _count_above(cold, -1)
         self.warm += warm_count
         self.near += (warm_count + cold_count) * is_near
         self.distant += (warm_count + cold_count) * (not is_near)

@@ -51,7 +51,8 @@ class RolloutController:
     def __init__(
         self, node: Node, routing: RoutingOperations, traffic: Traffic, webhooks: Webhooks
     ) -> None:
-        self._node, self._routing = node, routing
+        self._node = node
+        self._routing = routing
         self._checks = ExternalChecks(node, webhooks, self._progress_of)
         self._active: dict[ServiceName, Progress] = {}
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
@@ -90,7 +91,8 @@ class RolloutController:
     def fleet_of(self, service: ServiceName) -> Steps[Fleet]:
         """Return a service's instances. The object stays the same while they do not change."""
         catalog = self._node.catalog
-        revision, cached = catalog.service_revision(service), self._fleets.get(service)
+        revision = catalog.service_revision(service)
+        cached = self._fleets.get(service)
         if cached is not None and cached[0] == revision:
             return cached[1]
         fleet = Fleet()
@@ -107,7 +109,8 @@ class RolloutController:
 
     def _progress_of(self, service: ServiceName) -> Progress | None:
         """Return the progress for a service's current rule, or None if it has no canary."""
-        rule, progress = self._node.catalog.routing_rules.get(service), self._active.get(service)
+        rule = self._node.catalog.routing_rules.get(service)
+        progress = self._active.get(service)
         if rule is None or rule.rollout is None or not rule.canary:
             self._active.pop(service, None)
             self._checks.cancel(service)
@@ -180,7 +183,8 @@ class RolloutController:
 
     def _decide_all(self) -> Iterator[None]:
         """Begin a round of decisions for each tenant, so that no tenant delays another's."""
-        catalog, services = self._node.catalog, defaultdict[str, list[ServiceName]](list)
+        catalog = self._node.catalog
+        services = defaultdict[str, list[ServiceName]](list)
         for service in [*(catalog.routing_rules | self._active | self._fleets)]:
             yield
             if service not in catalog.routing_rules:

@@ -145,7 +145,8 @@ class Slowdown:
 
     def add(self, latency: Mapping[int, int], limit: float, old_calls: int, interval: int) -> None:
         """Add a histogram. ``limit`` is the fractional bucket that stands for the factor 1."""
-        calls, total = sum(latency.values()), 0.0
+        calls = sum(latency.values())
+        total = 0.0
         for bucket, count in latency.items():
             excess = (bucket - limit) * _LOG_PER_BUCKET
             total += count * excess

@@ -43,7 +43,9 @@ class ExternalChecks:
     def __init__(
         self, node: Node, webhooks: Webhooks, progress_of: Callable[[ServiceName], Progress | None]
     ) -> None:
-        self._node, self._webhooks, self._progress_of = node, webhooks, progress_of
+        self._node = node
+        self._webhooks = webhooks
+        self._progress_of = progress_of
         self._channel = node.peers.channel("rollout-check", self._take_relayed)
         self._slots = Slots(SharedLimit(CALLS_MAX))
         self._latest: dict[ServiceName, _Call] = {}
@@ -51,7 +53,9 @@ class ExternalChecks:
 
     def call_if_due(self, service: ServiceName, progress: Progress) -> None:
         """Start a call if a step has begun, or if the interval has passed."""
-        node, stage, latest = self._node, _stage_of(progress.rollout), self._latest.get(service)
+        node = self._node
+        stage = _stage_of(progress.rollout)
+        latest = self._latest.get(service)
         is_needed = progress.rollout.plan.check_url and progress.is_healthy
         if not (is_needed and node.is_coordinator) or node.is_stopping:
             self.cancel(service)
@@ -74,7 +78,8 @@ class ExternalChecks:
             self.cancel(service)
 
     async def _call(self, service: ServiceName, progress: Progress, stage: _Stage) -> None:
-        node, rollout = self._node, progress.rollout
+        node = self._node
+        rollout = progress.rollout
         ACCOUNT.set(account := node.catalog.owners.owner_of((ROUTING, service)))
         async with self._slots.hold(account):
             status = progress.status(service)

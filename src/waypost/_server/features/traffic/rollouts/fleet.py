@@ -56,8 +56,10 @@ class Fleet:
 
     def add(self, records: Iterable[Record]) -> None:
         for record in records:
-            instance, is_usable = record.instance, is_resolvable(record)
-            version, zone = instance.version, instance.zone
+            instance = record.instance
+            is_usable = is_resolvable(record)
+            version = instance.version
+            zone = instance.zone
             is_critical = record.health == "critical"
             self.members[instance.id] = _Member(
                 version, zone, instance.incarnation, is_usable, record.suspect, is_critical
@@ -142,7 +144,8 @@ class Restarts:
         for replaced in list(missing)[: len(started)]:
             del missing[replaced]
             self.count += 1
-        self._healthy, self._missing = healthy, missing
+        self._healthy = healthy
+        self._missing = missing
         self.instances = max(self.instances, len(healthy))
         return [name for name, _ in started]
 
@@ -152,7 +155,8 @@ class Sampler:
 
     def __init__(self, rule: RoutingRule) -> None:
         assert rule.rollout is not None
-        self._rollout, self._is_old = rule.rollout, rule.accepts
+        self._rollout = rule.rollout
+        self._is_old = rule.accepts
         self._first_ms: dict[InstanceId, int] = {}
         """The time of each new instance's first report. The id "" stands for unnamed instances."""
         self._called, self._served = Counter[InstanceId](), Counter[InstanceId]()
@@ -168,7 +172,8 @@ class Sampler:
         self, rows: Sequence[InstanceCounts], fleet: Fleet, now_ms: int, *, is_provider: bool
     ) -> list[Sample]:
         """Return the samples for the rows of a report, and advance the warm-up by their calls."""
-        version, zones = self._rollout.version, [fleet.zone_of(row) for row in rows]
+        version = self._rollout.version
+        zones = [fleet.zone_of(row) for row in rows]
         old_calls = Counter[str]()
         for row, zone in zip(rows, zones, strict=True):
             if row.version != version:

@@ -77,12 +77,15 @@ class Notifications:
     """The notifications of one node."""
 
     def __init__(self, node: Node, controller: RolloutController, webhooks: Webhooks) -> None:
-        self._node, self._controller, self._webhooks = node, controller, webhooks
+        self._node = node
+        self._controller = controller
+        self._webhooks = webhooks
         self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
         self._latest: dict[ServiceName, Rollout] = {}
         """The current rollouts that have a webhook."""
         self._outboxes: dict[ServiceName, _Outbox] = {}
-        self._queued, self._slots = SharedLimit(QUEUED_MAX), Slots(SharedLimit(REQUESTS_MAX))
+        self._queued = SharedLimit(QUEUED_MAX)
+        self._slots = Slots(SharedLimit(REQUESTS_MAX))
         self._results = Counter(delivered=0, failed=0)
         self._review_ns = 0
         self._note_changes(node.catalog.routing_rules, is_starting=True)
@@ -109,7 +112,8 @@ class Notifications:
         if not (catalog.routing_rules or self._latest):
             return
         for service in services:
-            rule, before = catalog.routing_rules.get(service), self._latest.pop(service, None)
+            rule = catalog.routing_rules.get(service)
+            before = self._latest.pop(service, None)
             if rule is None or (rollout := rule.rollout) is None or not rollout.plan.notify_url:
                 continue
             self._latest[service] = rollout
@@ -186,7 +190,8 @@ class Notifications:
         """Return "" after a delivery, the last failure, or None if this node must not send it."""
         ACCOUNT.set(notification.account)
         body = _body_of(service, notification, await in_slices(self._controller.fleet_of(service)))
-        rollout, failure = notification.rollout, ""
+        rollout = notification.rollout
+        failure = ""
         for delay_s in (0, *RETRY_DELAYS_S):
             await asyncio.sleep(delay_s)
             async with self._slots.hold(notification.account):
@@ -237,7 +242,9 @@ def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
 
 
 def _body_of(service: ServiceName, notification: _Notification, fleet: Fleet) -> bytes:
-    event, rule, rollout = notification.event, notification.rule, notification.rollout
+    event = notification.event
+    rule = notification.rule
+    rollout = notification.rollout
     status = status_of(service, rule, fleet).anonymous()
     text = (
         f"Rollout of {service} {rollout.version}: {rollout_text(rollout)} {status.warning}".strip()

@@ -45,8 +45,10 @@ class RolloutOperations:
         controller: RolloutController,
         webhooks: Webhooks,
     ) -> None:
-        self._node, self._routing = node, routing
-        self._controller, self._webhooks = controller, webhooks
+        self._node = node
+        self._routing = routing
+        self._controller = controller
+        self._webhooks = webhooks
 
     async def handle(self, request: RolloutRequest, client: str = "") -> RolloutStatus:
         """Perform an action, and return the status of the service's rollout afterward.
@@ -90,7 +92,8 @@ class RolloutOperations:
         if not is_allowed(SetRouting(service, None)):
             return status.anonymous()
         # Pipelines log the status, and the path of a webhook is often its only credential.
-        check_url, notify_url = _only_host(status.check_url), _only_host(status.notify_url)
+        check_url = _only_host(status.check_url)
+        notify_url = _only_host(status.notify_url)
         return replace(status, check_url=check_url, notify_url=notify_url)
 
     async def _update(
@@ -110,7 +113,9 @@ class RolloutOperations:
                     raise
 
     async def _start(self, request: RolloutRequest, client: str) -> None:
-        service, version, plan = request.service, request.version, request.plan
+        service = request.service
+        version = request.version
+        plan = request.plan
         origin = await self._admit_webhooks(service, request, client)
         now_ms = self._controller.now_ms
 
@@ -168,7 +173,8 @@ class RolloutOperations:
         self, service: ServiceName, request: RolloutRequest, client: str
     ) -> str:
         """Validate the URLs of a plan, and return the origin for their requests."""
-        plan, before = request.plan, self._node.catalog.rule_of(service).active_rollout
+        plan = request.plan
+        before = self._node.catalog.rule_of(service).active_rollout
         if before and (before.version, before.plan) == (request.version, plan):
             return before.origin  # A repeated request must succeed even if a lookup fails now.
         origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
@@ -183,14 +189,17 @@ class RolloutOperations:
         return origin
 
     def _act(self, request: RolloutRequest, rule: RoutingRule) -> RoutingRule:
-        now_ms, latest = self._controller.now_ms, rule.rollout
+        now_ms = self._controller.now_ms
+        latest = rule.rollout
         if request.action == "promote" and request.version not in ("", latest and latest.version):
             if latest is not None and latest.is_active:
                 raise Rejected(
                     f"Version {latest.version} is being rolled out. Abort or promote it first."
                 )
-            declarations, service = self._node.catalog.declarations, request.service
-            plan, origin = declarations.plan_of(service), declarations.of(service).origin
+            declarations = self._node.catalog.declarations
+            service = request.service
+            plan = declarations.plan_of(service)
+            origin = declarations.of(service).origin
             rule = started(rule, request.version, plan, origin, now_ms)
         if (rollout := rule.rollout) is None:
             raise _unknown(request.service)
@@ -232,8 +241,10 @@ class RolloutOperations:
 
         The warning does not say whether a witness exists, because only admins may know that.
         """
-        callers, warning = self._controller.callers_of(status.service), ""
-        fleet, version = await in_slices(self._controller.fleet_of(status.service)), status.version
+        callers = self._controller.callers_of(status.service)
+        warning = ""
+        fleet = await in_slices(self._controller.fleet_of(status.service))
+        version = status.version
         others = [each for each, share in status.shares.items() if share and each != version]
         if not fleet.running:
             warning = f"The service {status.service!r} has no instances. Check its name."

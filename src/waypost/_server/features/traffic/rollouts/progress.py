@@ -55,7 +55,8 @@ class _Calls:
     """The calls to the new or the old version, which are only displayed."""
 
     def __init__(self) -> None:
-        self.called, self.served = Sums(is_counter=True), Sums(is_counter=True)
+        self.called = Sums(is_counter=True)
+        self.served = Sums(is_counter=True)
 
     def add(self, counts: Counts, source: TrafficSource) -> None:
         (self.served if source == "provider" else self.called).add_counts(counts, source)
@@ -77,14 +78,18 @@ class Progress:
         """``may_operate`` returns True for the identities that could abort the rollout anyway."""
         rollout = rule.rollout
         assert rollout is not None
-        self._rule, self.rollout, self._may_operate = rule, rollout, may_operate
+        self._rule = rule
+        self.rollout = rollout
+        self._may_operate = may_operate
         self._began_ms = self._decided_ms = now_ms
-        self._fleet, self._sampler = Fleet(), Sampler(rule)
+        self._fleet = Fleet()
+        self._sampler = Sampler(rule)
         self._witnesses = Witnesses(rollout.plan)
         self._has_ignored_reports = False
         self._page_loads = PageLoads(rollout.version)
         self._restarts = Restarts(lambda each: each == rollout.version), Restarts(rule.accepts)
-        self._new, self._old = _Calls(), _Calls()
+        self._new = _Calls()
+        self._old = _Calls()
         self._healthy_ms = holds.holds_before(rollout.plan, rollout.step)
         """The time for which the canary has had a healthy instance."""
         self._step_ms = 0
@@ -99,7 +104,8 @@ class Progress:
         """The most healthy old instances so far. An autoscaler may add some beside the canary."""
         self._share, self._rising_until_ms = 0.0, 0
         """The canary's share in percent, and the time until which reports can span a rise."""
-        self._check_failures, self._check_failure = 0, ""
+        self._check_failures = 0
+        self._check_failure = ""
         self._is_checked = False
         """Whether the latest external check has passed, and belongs to this step."""
 
@@ -135,7 +141,8 @@ class Progress:
         self._witnesses.add(PROVIDERS if is_provider else identity, samples)
 
     def _is_witness(self, identity: str) -> bool:
-        tenant, callers = tenant_of(identity), self.rollout.callers
+        tenant = tenant_of(identity)
+        callers = self.rollout.callers
         if named := self.rollout.plan.witnesses:
             return identity in named or tenant in named
         return callers is None or tenant in callers or self._may_operate(identity)
@@ -167,7 +174,9 @@ class Progress:
         object for as long as they do not change.
         """
         self._observe(now_ms, fleet)
-        rule, rollout, plan = self._rule, self.rollout, self.rollout.plan
+        rule = self._rule
+        rollout = self.rollout
+        plan = self.rollout.plan
         if not rollout.has_failed and (ended := self._after_fault() or self._after_absence()):
             return ended
         if (limit := self._limit()) != rollout.limit:
@@ -229,7 +238,8 @@ class Progress:
 
     def _limit(self) -> float:
         """Return the step or, if larger, the percentage of the old instances that has gone."""
-        rollout, most = self.rollout, self._old_instances_max
+        rollout = self.rollout
+        most = self._old_instances_max
         gone = round(100 * (1 - self._count_old(self._fleet.running) / most), 2) if most else 0
         # A limit that fell while the canary runs would overload the first old instance of an undo.
         is_running = rollout.version in self._fleet.running
@@ -244,7 +254,8 @@ class Progress:
 
     def _missing_evidence(self) -> str:
         """Return the reason why the canary cannot be labeled "passed", or ""."""
-        version, good = self.rollout.version, self._witnesses.good_calls
+        version = self.rollout.version
+        good = self._witnesses.good_calls
         if not self._witnesses.has_callers:
             if self._has_ignored_reports:
                 return (
@@ -362,7 +373,8 @@ class Progress:
         return None
 
     def _after_absence(self) -> RoutingRule | None:
-        version, timeout_ms = self.rollout.version, self.rollout.plan.stall_timeout_ms
+        version = self.rollout.version
+        timeout_ms = self.rollout.plan.stall_timeout_ms
         if self._unhealthy_ms < timeout_ms:
             return None
         if version not in self._fleet.running and self._restarts[0].count == self._earlier_restarts:
@@ -395,12 +407,14 @@ class Progress:
         )
 
     def _after_holds(self) -> RoutingRule:
-        rule, now_ms = self._rule, self._decided_ms
+        rule = self._rule
+        now_ms = self._decided_ms
         if failing := self._witnesses.failing() or self._witnesses.failing_overall():
             failures, names = failing
             return self._failed(verdicts.describe_failures(self.rollout.version, failures), names)
         if not (missing := self._missing_evidence()):
-            why, names = f"Every step passed. {self._coverage()}", self._witnesses.in_favor()
+            why = f"Every step passed. {self._coverage()}"
+            names = self._witnesses.in_favor()
             return in_state(rule, "completed", why, now_ms, label="passed", decided_by=names)
         if self.rollout.plan.require_evidence:
             return self._failed(f"{missing} The plan requires evidence.")
@@ -409,10 +423,8 @@ class Progress:
         return in_state(rule, "completed", missing, now_ms, label="not measured")
 
     def _failed(self, why: str, witnesses: tuple[str, ...] = ()) -> RoutingRule:
-        rule, pauses = (
-            self._rule.with_rollout(has_failed=True),
-            self.rollout.plan.on_failure == "pause",
-        )
+        rule = self._rule.with_rollout(has_failed=True)
+        pauses = self.rollout.plan.on_failure == "pause"
         return in_state(
             rule, "paused" if pauses else "rolled_back", why, self._decided_ms, decided_by=witnesses
         )

@@ -53,7 +53,8 @@ def _explained(
     *,
     is_automatic: bool,
 ) -> ReadyStatus:
-    why, warning = REASONS[state], ""
+    why = REASONS[state]
+    warning = ""
     rollout = rule.rollout if rule.rollout and rule.rollout.version in versions else None
     if rollout and state == "ready" and rollout.label == "not measured":
         warning = f"Version {rollout.version} was accepted, but not measured. {rollout.why}"
@@ -78,7 +79,9 @@ async def _state_of(
     """Return the state, and the versions that it is about."""
     # Every hook polls with its id, which must not need a scan of a large service.
     named = catalog.find(service, request.instance)
-    versions, is_healthy, is_circular = set[str](), False, False
+    versions = set[str]()
+    is_healthy = False
+    is_circular = False
     async for record in cooperatively([named] if named else catalog.records(service)):
         if _matches(record, request) and (named or record.health != "draining"):
             versions.add(record.instance.version)

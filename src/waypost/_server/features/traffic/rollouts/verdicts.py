@@ -61,7 +61,8 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
     else:
         percent = {"tail": 99, "wide_tail": 97}.get(signal, 90)
         why = "is slower than the old version."
-        new_ms, old_ms = _quantile_ms(new, percent / 100), _quantile_ms(old, percent / 100)
+        new_ms = _quantile_ms(new, percent / 100)
+        old_ms = _quantile_ms(old, percent / 100)
         if new_ms is not None and old_ms is not None:
             why += f" Its p{percent} was {new_ms:,g} ms, against {old_ms:,g} ms."
         if signal == "cold":
@@ -94,11 +95,14 @@ def describe_suspicion(signal: Signal, version: str) -> str:
 
 def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     """List the figures that were compared, and those that could not be seen."""
-    sources, comparisons = set(seen.sources), witnesses.latency_comparisons
+    sources = set(seen.sources)
+    comparisons = witnesses.latency_comparisons
     if not witnesses.has_compared_providers:
         sources.discard("provider")
-    near, distant = sum(c.near for c in comparisons), sum(c.distant for c in comparisons)
-    compared, unseen = ["errors"], list[str]()
+    near = sum(c.near for c in comparisons)
+    distant = sum(c.distant for c in comparisons)
+    compared = ["errors"]
+    unseen = list[str]()
     # Load reports and TCP connections have no statuses.
     (compared if sources - {"grpc", "tcp"} else unseen).append("client errors")
     if not near + distant:
@@ -122,7 +126,8 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
     """Return the status of a rule's rollout, without the figures that only ``Progress`` has."""
     rollout = rule.rollout
     assert rollout is not None
-    version, shares = rollout.version, _listed_shares(rule, fleet)
+    version = rollout.version
+    shares = _listed_shares(rule, fleet)
     waiting = warning = ""
     if rollout.state == "running" and not rollout.has_begun:
         waiting = f"Version {version} has not registered. Start it, or check its spelling."

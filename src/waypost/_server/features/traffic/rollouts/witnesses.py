@@ -87,7 +87,8 @@ class Witnesses:
         ``odds`` is the ratio of the canary's share to the old version's. ``has_risen`` is True
         while reports can include calls from before a rise of that share.
         """
-        interval, before = int(elapsed_s / REPORT_S), self._interval
+        interval = int(elapsed_s / REPORT_S)
+        before = self._interval
         self._interval = interval
         odds_min = odds if has_risen else 0
         changes = [each.compare(interval, odds_min) for each in self._callers.values()]
