@@ -1,19 +1,14 @@
 """Check the conventions that ruff does not cover. ``make check`` runs this module."""
 
 import ast
-import io
 import re
 import sys
-import tokenize
 from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "src" / "waypost"
 VAGUE_MODULE_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "manager", "misc"}
-FUNCTION_LINES_MAX = 70
-"""A longer function is hard to follow. Its docstring, blank lines and comments do not count."""
-LAYOUT_TOKENS = {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT}
 TEST_NAME_LENGTH_MAX = 80
 """A test that needs a longer name checks several behaviors, or belongs in a module of its own."""
 VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
@@ -71,34 +66,20 @@ def _matches_why(node: ast.Compare | ast.Attribute) -> bool:
     return bool(is_text and re.search(r"\bwhy\b(?!')", code))
 
 
-def length_problems(module: ast.Module, source: str) -> Iterator[str]:
-    """Yield a problem for each function that has too many lines of code."""
-    code_lines = _code_lines(source)
+def assignment_problems(module: ast.Module) -> Iterator[str]:
+    """Yield the statements such as ``a, b = x, y``, unless they only swap their targets."""
     for node in ast.walk(module):
-        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        if not (isinstance(node, ast.Assign) and isinstance(node.value, ast.Tuple | ast.List)):
             continue
 
-        lines = _lines_of(node) & code_lines
-        if ast.get_docstring(node) is not None:
-            lines -= _lines_of(node.body[0])
-        if len(lines) > FUNCTION_LINES_MAX:
-            yield f"{node.name} has {len(lines)} lines, over {FUNCTION_LINES_MAX}. Split it."
+        values = sorted(map(ast.unparse, node.value.elts))
+        for target in node.targets:
+            if not isinstance(target, ast.Tuple | ast.List):
+                continue
 
-
-def _code_lines(source: str) -> set[int]:
-    """Return the numbers of the lines with code, which include every line of a string."""
-    lines = set[int]()
-    for token in tokenize.generate_tokens(io.StringIO(source).readline):
-        if token.type not in LAYOUT_TOKENS:
-            first_line, _ = token.start
-            last_line, _ = token.end
-            lines.update(range(first_line, last_line + 1))
-    return lines
-
-
-def _lines_of(node: ast.stmt) -> set[int]:
-    last_line = node.end_lineno or node.lineno
-    return set(range(node.lineno, last_line + 1))
+            is_swap = sorted(map(ast.unparse, target.elts)) == values
+            if not is_swap:
+                yield f"Line {node.lineno} assigns several values. Write one statement for each."
 
 
 def names_of_tests(module: ast.Module) -> list[str]:
@@ -133,11 +114,10 @@ def main() -> int:
         f"ARCHITECTURE.md or design/recipes.md: {path} does not exist." for path in missing_paths()
     ]
     for path in sorted(PACKAGE.rglob("*.py")):
-        source = path.read_text(encoding="utf-8")
-        module = ast.parse(source)
+        module = ast.parse(path.read_bytes())
         where = path.relative_to(ROOT)
         problems += (f"{where}: {problem}" for problem in module_problems(module, path.stem))
-        problems += (f"{where}: {problem}" for problem in length_problems(module, source))
+        problems += (f"{where}: {problem}" for problem in assignment_problems(module))
         inner = path.relative_to(PACKAGE).as_posix()
         problems += (f"{where}: {problem}" for problem in client_problems(module, inner))
         problems += (f"{where}: {problem}" for problem in variable_problems(module, inner))

@@ -1,28 +1,24 @@
-"""The limit on the length of functions in ``tests/tidy.py``."""
+"""The rule for assignments in ``tests/tidy.py``."""
 
 import ast
 
 import pytest
 
-from tests.tidy import FUNCTION_LINES_MAX, length_problems
+from tests.tidy import assignment_problems
 
 
 @pytest.mark.parametrize(
-    ("start", "extra_lines"),
-    [
-        ("", 0),
-        ("\n    # A comment.\n\n", 0),
-        ('    """A docstring.\n\n    More text.\n    """\n', 0),
-        ("    call()  # A comment.\n", 1),
-        ("    call(\n\n        # A comment.\n    )\n", 2),
-        ('    text = """\n\n    # No comment.\n    """\n', 4),
-    ],
+    "source",
+    ["a, b = x, y", "a, b = b, a + b", "old, self.items = self.items, []", "[a, b] = c = [x, y]"],
 )
-def test_function_length_counts_only_code(start: str, extra_lines: int) -> None:
-    source = "def work():\n" + start + "    call()\n" * (FUNCTION_LINES_MAX - 1)
+def test_assignment_of_several_values_is_refused(source: str) -> None:
+    problems = list(assignment_problems(ast.parse(source)))
 
-    problems = list(length_problems(ast.parse(source), source))
+    assert problems == ["Line 1 assigns several values. Write one statement for each."]
 
-    lines = FUNCTION_LINES_MAX + extra_lines
-    too_long = f"work has {lines} lines, over {FUNCTION_LINES_MAX}. Split it."
-    assert problems == ([too_long] if extra_lines else [])
+
+@pytest.mark.parametrize(
+    "source", ["a, b = b, a", "x[i], x[j] = x[j], x[i]", "a, b = split()", "pair = x, y"]
+)
+def test_swap_and_unpacking_are_allowed(source: str) -> None:
+    assert not list(assignment_problems(ast.parse(source)))
