@@ -114,25 +114,28 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
             could substitute another certificate.
     """
     registry = parse_connection_string(server)
-    if not registry.fingerprint and not all(is_loopback(each.host) for each in registry.addresses):
+    if not registry.fingerprint and not all(
+        is_loopback(address.host) for address in registry.addresses
+    ):
         raise Invalid(
             "Without a fingerprint, an attacker on the network could substitute another "
             "certificate. Use the full connection string printed by 'waypost allow', or run this "
             "command on a registry node.",
             field="fingerprint",
         )
+
     connection = await _reach(server)
     try:
         async with asyncio.timeout(CONNECT_S):
             body = signing_request and wire.encode(signing_request)
-            found = wire.decode_bytes(await connection.request(wire.CERTIFICATE, body))
+            certificate = wire.decode_bytes(await connection.request(wire.CERTIFICATE, body))
     except TimeoutError:
         raise Unavailable(
             f"The node did not respond within {CONNECT_S:g} s. Try another node."
         ) from None
     finally:
         connection.abort("request completed")
-    return found
+    return certificate
 
 
 async def read_status(server: str) -> tuple[wire.NodeStatus, Address]:

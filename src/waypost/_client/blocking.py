@@ -381,6 +381,7 @@ class BlockingRegistry:
             checks=checks,
             wait=wait,
         )
+
         request = request_of(pending)
         try:
             return BlockingRegistration(client_loop_of(registry).wait(request.start()))

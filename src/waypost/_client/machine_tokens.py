@@ -49,6 +49,7 @@ async def renewed(server: str, identity: str, stored: str) -> str:
         token = parse_connection_string(stored).token
     except (Invalid, Unauthenticated):
         return ""
+
     request = AccessRequest("check-token", identity, sha256=sha256_of(token))
     try:
         state = await request_access(server, request)

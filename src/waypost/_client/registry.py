@@ -244,6 +244,7 @@ class Registry:
             validate_own_meta(meta),
             validate_ports(ports),
         )
+
         request = RegistrationRequest(
             self._session,
             instance,
@@ -520,7 +521,8 @@ class Registry:
             "check_url": check_url,
             "notify_url": notify_url,
         }
-        given = {name: value for name, value in values.items() if value is not None}
+        plan_fields = {name: value for name, value in values.items() if value is not None}
+
         durations = {
             "hold": hold,
             "warm_up": warm_up,
@@ -529,10 +531,11 @@ class Registry:
         }
         for name, seconds in durations.items():
             if seconds is not None:
-                given[f"{name}_ms"] = validate_duration_ms(name, seconds)
-        omitted = omitted_fields(given)
+                plan_fields[f"{name}_ms"] = validate_duration_ms(name, seconds)
+
+        omitted = omitted_fields(plan_fields)
         try:
-            validate_plan(plan := RolloutPlan(**given))
+            validate_plan(plan := RolloutPlan(**plan_fields))
             return await self._core.rollout(
                 RolloutRequest(service, "start", version, plan, omitted)
             )
@@ -741,6 +744,7 @@ class Registry:
         validate_service(service)
         query = query_of(health, tags, zone, version, meta)
         validate_choice("consistency", consistency, CONSISTENCIES)
+
         stale_ms = -1
         if max_stale is not None:
             validate_types(max_stale=max_stale)
@@ -771,11 +775,13 @@ class Registry:
             with suppress(Unavailable, TimeoutError):
                 async with asyncio.timeout(self._timeout_s):
                     await self._channel.connected(patient=False)
+
         if self._cache.is_static(full_name()) and consistency == "default":
             self._requests.check_open()
             static = self._recall(full_name(), Query(health))
             assert static is not None
             return msgspec.structs.replace(static, age=0.0)
+
         try:
             async with self._channel.unless_silent(has_instances):
                 body = await self._requests.send(wire.RESOLVE, request, connect=connect)
@@ -784,6 +790,7 @@ class Registry:
             if recalled is None:
                 raise
             return recalled
+
         name = full_name()
         result = self._result(name, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
         await self._cache.flush_once(name)
@@ -814,11 +821,13 @@ class Registry:
         revision = resolved.revision
         live_view = self._views.find(service)
         as_of_ms = time.time_ns() // 1_000_000 - resolved.age_ms
+
         if resolved.age_ms > STALE_MS and not wants_fresh:
             known = self._cached(service)
             is_behind = known is not None and is_older(cluster, revision, max(0, as_of_ms), known)
             if is_behind and (result := self._recall(service, query)) is not None:
                 return result
+
         if resolved.records and not wants_fresh and all(map(is_awaited, resolved.records)):
             is_better = live_view or outranks_backup(
                 self._cached(service), cluster, resolved.records
@@ -826,10 +835,12 @@ class Registry:
             own = self._recall(service, query) if is_better else None
             if own and not all(map(is_awaited, own.records)):
                 return own
+
         self._channel.saw(revision)
         if query.is_plain and live_view is None:
             entry = self._cache.known(service, cluster, as_of_ms, resolved.records, revision)
             self._cache.remember(entry)
+
         age_s = resolved.age_ms / 1000
         return ResolveResult(tuple(resolved.records), revision, age_s, resolved.source)
 
@@ -856,6 +867,7 @@ class Registry:
             body = await self._requests.send(wire.LIST, lambda: self._channel.seen)
             listed = wire.decode_services(body)
             self._channel.saw(listed.revision)
+
         return ServiceList(
             tuple(listed.services), listed.revision, listed.age_ms / 1000, listed.source
         )
@@ -981,13 +993,15 @@ class Registry:
             source: Source = "disk" if view.source == "disk" else "cache"
             records = select(view.records.values(), query, live_view.rule)
             return ResolveResult(tuple(records), view.revision, live_view.age_s, source)
+
         recalled = self._cache.recall(service)
         if recalled is None:
             return None
+
         known, source = recalled
         age = max(0.0, time.time() - known.as_of_ms / 1000)
         # The rule may be on disk, and only chooses among versions.
-        has_versions = len({each.instance.version for each in known.records}) > 1
+        has_versions = len({record.instance.version for record in known.records}) > 1
         records = select(
             known.records, query, self._cache.routing_of(known)[0] if has_versions else None
         )

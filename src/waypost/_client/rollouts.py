@@ -27,6 +27,7 @@ async def follow(
     heard_s = time.monotonic()
     has_warned = False
     yield current
+
     while current.is_active and not current.needs_operator:
         await asyncio.sleep(POLL_S)
         try:
@@ -39,6 +40,7 @@ async def follow(
                 warn(f"Cannot get the rollout's status, and will keep trying. {error}")
             has_warned = True
             continue
+
         heard_s = time.monotonic()
         has_warned = False
         if current.started_ms != first.started_ms:

@@ -398,12 +398,14 @@ def validate_service(name: str) -> ServiceName:
     service = valid_services.get(name)
     if service is not None:
         return service
+
     if _CONTROL.search(name) or not name.strip(" "):
         raise Invalid(
             f"{_quoted(name)} is not a valid service name. Use non-empty text without control "
             "characters, preferably a DNS label such as 'orders' or 'team-a/orders'.",
             field="service",
         )
+
     # Convert to lowercase first, because that turns the Kelvin sign into the letter "k".
     service = written_name(name.lower())
     if len(name) <= _CACHED_NAME_CHARS:
@@ -435,6 +437,7 @@ def validate_host(host: str) -> None:
     """Raise ``Invalid`` unless the text is a host name or an IP address."""
     if host in valid_hosts:
         return
+
     address, _, port = host.rpartition(":")
     if "://" in host:
         problem = "is a URL. Pass the host name and the port separately."
@@ -481,12 +484,14 @@ def validate_instance(instance: Instance) -> Instance:
             f"{_quoted(service)}. Omit the name.",
             field="name",
         )
+
     if len(service) > SERVICE_CHARS_MAX:
         raise Invalid(
             f"The service name has {len(service)} characters, but the limit is "
             f"{SERVICE_CHARS_MAX}. Use a shorter name.",
             field="service",
         )
+
     if _match_id(instance.id) is None:
         validate_instance_id(instance.id)
     if instance.host not in valid_hosts:
@@ -497,6 +502,7 @@ def validate_instance(instance: Instance) -> Instance:
             "service listens on.",
             field="port",
         )
+
     weight = instance.weight
     if weight is not None and not (0 <= weight <= WEIGHT_MAX):
         raise Invalid(
@@ -504,6 +510,7 @@ def validate_instance(instance: Instance) -> Instance:
             "instance, or omit the weight for the default of 1.",
             field="weight",
         )
+
     if instance.zone not in valid_texts:
         _validate_text("zone", instance.zone)
     if instance.version not in valid_texts:
@@ -516,6 +523,7 @@ def validate_instance(instance: Instance) -> Instance:
         _validate_ports(instance.ports)
     if instance.node not in valid_texts:
         _validate_text("node", instance.node)
+
     if not 0 <= instance.incarnation <= NUMBER_MAX:
         raise Invalid(
             f"The incarnation {instance.incarnation} is out of range. Omit it to get a new one.",
@@ -537,6 +545,7 @@ def validate_query(query: Query) -> None:
                 f"The query's {field} has {size} characters, but the limit is {limit}. Shorten it.",
                 field=field,
             )
+
     if len(query.meta) > META_PAIRS_MAX:
         raise Invalid(
             f"The query has {len(query.meta)} metadata pairs, but the limit is {META_PAIRS_MAX}. "
@@ -589,12 +598,14 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
     if NACOS_NAME_KEY in meta:
         _validate_nacos_meta(meta)
         return
+
     if len(meta) > META_PAIRS_MAX and (count := len(meta) - (NOTES_KEY in meta)) > META_PAIRS_MAX:
         raise Invalid(
             f"The metadata has {count} pairs, but the limit is {META_PAIRS_MAX}. Store the data "
             "elsewhere and register only its address.",
             field="meta",
         )
+
     for key, value in meta.items():
         if key not in valid_keys:
             _validate_meta_key(key)
@@ -615,6 +626,7 @@ def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
             f"{NACOS_META_CHARS_MAX}. Store the data elsewhere and register only its address.",
             field="meta",
         )
+
     for key in meta:
         if key not in valid_keys and (len(key) <= TEXT_CHARS_MAX or not key.isprintable()):
             _validate_meta_key(key)
@@ -636,6 +648,7 @@ def _validate_ports(ports: Mapping[str, int]) -> None:
             f"There are {len(ports)} named ports, but the limit is {PORTS_MAX}. Use fewer ports.",
             field="ports",
         )
+
     for name, port in ports.items():
         if not 1 <= len(name) <= TEXT_CHARS_MAX or not 1 <= port <= 65_535:
             raise Invalid(

@@ -125,6 +125,7 @@ class CertificateSource:
                     self._note_failure(self._channel.unavailable())
                 except WaypostError as error:
                     self._note_failure(error)
+
             self.is_settled.set()
             if before != (self.current, str(self.error)):
                 for callback in list(self.on_change):
@@ -134,11 +135,13 @@ class CertificateSource:
     async def _renew(self) -> None:
         connection = await self._channel.connected(patient=False)
         self._requested_at = time()
+
         key = generate_key()
         service = self._full_name
         request = mutual_tls.SignRequest(signing_request(key, mutual_tls.PURPOSE), service)
         body = await connection.request(wire.SIGN, wire.encode(request))
         signed = mutual_tls.decode_signed(body)
+
         old = self.current
         is_same = old and msgspec.structs.replace(old.signed, chain=signed.chain) == signed
         if not (old and is_same and 0 <= old.age_s < RENEW_S):
@@ -155,6 +158,7 @@ class CertificateSource:
             warning = f"The certificate for mutual TLS cannot be renewed. Days left: {days}."
         else:
             return
+
         if warning != self._warning:
             self._warning = warning
             log.warning("%s %s", warning, error)

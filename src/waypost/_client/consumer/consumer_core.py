@@ -57,6 +57,7 @@ class ConsumerCore:
         self.timeout_s = options.timeout_s
         self._certificates: dict[ServiceName, CertificateSource] = {}
         self._services: dict[tuple[object, ...], LiveService] = {}
+
         name = ",".join(sorted(map(str, options.addresses)))
         self.cache = ServiceCache(options.cache_dir, name)
         self.namespace = DefaultNamespace(
@@ -67,14 +68,17 @@ class ConsumerCore:
         self._static = options.static or ()
         self._overrides = options.overrides
         self._load_static()
+
         self.channel = Channel(options)
         self.views = LiveViews(self.channel, self.cache, self.namespace)
         self.pauses = PauseDetector(self.channel, self.views, options.timeout_s)
+
         self.traffic: TrafficReporter | None = None
         if options.reports_traffic:
             self.traffic = TrafficReporter(self.channel, self._client_loop, self.namespace)
             self.pauses.on_pause = self.traffic.start_over
             self.views.connections_to_drained = partial(connections_to_drained, self.traffic)
+
         self._closing: asyncio.Task[None] | None = None
         self.on_sweep: set[Callable[[], None]] = set()
         """Callbacks that run on the client loop after each search for unused services."""
@@ -85,7 +89,9 @@ class ConsumerCore:
         """Give the cache the static instances, under their full names as far as they are known."""
         overrides = parse_static(self._overrides, self.namespace.qualify)
         names = {instance.service for instance in overrides}
-        self.cache.preload([*overrides, *(i for i in self._static if i.service not in names)])
+        self.cache.preload(
+            [*overrides, *(instance for instance in self._static if instance.service not in names)]
+        )
 
     @property
     def is_closing(self) -> bool:
@@ -126,10 +132,12 @@ class ConsumerCore:
         if policy is not None:
             validate_policy(policy)
         validate_service(name)
+
         query = query_of("any", tags, zone, version, meta)
         near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
         filters = query.tags, query.zone, query.version, tuple(sorted(query.meta.items()))
         key = name.lower(), policy, filters, near, panic, default_policy
+
         service = self._services.get(key)
         if service is not None:
             service.idle_s = 0.0
@@ -138,7 +146,7 @@ class ConsumerCore:
         def begin() -> LiveService:
             if key in self._services:  # Another thread was faster.
                 return self._services[key]
-            made = self._services[key] = LiveService(
+            created = self._services[key] = LiveService(
                 self.views.follow(name),
                 query,
                 policy,
@@ -153,7 +161,7 @@ class ConsumerCore:
                 traffic=self.traffic,
                 certificate_source=self.certificate_source,
             )
-            return made
+            return created
 
         return self._client_loop.call(begin)
 
@@ -173,9 +181,11 @@ class ConsumerCore:
         """Release the services and watches that are no longer used, and schedule the next sweep."""
         self._sweep_timer.cancel()
         self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
+
         for key, service in list(self._services.items()):
             if service.live_view.is_replaceable and service.unsubscribe_if_idle(SWEEP_S):
                 del self._services[key]
+
         self.views.forget_unused()
         for callback in list(self.on_sweep):
             callback()
@@ -227,6 +237,7 @@ class ConsumerCore:
         self.pauses.close()
         for source in self._certificates.values():
             source.close()
+
         try:
             await leave()
         finally:

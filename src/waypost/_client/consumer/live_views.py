@@ -236,6 +236,7 @@ class LiveView:
         """
         if self.is_known:
             return
+
         try:
             async with asyncio.timeout(timeout_s):
                 while not self.is_known:
@@ -262,6 +263,7 @@ class LiveView:
         # The cache may be old. If it offers no instance, waiting for the registry costs nothing.
         cached = self.cached()
         has_instances = cached is not None and any(map(is_resolvable, cached.records))
+
         try:
             await (
                 channel.connected_promptly() if has_instances else channel.connected(patient=False)
@@ -271,8 +273,10 @@ class LiveView:
             if self.is_known:
                 return
             await channel.connected()
+
         if self.is_known or self.error is not None or self._missing is not None:
             return
+
         try:
             async with channel.unless_silent(lambda: has_instances):
                 await self._changed.wait()
@@ -314,30 +318,36 @@ class LiveView:
         """Start the watch on the current connection, unless it is already active."""
         # This method also runs after each status of the node.
         self.suspects.set_view_current(self._is_current)
+
         if self._views.cache.is_static(self.service):
             # A call names its target, so the first one waits for the namespace like any other.
             if not self.is_static and self._views.namespace.is_final:
                 self.rename(self.service)
                 self._recall()
             return
+
         self.is_static, connection = False, self._views.connection
         if connection is None or self.watch_id or not self._may_begin or self._is_forgotten:
             return
+
         node = self._views.node
         assert node is not None
         if self._must_wait_for(node):
             self.lost()
             node.poll()
             return
+
         self._parts = []
         self._waiting_since = None
         self._to_confirm = 0
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
+
         since = self.view.resume_at(connection.welcome.cluster)
         self._next_rule = self.rule if since else None
         self._next_calls = self.calls if since else NO_CALL_SETTINGS
         self._next_rules = {}
+
         ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
         watch = wire.Watch(
             self.service,
@@ -356,14 +366,17 @@ class LiveView:
         # A node with a quorum resumes a watch correctly even if it lags behind the view.
         if not (node.is_stale or self._cached_revision or self._waiting_since is not None):
             return False
+
         known = self.cached()
         if known is None or not is_older(node.cluster, node.revision, node.as_of_ms, known):
             return False
+
         if self._waiting_since is None:
             self._waiting_since = asyncio.get_running_loop().time()
             self._recall()
         if node.current_at < self._waiting_since:
             return True
+
         # The node has every committed write, so the registry has lost the newer state.
         self.view.roll_back()
         return False
@@ -393,7 +406,11 @@ class LiveView:
                 if is_restored and outranks_backup(self.cached(), cluster, parts):
                     self._recall()
                     self._cached_revision = 0
-                if not self.is_known and any(r.suspect for r in parts) and (known := self.cached()):
+                if (
+                    not self.is_known
+                    and any(record.suspect for record in parts)
+                    and (known := self.cached())
+                ):
                     self.suspects.dropped = dict(known.dropped)
                 reported = self.view.replace(cluster, snapshot.revision, parts)
                 self._next_rules = dict.fromkeys(self._rules) | self._next_rules
@@ -424,14 +441,17 @@ class LiveView:
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
+
         is_rerouted = self.rule is not self._next_rule or self.calls is not self._next_calls
         if is_rerouted:
             self.rule, self.calls = self._next_rule, self._next_calls
             self._saved_at = 0.0
+
         self.error = self._missing = None
         self.suspects.set_view_current(self._is_current)
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
+
         if kind != wire.CHANGES or is_rerouted or not self._postpone(reported):
             self._notify(reported, self._apply_rules())
 
@@ -442,6 +462,7 @@ class LiveView:
             return False
         if not all(postpone(change) for postpone in self.postponers for change in changes):
             return False
+
         self._due = self._due or asyncio.get_running_loop().call_later(POSTPONE_S, self._settle)
         self.is_postponed = True
         self._saved_at = 0.0
@@ -453,6 +474,7 @@ class LiveView:
         """Apply the ``RULES`` frames before an event, and return the services with a new rule."""
         rules = self._next_rules
         self._next_rules = {}
+
         rerouted = [name for name, rule in rules.items() if rule != self._rules.get(name)]
         for name in rerouted:
             if rule := rules[name]:
@@ -514,15 +536,18 @@ class LiveView:
     def _refused(self, error: WaypostError) -> None:
         del self._views.by_id[self.watch_id]
         self.watch_id = 0
+
         if isinstance(error, MissingSites):
             self.lost()
             self._missing = error
             self._recall()
             self._notify(self.view.retain(error.still_valid(self.view.records.values())))
+
         if error.retryable:
             log.info("watching %r: %s", self.service, error)
             asyncio.get_running_loop().call_later(REWATCH_S, self.begin)
             return
+
         self.error = error
         self._may_begin = False
         if isinstance(error, Denied):
@@ -537,10 +562,13 @@ class LiveView:
         if self.view.held and held_s < HOLD_MAX_S and self.view.awaits_providers:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, held_s + HOLD_S)
             return
+
         self._hold = None
         changes = self.view.lapse()
         self._notify(changes)
-        self.suspects.keep((each.record for each in changes if each.kind == "down"), self._as_of_ms)
+        self.suspects.keep(
+            (change.record for change in changes if change.kind == "down"), self._as_of_ms
+        )
 
     @property
     def _is_current(self) -> bool:
@@ -574,6 +602,7 @@ class LiveView:
         if changes:
             self._saved_at = 0.0
             self.suspects.forget_lost(changes)
+
         if self._due is not None and self.is_postponed:
             self._due.cancel()
             self._due = None
@@ -586,6 +615,7 @@ class LiveView:
                 self._due = loop.call_at(self._rests_until, self._settle)
             else:
                 self._due = loop.call_soon(self._settle)
+
         events: list[WatchEvent] = []
         if self.watches:
             events = self.roles.apply(changes, self.roles.services if self.service else rerouted)
@@ -619,13 +649,16 @@ class LiveView:
         self._due = None
         loop = asyncio.get_running_loop()
         began = loop.time()
+
         for refresh in self.refreshes:
             refresh()
         self.is_postponed = False
         self.test_suspects()
+
         took_s = loop.time() - began
         self._rests_until = began + (min(REST * took_s, REST_MAX_S) if took_s > REST_FROM_S else 0)
         self._save(began + took_s)
+
         if self.refreshes or self.watches:
             self._confirm()
         elif self.watch_id:
@@ -733,10 +766,12 @@ class LiveViews:
         """
         key = service = name and self.namespace.full_name(name)
         short_name = "" if not name or self.namespace.is_certain(name) else name.lower()
+
         live_view = self._by_service.get(key)
         if live_view is not None and live_view.short_name != short_name:
             # The two names may turn out to be different services. No service has such a key.
             live_view = self._by_service.get(key := f"{service}\n{short_name}")
+
         if live_view is None:
             live_view = self._by_service[key] = LiveView(service, self)
             live_view.key = key
@@ -752,6 +787,7 @@ class LiveViews:
         for number, live_view in enumerate(views):
             name = live_view.short_name
             live_view.short_name = ""
+
             service = self.namespace.full_name(name) if name else live_view.service
             live_view.key = f"{service}\n{number}" if service in self._by_service else service
             self._by_service[live_view.key] = live_view
@@ -792,6 +828,7 @@ class LiveViews:
         connection = self.connection  # Read once, as another thread may reset the attribute.
         if connection is None:
             return 0
+
         if (node := self.node) is not None and node.is_stale:
             return node.as_of_ms
         ago_s = self._loop.time() - connection.last_contact_at
@@ -806,10 +843,12 @@ class LiveViews:
             self.connection.on_event = _ignore
         if self.node is not None:
             self.node.close()
+
         self.node = node = NodeProgress(connection, self._begin_all)
         self._seen_before = self.channel.seen, self._loop.time()
         self.connection = connection
         connection.on_event = self._take
+
         leave = connection.on_going
 
         def on_going() -> None:
@@ -819,6 +858,7 @@ class LiveViews:
             node.poll(POLL.cap_ms / 1000 / 2)
 
         connection.on_going = on_going
+
         self.by_id.clear()
         for live_view in self._by_service.values():
             live_view.watch_id = 0
@@ -832,6 +872,7 @@ class LiveViews:
         if node.current_at < connected_at:
             node.poll()
             return
+
         log.warning("The registry went back from revision %d to %d.", seen, node.revision)
         self.channel.seen = node.revision
         self._seen_before = (0, 0.0)
@@ -1069,6 +1110,7 @@ class ChangeQueue:
 
     def _pop(self) -> WatchEvent:
         change = self._pending.popleft()
+
         key = change.record.instance.service, change.record.instance.id
         if change.kind == "down":
             self._known.pop(key, None)

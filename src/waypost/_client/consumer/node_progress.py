@@ -36,6 +36,7 @@ class NodeProgress:
         """Whether the node has been without a quorum for longer than an election takes."""
         self.as_of_ms = 0
         """The Unix time at which a stale node was last current, or 1 if it does not know."""
+
         self._connection = connection
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
@@ -66,6 +67,7 @@ class NodeProgress:
             if response.cancelled() or response.exception() is not None or self._is_closed:
                 self.poll()
                 return
+
             status = wire.decode_status(response.result())
             self.revision = status.revision
             self.current_at = requested_at - status.age_ms / 1000

@@ -109,22 +109,26 @@ class PauseDetector:
         """
         await asyncio.sleep(0)  # The loop reads its sockets between two iterations.
         self.note_running()
+
         began_s = self._loop.time()
         connection = self._channel.connection
         may_start = began_s > self._refreshed_s + QUIET_S and not self._is_refreshing
         if time_left_s > 0 and may_start and connection is not None and not connection.is_silent:
             self._start_refresh(0)
+
         if time_left_s > 0 and self._channel.is_starting:
             with suppress(TimeoutError, WaypostError):
                 async with asyncio.timeout(min(time_left_s, self._timeout_s)):
                     await self._channel.connected(patient=False)
                     await self._views.loaded()
+
         while self._refresh is not None and self._is_refreshing:
             wait_s = min(time_left_s, WAIT_S if self._is_outage else self._timeout_s)
             if (left_s := max(self._waits_until, began_s + wait_s) - self._loop.time()) <= 0:
                 break
             await asyncio.wait([self._refresh], timeout=left_s)
             self.note_running()  # The process may have been paused again.
+
         if abs(time() - self.used_at) >= QUIET_S:  # The users of other views will skip this method.
             self._views.settle()
 
@@ -138,9 +142,11 @@ class PauseDetector:
         elapsed_s = abs(now - self._ran_at)
         if elapsed_s < _PRECISION_S or self._timer.cancelled():
             return
+
         self._ran_at = now
         self._timer.cancel()
         self._timer = self._loop.call_later(WAKE_S, self._wake)
+
         if elapsed_s > PAUSE_S and self._views.is_watching:
             self.on_pause()
             wait_s = WAIT_S if self._has_refreshed else OUTAGE_WAIT_S

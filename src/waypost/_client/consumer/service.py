@@ -212,10 +212,12 @@ class LiveService:
         self._client_loop = client_loop
         self.live_view = live_view
         self.query = query
+
         self._open_source = certificate_source
         self._source: CertificateSource | None = None
         self.certificate: Certificate | None = None
         """The latest certificate for mutual TLS, if any instance has needed one."""
+
         self.traffic = self._reporter = traffic
         self._timeout_s = timeout_s
         self._pauses = pauses
@@ -226,6 +228,7 @@ class LiveService:
         self.records: tuple[Record, ...] = ()
         self._is_listed = False
         """Whether the application reads the list of instances, so that no change can wait."""
+
         self._clock_ns = clock_ns
         self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
         self.is_ready = False
@@ -240,6 +243,7 @@ class LiveService:
         """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
         self.in_flight = 0
         """The number of calls in flight, including those to instances that have been removed."""
+
         self._own_policy: PolicyName | PolicyFunction | None = policy
         """The policy that the application has chosen, or None to use that of the service."""
         self._default_policy: PolicyName = default_policy
@@ -360,12 +364,14 @@ class LiveService:
         """
         if self.live_view.is_choice_wanted:
             self._report_choice(endpoint)
+
         with counter_lock:
             endpoint.in_flight += 1
             self.in_flight += 1
         started = StartedCall(
             self, endpoint, self._clock_ns(), endpoint.record.instance, long_poll_until_s, page_part
         )
+
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
             if not traffic.is_scheduled:  # The check is cheaper than the call.
@@ -415,6 +421,7 @@ class LiveService:
         instance = started.instance
         if traffic is None:
             return
+
         traffic.unanswered.discard(started)
         try:
             name, tally = self.live_view.service, traffic.tally
@@ -425,6 +432,7 @@ class LiveService:
                 if outcome is not None:
                     with counter_lock:
                         tally.calls[name, "answered"] += 1
+
             if SITE_KEY not in instance.meta:
                 if (status or bucket >= OVERDUE_BUCKET) and started.is_long_poll:
                     status = long_poll_status(status, bucket)
@@ -440,6 +448,7 @@ class LiveService:
                 else:
                     with counter_lock:
                         tally.attempts[key] += 1
+
             if not traffic.is_scheduled:
                 traffic.schedule()
             if self._reported_run != traffic.run:
@@ -481,10 +490,12 @@ class LiveService:
         if error is None:
             self.end(started, "success")
             return
+
         is_failure = isinstance(error, Exception)
         status = status_of_error(error, otherwise=EXCEPTION)
         outcome: Outcome | None = "failed_after_sending" if is_failure else None
         elapsed_ns = self.end(started, outcome, status, has_response=status == EXCEPTION)
+
         if status == RESET:
             is_reset = not isinstance(error, ConnectionRefusedError)
             self.note_failed_connection(started.endpoint, is_reset=is_reset)
@@ -496,6 +507,7 @@ class LiveService:
         """Record that a connection could not be opened, or has broken without a response."""
         if is_reset and not endpoint.is_out:
             return  # A live server also causes a single reset, when it closes an idle connection.
+
         record = endpoint.record
         note = partial(self.live_view.suspects.note_failure, record)
         with suppress(Unavailable):  # The client may be closed.
@@ -570,6 +582,7 @@ class LiveService:
         """
         is_used = self.holders or self.in_flight or self.pool.callers_instance
         self.idle_s = 0.0 if is_used else self.idle_s + elapsed_s
+
         if self.idle_s > (IDLE_S if self.records or self.pool.endpoints else EMPTY_IDLE_S):
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)
@@ -613,22 +626,29 @@ class LiveService:
     def _reachable(self, records: Sequence[Record]) -> tuple[Sequence[Record], str]:
         """Omit the instances that a call cannot or must not use, and say why."""
         why = ""
-        if self.live_view.calls.mtls and not all(has_mutual_tls(e.instance) for e in records):
-            records = [each for each in records if has_mutual_tls(each.instance)]
+        if self.live_view.calls.mtls and not all(
+            has_mutual_tls(record.instance) for record in records
+        ):
+            records = [record for record in records if has_mutual_tls(record.instance)]
             why = (
                 f"The service {self.name!r} enforces mutual TLS, and has no usable instance with "
                 "it at this site. Start one with 'waypost run --mtls'."
             )
-        if self._open_source is None or not any(has_mutual_tls(e.instance) for e in records):
+
+        if self._open_source is None or not any(
+            has_mutual_tls(record.instance) for record in records
+        ):
             return records, why
+
         if self._source is None:
             self._source = self._open_source()
             self._source.on_change.append(self.refresh)
+
         if (certificate := self._source.current) is not None:
             self.certificate = certificate
             return records, why
         why = f"The client has no certificate for mutual TLS. {self._source.error or ''}".strip()
-        return [each for each in records if not has_mutual_tls(each.instance)], why
+        return [record for record in records if not has_mutual_tls(record.instance)], why
 
     def refresh(self) -> None:
         """Update the records and the pool from the view."""
@@ -637,14 +657,17 @@ class LiveService:
         # A static instance has no tags or version, and stands in for all instances.
         records = tuple(registered if is_static else select(registered, self.query))
         self.traffic = None if is_static else self._reporter
+
         rule = self.live_view.rule
         suspects = self.live_view.suspects
         suspects.update()
         candidates = suspects.marked((*records, *select(suspects.lost.values(), self.query)))
         candidates, why_fewer = self._reachable(candidates)
+
         is_local = not any(record.site for record in records)  # Other sites get no reports.
         can_report = is_local and self.traffic is not None and self.live_view.can_report
         excluded = len(registered) - len(records)
+
         with self._lock:
             self.pool.service = self.name
             self.pool.set_policy(
@@ -658,16 +681,17 @@ class LiveService:
             is_ready = is_settled and self.live_view.view.source is not None
             self.records = records if is_settled else ()
             self.is_ready = is_ready
-        in_use = [each.record for each in self.pool.endpoints if each.record.suspect]
+
+        in_use = [endpoint.record for endpoint in self.pool.endpoints if endpoint.record.suspect]
         self.live_view.suspects_in_use[self] = in_use
 
 
 def connections_to_drained(traffic: TrafficReporter, live_view: LiveView) -> dict[str, int]:
     """Count the open streams and tunnels to each draining instance of a view."""
     counts = Counter(
-        (each.instance.service, each.instance.id)
-        for each in traffic.tally.streams.copy()
-        if isinstance(each, StartedCall) and each.service.live_view is live_view
+        (call.instance.service, call.instance.id)
+        for call in traffic.tally.streams.copy()
+        if isinstance(call, StartedCall) and call.service.live_view is live_view
     )
     return {
         key[1]: count

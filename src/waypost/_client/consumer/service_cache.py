@@ -128,6 +128,7 @@ def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedServic
     """
     if cluster == than.cluster and than.revision:
         return revision < than.revision
+
     now_ms = time.time_ns() // 1_000_000
     # An entry from the future must not block all updates after the clock was set back.
     limit_ms = than.as_of_ms if than.as_of_ms <= now_ms + 1 else now_ms - STALE_MS
@@ -142,7 +143,9 @@ def outranks_backup(known: CachedService | None, cluster: str, records: Iterable
     if known is None or known.cluster == cluster or not any(map(is_resolvable, known.records)):
         return False
     usable = list(filter(is_resolvable, records))
-    return bool(usable) and all(is_unconfirmed(r) and r.since_ms <= known.as_of_ms for r in usable)
+    return bool(usable) and all(
+        is_unconfirmed(record) and record.since_ms <= known.as_of_ms for record in usable
+    )
 
 
 def as_of_ms_of(record: Record, current_at_ms: int) -> int:
@@ -155,9 +158,10 @@ def site_ages_ms(known: CachedService | None) -> dict[str, int] | None:
     """Return the age of an entry's records from each remote site, or None if it has none."""
     if known is None:
         return None
+
     now_ms = time.time_ns() // 1_000_000
     by_site = {record.site: record for record in known.records if record.site}
-    ages = {site: now_ms - as_of_ms_of(each, known.as_of_ms) for site, each in by_site.items()}
+    ages = {site: now_ms - as_of_ms_of(record, known.as_of_ms) for site, record in by_site.items()}
     return {site: max(0, age_ms) for site, age_ms in ages.items()} or None
 
 
@@ -167,6 +171,7 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
         return new
     if is_older(new.cluster, new.revision, new.as_of_ms, old):
         return None
+
     new = _with_rule_of(old, new)
     if new.cluster == old.cluster and new.as_of_ms <= 1:
         # The age of the new data is unknown, but it is at least as recent as the old entry.
@@ -197,6 +202,7 @@ def _claim(directory: Path) -> str:
         status = directory.lstat()
     except OSError as error:
         return f"cannot be created ({error.strerror})"
+
     is_own = sys.platform != "win32" and status.st_uid == os.geteuid()
     is_private = is_own and stat.S_ISDIR(status.st_mode) and not status.st_mode & 0o077
     return "" if is_private else "is not a private directory of this user"
@@ -219,6 +225,7 @@ class ServiceCache:
         self._why_unusable = ""
         has_files = directory is not None and self._is_safe(directory)
         self.names = RememberedNames(self._path("").with_suffix(".names") if has_files else None)
+
         self._remembered: dict[ServiceName, CachedService] = {}
         self._static: dict[ServiceName, CachedService] = {}
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
@@ -244,6 +251,7 @@ class ServiceCache:
         known = _successor(self._remembered.get(entry.service), entry)
         if known is None:
             return
+
         self._remembered.pop(known.service, None)
         self._remembered[known.service] = known
         while len(self._remembered) > REMEMBERED_MAX:
@@ -310,6 +318,7 @@ class ServiceCache:
             or len(self._flushed) >= FLUSHED_MAX
         ):
             return
+
         self._flushed.add(service)
         # Python raises RuntimeError for a new thread during shutdown. ``close`` writes the entry.
         with contextlib.suppress(TimeoutError, RuntimeError):
@@ -338,6 +347,7 @@ class ServiceCache:
         if self._writing is not None and not self._writing.done():
             self._timer = asyncio.get_running_loop().call_later(WRITE_AFTER_S, self._start_writing)
             return
+
         entries = self._due_entries()
         self._writing = run_in_thread(lambda: self._write(entries), "waypost cache")
         self._due.clear()
@@ -370,6 +380,7 @@ class ServiceCache:
     def _read(self, service: ServiceName) -> CachedService | None:
         if self._directory is None or not self._is_safe(self._directory):
             return None
+
         path = self._path(service)
         try:
             with open_cache_file(path) as file:
@@ -380,6 +391,7 @@ class ServiceCache:
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             self._complain(f"Ignoring the cache file {path}: {error}")
             return None
+
         if known.checksum != _checksum(content):
             self._complain(f"Ignoring the damaged cache file {path}.")
             return None
@@ -396,6 +408,7 @@ class ServiceCache:
                 "Set $XDG_CACHE_HOME to a writable directory."
             )
             return
+
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _locked(self._directory):
@@ -412,9 +425,11 @@ class ServiceCache:
         old = self._read(entry.service)
         if old is not None and entry.as_of_ms > _modified_at(path) * 1000 + RESET_AFTER_MS:
             old, entry = None, _with_rule_of(old, entry)
+
         known = _successor(old, entry)
         if known is None:
             return
+
         content = _encode(msgspec.structs.replace(known, checksum=bytes(_CHECKSUM_BYTES)))
         content = content[:-_CHECKSUM_BYTES] + _checksum(content)
         if len(content) > FILE_BYTES_MAX:
@@ -425,6 +440,7 @@ class ServiceCache:
             )
             path.unlink(missing_ok=True)
             return
+
         try:
             if path.is_dir():
                 path.rmdir()
@@ -437,6 +453,7 @@ class ServiceCache:
         files = list(self._directory.glob(f"*{suffix}"))
         if len(files) <= FILES_MAX:
             return
+
         by_age = sorted(files, key=_modified_at)
         for path in by_age[: len(files) - FILES_MAX]:
             path.unlink(missing_ok=True)
@@ -463,6 +480,7 @@ def _locked(directory: Path) -> Generator[None]:
     except ImportError:  # Windows has no fcntl module.
         yield
         return
+
     file = os.open(directory, os.O_RDONLY)
     try:
         until = time.monotonic() + LOCK_WAIT_S

@@ -83,6 +83,7 @@ class Suspects:
         """Record that a connection to an instance has failed."""
         if (target := _target(record)) in self.dropped:
             return
+
         # The failure of a suspect must count even if this machine's clock is behind.
         self._failed_ms[target] = max(time.time_ns() // 1_000_000, _heard_ms(record))
         if record.suspect or self._is_current:
@@ -96,6 +97,7 @@ class Suspects:
         """Record whether the view follows a node that has a quorum."""
         if is_current == self._is_current:
             return
+
         self._is_current = is_current
         if self._deferral_end is not None:
             self._deferral_end.cancel()
@@ -128,11 +130,14 @@ class Suspects:
         """Compare the failures with the view, before a pool is filled."""
         if not (self.dropped or self._failed_ms or self._skipped):
             return
+
         records = {_target(record): record for record in self._view.records.values()}
         records |= self.lost
+
         for target, since_ms in list(self.dropped.items()):
             if target not in records or _is_heard(records[target], since_ms):
                 del self.dropped[target]
+
         for target, failed_ms in list(self._failed_ms.items()):
             if (record := records.get(target)) is None:
                 del self._failed_ms[target]
@@ -143,25 +148,36 @@ class Suspects:
                 self.dropped[target] = max(self._failed_ms.pop(target), _heard_ms(record))
                 name = record.instance.service
                 log.warning("Instance %s/%s was dropped because %s.", name, target[0], WHY_DROPPED)
+
         suspects = {target for target, record in records.items() if record.suspect}
         suspects -= self.dropped.keys()
-        self._skipped = {each: end for each, end in self._skipped.items() if each in suspects}
+        self._skipped = {target: end for target, end in self._skipped.items() if target in suspects}
 
     def marked(self, records: Sequence[Record]) -> Sequence[Record]:
         """Return the records for a pool, in which those that must get no calls are critical."""
         if self.dropped:
-            records = [_failed(r) if _target(r) in self.dropped else r for r in records]
+            records = [
+                _failed(record) if _target(record) in self.dropped else record for record in records
+            ]
         if self._skipped:
-            others = [_failed(r) if _target(r) in self._skipped else r for r in records]
+            others = [
+                _failed(record) if _target(record) in self._skipped else record
+                for record in records
+            ]
             if any(map(is_resolvable, others)):
                 return others
         return records
 
     def use(self, suspects: Iterable[Record]) -> None:
         """Test the suspects that the pools use or skip, and forget the other lost instances."""
-        skipped = {each: r for each, r in self._in_use.items() if each in self._skipped}
+        skipped = {
+            target: record for target, record in self._in_use.items() if target in self._skipped
+        }
         self._in_use = skipped | {_target(record): record for record in suspects}
-        self.lost = {each: record for each, record in self.lost.items() if each in self._in_use}
+        self.lost = {
+            target: record for target, record in self.lost.items() if target in self._in_use
+        }
+
         for target in self._tests.keys() - self._in_use.keys():
             self._tests.pop(target).cancel()
         self._start_tests()
@@ -189,8 +205,9 @@ class Suspects:
     def _end_test(self, target: Target) -> None:
         del self._tests[target]
         self._start_tests()
+
         now_s = asyncio.get_running_loop().time()
-        skipped = {each: end for each, end in self._skipped.items() if now_s < end}
+        skipped = {target: end for target, end in self._skipped.items() if now_s < end}
         lost = self.lost if now_s < self._lost_until_s else {}
         if (skipped, lost) != (self._skipped, self.lost):
             self._skipped = skipped

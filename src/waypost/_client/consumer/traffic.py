@@ -100,6 +100,7 @@ class TrafficReporter:
             or self._client_loop.is_here
         ):
             return
+
         # Don't yield to other greenlets, which is not allowed in every finalizer.
         sent = unpatched("_thread", "allocate_lock")()
         sent.acquire()
@@ -142,10 +143,12 @@ class TrafficReporter:
             self._timer.cancel()
             self._timer, period_ms = None, round((self._loop.time() - self._began_s) * 1000)
         self.is_scheduled = False
+
         self._count_overdue()
         self.tally.count_open_streams(monotonic_ns())
         if self.tally.uncounted:
             self.schedule()
+
         reports = self.tally.take_reports(self.source, own_name(self._namespace.name), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
@@ -169,10 +172,11 @@ class TrafficReporter:
 
     def _count_overdue(self) -> None:
         before_ns = monotonic_ns() - OVERDUE_S * 10**9
-        for each in self.unanswered.copy():
-            if each.began_ns < before_ns:
-                self.unanswered.discard(each)
-                each.count_overdue()
+        for attempt in self.unanswered.copy():
+            if attempt.began_ns < before_ns:
+                self.unanswered.discard(attempt)
+                attempt.count_overdue()
+
         if self.unanswered:
             self.schedule()
 

@@ -50,8 +50,8 @@ class View:
     @property
     def awaits_providers(self) -> bool:
         """Whether a restored registry still waits for the provider of a usable instance."""
-        deferred = not self.held.isdisjoint(self._deferred)
-        return deferred or any(map(is_awaited, self.records.values()))
+        has_deferred = not self.held.isdisjoint(self._deferred)
+        return has_deferred or any(map(is_awaited, self.records.values()))
 
     def resume_at(self, cluster: str) -> Revision:
         """Return the revision to resume a watch from, or 0 to request a snapshot."""
@@ -70,12 +70,14 @@ class View:
         """Apply a snapshot that is not older than ``resume_at``, and return the changes."""
         if self.cluster not in ("", cluster):
             self.held = set(self.records)
+
         self._deferred = {}
         for record in records if self.held else ():
             if not is_awaited(record):
                 self.held.discard(_key(record))
             elif _key(record) in self.held:
                 self._deferred[_key(record)] = record
+
         changes = self._become(records, revision)
         self.cluster = cluster
         self.revision = revision
@@ -91,15 +93,18 @@ class View:
         for change in changes:
             if change.revision <= self.revision:
                 continue
+
             key = _key(change.record)
             before = self.records.get(key)
             was_held = key in self.held
             self.held.discard(key)
+
             if change.kind == "down":
                 if before is not None:
                     del self.records[key]
                     reported.append(change)
                 continue
+
             self.records[key] = change.record
             kind: ChangeKind = "up" if before is None else "changed"
             if was_held and before is not None and _is_same(before, change.record):
@@ -107,6 +112,7 @@ class View:
             reported.append(
                 change if change.kind == kind else msgspec.structs.replace(change, kind=kind)
             )
+
         self.revision = max(self.revision, revision)
         self.source = "follower"
         return reported
@@ -135,6 +141,7 @@ class View:
         deferred = self._deferred
         self.held = set()
         self._deferred = {}
+
         current = (deferred.get(key) if key in held else own for key, own in self.records.items())
         return self._become(list(filter(None, current)), self.revision)
 
@@ -161,6 +168,7 @@ def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision
             changes.append(Change(record.revision, "up", record, record.since_ms))
         elif old is not record and not _is_same(old, record):
             changes.append(Change(record.revision, "changed", record, record.since_ms))
+
     changes.sort(key=_revision)
     changes += [_down(record, revision) for key, record in before.items() if key not in after]
     return changes

@@ -31,14 +31,17 @@ class ViewRoles:
             self.services[name].put(instance_id, None if change.kind == "down" else change.record)
             names[name] = None
             changed.add(key)
+
         others: list[Key] = []
         for name in names:
             roles = self.services[name]
             groups = list(filter(None, roles.decide(self._rule_of(name))))
-            others += [(name, each) for each in roles.members(groups)]
+            others += [(name, member_id) for member_id in roles.members(groups)]
+
         at_ms = changes[-1].at_ms if changes else 0
         events = list(map(self._event, changes))
         events += [self._new_role(key, at_ms) for key in others if key not in changed]
+
         for name in names:
             if not self.services[name].groups:
                 del self.services[name]
@@ -47,14 +50,21 @@ class ViewRoles:
     def since(self, known: dict[Key, WatchEvent]) -> list[WatchEvent]:
         """Return the net changes for a reader, given its last event about each instance."""
         view = self._view
-        changes = diff({key: e.record for key, e in known.items()}, view.records, view.revision)
-        changed = {(each.record.instance.service, each.record.instance.id) for each in changes}
+        changes = diff(
+            {key: event.record for key, event in known.items()}, view.records, view.revision
+        )
+        changed = {
+            (change.record.instance.service, change.record.instance.id) for change in changes
+        }
         others = [
             self._new_role(key, 0)
             for key, event in known.items()
             if key not in changed and event.role != self._role_of(event.record)
         ]
-        return [*map(self._event, changes), *sorted(others, key=lambda e: e.role != "serving")]
+        return [
+            *map(self._event, changes),
+            *sorted(others, key=lambda event: event.role != "serving"),
+        ]
 
     def _role_of(self, record: Record) -> Role:
         roles = self.services.get(record.instance.service)

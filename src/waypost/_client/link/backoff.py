@@ -113,6 +113,7 @@ class Retry:
             self._since_ms = now_ms
         self.failures += 1
         self.error = error
+
         # Don't fail over from an overloaded or read-only node. That would only move the session,
         # and its load, to another node.
         is_the_nodes_fault = not isinstance(error, Denied | Overloaded | ReadOnly)

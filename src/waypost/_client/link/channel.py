@@ -112,6 +112,7 @@ class Channel:
         self.cluster = ""
         self._is_static = options.static is not None
         self._random = random
+
         self._spreading: asyncio.TimerHandle | None = None
         self._failed_searches = 0
         """The number of consecutive attempts to leave the current connection that have failed."""
@@ -119,6 +120,7 @@ class Channel:
         self._retiring: set[NodeConnection] = set()
         """The earlier connections that are still open after a failover."""
         self._token_warning: asyncio.TimerHandle | None = None
+
         self._failover = NodeFailover(options.addresses, random)
         self._listener: ChannelListener
         self._connect_timeout_s = options.connect_timeout_s
@@ -126,9 +128,11 @@ class Channel:
         self._attempt: asyncio.Timeout | None = None
         """The handle that interrupts the current connection attempt, or the delay before it."""
         self._has_connected = self._has_skipped = False
+
         self.refusal: Unavailable | None = None
         """The latest rejection of the connection string since the last successful connection."""
         self._is_closed = self._is_suspended = False
+
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._leave: asyncio.Future[None] = self._loop.create_future()
@@ -184,6 +188,7 @@ class Channel:
                 raise Unavailable(CLOSED)
             if (connection := self.connection) is not None:
                 return connection
+
             is_expected = insist or (patient and self._has_connected)
             if self._is_static or (self._failover.has_tried_all and not is_expected):
                 raise self.unavailable()
@@ -202,6 +207,7 @@ class Channel:
             if not self._has_skipped:
                 self._has_skipped = True
                 self._skip_node()
+
         if connection := await self._connected_within(CACHE_AFTER_S):
             return connection
         raise self.unavailable()
@@ -248,12 +254,15 @@ class Channel:
         """
         while self._connection is not None and not (self._connection.is_open or self._is_closed):
             await self._changed.wait()
+
         if self._connection is None:
             self._failover.start_over()
             self._interrupt_attempt()  # Its packets may have been lost during the pause.
+
         with suppress(TimeoutError):
             async with asyncio.timeout(skip_after_s if self.has_choice else None):
                 return await self.connected(patient=False)
+
         self._skip_node()
         return await self.connected(patient=False)
 
@@ -295,12 +304,14 @@ class Channel:
             is_advertised = str(than.address) in than.welcome.members
             is_usable = than.is_open and not than.is_silent
             others = recommended + ([] if able and is_advertised and is_usable else others)
+
         for address in dict.fromkeys(others):
             try:
                 other = await open_connection(address, self._connect_timeout_s, self.identity)
             except WaypostError as error:
                 whys[address] = error.message
                 continue
+
             if _is_same_node(other, than):
                 other.abort("same node at a different address")
             elif able and other.welcome.members and not other.welcome.leader:
@@ -310,6 +321,7 @@ class Channel:
                     break
             else:
                 return other
+
         failures = describe_failures("Could not use the node", whys)
         raise Unavailable(f"No other node is available. {failures}".rstrip())
 
@@ -341,9 +353,11 @@ class Channel:
         self._warn_of_end(0)
         if self._spreading is not None:
             self._spreading.cancel()
+
         self._task.cancel()
         await asyncio.wait([self._task])
         self._notify_waiters()
+
         for retiring in list(self._retiring):
             retiring.abort("closed by this client")
         if (connection := self._connection) is not None:
@@ -362,6 +376,7 @@ class Channel:
         while not self._is_static:
             while self._is_suspended:
                 await self._changed.wait()
+
             attempt = self._failover.next()
             try:
                 connection = await self._connect(attempt)
@@ -403,11 +418,12 @@ class Channel:
         try:
             self._use(connection)
             while True:
-                first: list[asyncio.Future[str] | asyncio.Future[None]]
-                first = [connection.closed, self._leave]
-                await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
+                endings: list[asyncio.Future[str] | asyncio.Future[None]]
+                endings = [connection.closed, self._leave]
+                await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
                 if connection.closed.done():
                     break
+
                 successor = await self._successor(connection)
                 if successor is None:
                     await self._rest(connection)
@@ -421,6 +437,7 @@ class Channel:
                 each.abort(repr(error))
             self._note_lost(connection, repr(error))
             raise
+
         self._note_lost(connection, connection.closed.result())
 
     def _note_lost(self, connection: NodeConnection, why: str) -> None:
@@ -434,8 +451,10 @@ class Channel:
     async def _successor(self, connection: NodeConnection) -> NodeConnection | None:
         if not self.has_choice:
             return None
+
         if self._loop.time() - self._searched_at > 2 * SEARCH_BACKOFF.cap_ms / 1000:
             self._failed_searches = 0  # The earlier searches belonged to another outage.
+
         was_silent = connection.is_silent
         await asyncio.wait([connection.closed], timeout=MOVE_WITHIN_S * self._random())
         try:
@@ -448,6 +467,7 @@ class Channel:
             self._searched_at = self._loop.time()
             connection.decline_redirect()
             return None
+
         # Moving would restart a drain, which would then miss the watchers that were disconnected
         # meanwhile.
         prefers_to_stay = connection.has_pending_drain and not connection.is_silent
@@ -455,6 +475,7 @@ class Channel:
             other.abort("a drain is in progress")
             self._failed_searches = 0
             return None
+
         if was_silent and connection.is_open and not connection.is_silent:
             other.abort("the previous node is responding again")
             connection.was_only_slow()
@@ -468,7 +489,7 @@ class Channel:
         """
 
         def end(_: object = None) -> None:
-            late.cancel()
+            deadline.cancel()
             if connection.is_silent:
                 connection.abort("failed over from an unresponsive node")
             else:
@@ -476,7 +497,7 @@ class Channel:
 
         self._retiring.add(connection)
         connection.closed.add_done_callback(lambda _: self._retiring.discard(connection))
-        late = self._loop.call_later(HAND_OVER_S, end)
+        deadline = self._loop.call_later(HAND_OVER_S, end)
         # The listener sends its first requests on the new connection later in this event loop
         # iteration. Call wait_for_responses() in the next iteration, so that it also waits for
         # those requests.
@@ -496,6 +517,7 @@ class Channel:
     def _use(self, connection: NodeConnection) -> None:
         self._connection = connection
         self._failed_searches = 0
+
         if connection.welcome.cluster != self.cluster:
             if self.cluster:
                 log.warning(
@@ -507,17 +529,21 @@ class Channel:
                 )
             self.cluster = connection.welcome.cluster
             self.seen = 0
+
         self._leave = self._loop.create_future()
         connection.on_going = connection.on_silent = self.leave
         self._failover.moved(connection.address)
         connection.on_nodes = self._learn
+
         if (fresh := self._learn(connection.welcome.members)) and not self._has_connected:
             wait_s = SPREAD_S * (0.5 + self._random())
             self._spreading = self._loop.call_later(wait_s, self._spread, fresh)
         self._warn_of_end(0 if self.identity.login.token else connection.welcome.token_left_ms)
+
         self._has_connected = True
         self.refusal = None
         log.info("Connected to the registry at %s.", connection.address)
+
         # Wake the waiters first, so that their requests are sent together with the listener's.
         self._notify_waiters()
         self._listener.connected(connection)
@@ -531,6 +557,7 @@ class Channel:
         """
         if self._token_warning is not None:
             self._token_warning.cancel()
+
         if left_ms:
             early_ms = min(left_ms, WARN_OF_END_MS)
             text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."

@@ -140,6 +140,7 @@ class NodeConnection(asyncio.Protocol):
         self.registry = origin.registry
         """The connection string as it was when this connection was opened."""
         self.welcome: wire.Welcome
+
         self.on_event: FrameHandler = _ignore
         self.on_written: OnWritten = _nobodys
         self.on_going: Callable[[], None] = _nothing
@@ -151,6 +152,7 @@ class NodeConnection(asyncio.Protocol):
         self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
         self.on_moved: Callable[[], None] = _nothing
         self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
+
         self.next_id = origin.next_id
         self.closed: asyncio.Future[str] = loop.create_future()
         """A future that resolves to the close reason when the connection closes."""
@@ -158,6 +160,7 @@ class NodeConnection(asyncio.Protocol):
         """Timestamps on the event loop's clock, in seconds."""
         self.lease_ms = 0
         """The lease of the session that this connection keeps alive, or 0 if there is none."""
+
         self._silent_since = self.opened_at
         """The time of the last contact, plus the time for which the node could not be heard.
 
@@ -169,6 +172,7 @@ class NodeConnection(asyncio.Protocol):
         self._look_at = 0.0
         """The scheduled time of the next liveness check."""
         self._silent_pings = SILENT_PINGS
+
         self._loop = loop
         self._transport: asyncio.Transport | None = None
         self._local_address: tuple[str, int] = ("", 0)
@@ -205,6 +209,7 @@ class NodeConnection(asyncio.Protocol):
         if not self.is_open:
             future.set_exception(self._gone())
             return future
+
         request_id = self.next_id()
         self._pending[request_id] = future
         future.add_done_callback(lambda _: self._pending.pop(request_id, None))
@@ -313,6 +318,7 @@ class NodeConnection(asyncio.Protocol):
         self.last_contact_at = self._silent_since = self._loop.time()
         self._expects_data = False
         self.on_data()
+
         try:
             for frame in self._reader.feed(data):
                 self._take(*frame)
@@ -339,6 +345,7 @@ class NodeConnection(asyncio.Protocol):
         self._transport = None
         if self._watchman is not None:
             self._watchman.cancel()
+
         self._can_send.set()
         self._written.clear()
         for future in list(self._pending.values()):
@@ -410,6 +417,7 @@ class NodeConnection(asyncio.Protocol):
         self._prepare = _nothing
         prepare()
         self._is_flush_due = False
+
         transport = self._transport
         # uvloop rejects writes as soon as a transport fails, and calls connection_lost() later.
         if self._outbox and transport is not None and not (self._why or transport.is_closing()):
@@ -433,14 +441,17 @@ class NodeConnection(asyncio.Protocol):
         # yet. Don't count that delay against the node.
         self._silent_since += now - self._look_at
         silent_s = self._silent_s
+
         if silent_s >= self.welcome.deadline_ms / 1000:
             self.abort(f"no data received for {now - self.last_contact_at:.1f} s")
             return
         if self.is_silent:
             self.on_silent()
+
         is_busy = self._expects_data or self._pending or self._written
         if not is_busy and not 0 < self.lease_ms < IDLE_LEASE_DEADLINES * self.welcome.deadline_ms:
             self._idle_s = IDLE_PINGS * ping_s
+
         # TCP delivers an earlier ping, and more pings would add load to a node that is too busy.
         # Only a lease needs them, because the node may be alive although its responses are late.
         is_pending = self._pinged_at > self.last_contact_at
@@ -468,6 +479,7 @@ class NodeConnection(asyncio.Protocol):
         self._expects_data = True
         if not self._idle_s:
             return
+
         now = self._loop.time()
         stalled_s = max(0.0, now - self._look_at)
         self._silent_since = min(self._silent_since + self._idle_s + stalled_s, now)
@@ -530,11 +542,13 @@ async def open_connection(
     registry = None if origin.registry is None else origin.registry.present()
     fingerprint = "" if registry is None else registry.fingerprint
     jwt_file = None if registry is None else registry.jwt_file
+
     connection = NodeConnection(address, origin)
     connection.registry = registry
     tls_began = asyncio.Event()
     if fingerprint:
         timeout_s *= TLS_TIMEOUT_FACTOR
+
     try:
         addresses = await server_names().resolve(address.host)
         async with _response_timeout(timeout_s):
@@ -559,6 +573,7 @@ async def open_connection(
     except BaseException:
         connection.abort("connection attempt aborted")
         raise
+
     connection.keep_alive()
     if jwt_file is not None:
         origin.login.renew_on(connection, jwt_file)
@@ -584,6 +599,7 @@ async def _log_in(connection: NodeConnection, origin: ClientOrigin, jwt_file: Pa
             has_expired = True  # Keep the token, so that the next attempt notices a revocation.
         except Unauthenticated:
             origin.login.token = ""
+
     try:
         await origin.login.log_in(connection, jwt_file)
     except Unavailable as error:

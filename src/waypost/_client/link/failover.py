@@ -111,12 +111,19 @@ class NodeFailover:
 
     def learn(self, nodes: Sequence[Address]) -> list[Address]:
         """Update the list of advertised nodes, and return the newly added addresses."""
-        at, *others = self.others
+        current, *others = self.others
         fresh = [node for node in dict.fromkeys(nodes) if node not in self._order]
         wanted = self._given.union(nodes)
-        first = _shuffled([each for each in others if each in wanted] + fresh, self._random)
-        last = [each for each in others if each not in wanted]
-        self._order = [at, *first, *last[: max(0, ADDRESSES_MAX - 1 - len(first))]]
+        preferred = _shuffled(
+            [address for address in others if address in wanted] + fresh, self._random
+        )
+        unadvertised = [address for address in others if address not in wanted]
+
+        self._order = [
+            current,
+            *preferred,
+            *unadvertised[: max(0, ADDRESSES_MAX - 1 - len(preferred))],
+        ]
         self._at = 0
         return fresh
 
@@ -130,6 +137,7 @@ class NodeFailover:
             jitter = _narrow(jitter)
         backoff = msgspec.structs.replace(BACKOFF, cap_ms=min(cap_ms, self._hurry_ms))
         wait_ms = backoff.wait_ms(self._failures - count + 1, jitter)
+
         doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
         timeout_factor = 1 << min(doublings, TIMEOUT_DOUBLINGS)
         return Attempt(self._order[self._at], wait_ms, timeout_factor)
@@ -205,6 +213,7 @@ def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:
 def unreachable(whys: Mapping[Address, str]) -> Unavailable:
     """Build the error for a registry that did not accept a connection at any address."""
     message = describe_failures("Could not connect to the registry", whys)
+
     # A failure reason that ends with a period was sent by a running server and already suggests a
     # fix. Add the general advice only if there is no such reason.
     if not any(why.endswith(".") for why in whys.values()):

@@ -74,6 +74,7 @@ class Login:
             # The jitter keeps replicas, which share a token, from renewing at the same moment.
             wait_s = max(RETRY_MIN_S, left_s * (0.3 + 0.2 * random()))
             await asyncio.sleep(wait_s)
+
             try:
                 async with asyncio.timeout(max(wait_s, wire.DEADLINE_MS / 1000)):
                     await self.log_in(connection, file)

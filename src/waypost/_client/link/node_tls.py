@@ -41,6 +41,7 @@ async def connect_to_node(
     if not fingerprint:
         await connect_to_any(protocol, addresses, port)
         return
+
     # Import this module lazily, because a client without TLS does not need cryptography.
     try:
         from waypost._protocol.access.verify_node import check_node
@@ -57,6 +58,7 @@ async def connect_to_node(
     except BaseException:
         tls.handshake.cancel()
         raise
+
     try:
         on_handshake()
         check_node(await tls.handshake, fingerprint)

@@ -115,17 +115,20 @@ class RequestSender:
         timeout_s = self._timeout_s + more_s
         self.check_open()
         self._budget.earn(_now_ms())
+
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        tried: list[tuple[Address, str]] = []
+        failures: list[tuple[Address, str]] = []
         refused: Unavailable | None = None
         refused_by: NodeConnection | None = None
+
         try:
             async with asyncio.timeout_at(deadline):
                 while True:
                     connection = self._channel.connection
                     if connection is None:
                         connection = await (connect or self._channel.connected)()
+
                     try:
                         if connection is not refused_by or not self._channel.has_choice:
                             refused_by = connection
@@ -136,20 +139,21 @@ class RequestSender:
                         raise  # A link stays down for longer than the retries would take.
                     except Unavailable as error:
                         refused = error
-                        tried.append((connection.address, error.message))
-                        wait_s = BACKOFF.wait_ms(len(tried) - 1, random(), error) / 1000
+                        failures.append((connection.address, error.message))
+
+                        wait_s = BACKOFF.wait_ms(len(failures) - 1, random(), error) / 1000
                         is_too_late = loop.time() + wait_s >= deadline
                         # Don't charge the retry budget if the connection was lost. Such a retry
                         # happens only once per reconnect, so it cannot multiply the load.
                         may_retry = not connection.is_open or self._budget.spend(_now_ms())
                         if is_too_late or not may_retry:
-                            if len(tried) > 1:
-                                raise _after(tried, error) from error
+                            if len(failures) > 1:
+                                raise _after(failures, error) from error
                             raise
                         await asyncio.sleep(wait_s)
         except TimeoutError:
             if refused is not None:
-                raise _after(tried, refused) from None
+                raise _after(failures, refused) from None
             raise TimedOut(
                 f"The registry did not respond within {timeout_s:g} s. Try again, or increase the "
                 "timeout."
@@ -176,6 +180,7 @@ def _after(tried: list[tuple[Address, str]], error: Unavailable) -> Unavailable:
     others = {address: why for address, why in tried if why != error.message}
     earlier = describe_failures("An earlier attempt failed", others)
     message = f"{error.message} Tried {len(tried)} times at {addresses}. {earlier}".rstrip()
+
     if isinstance(error, Overloaded):
         return Overloaded(message, retry_after=error.retry_after)
     return type(error)(message)

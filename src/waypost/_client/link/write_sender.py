@@ -108,17 +108,18 @@ class WriteWindow(Generic[_T]):
         """Pack queued commands into batches, as far as the window allows, and return them."""
         taken: list[WriteBatch[_T]] = []
         waiting = self._waiting
-        at = 0
-        while at < len(waiting) and self._has_room():
-            end = _end_of_batch(waiting, at)
-            body = wire.encode([msgspec.Raw(command) for command, _, _ in waiting[at:end]])
-            tags = [tag for _, tag, _ in waiting[at:end]]
+        start = 0
+        while start < len(waiting) and self._has_room():
+            end = _end_of_batch(waiting, start)
+            body = wire.encode([msgspec.Raw(command) for command, _, _ in waiting[start:end]])
+            tags = [tag for _, tag, _ in waiting[start:end]]
             batch = WriteBatch(self._made, self._next_id(), body, tags)
+
             self._made += 1
             self._in_flight[batch.id] = batch
             taken.append(batch)
-            at = end
-        del waiting[:at]
+            start = end
+        del waiting[:start]
         return taken
 
     def completed(self, batch: WriteBatch[_T]) -> None:
@@ -195,6 +196,7 @@ class WriteSender:
                 await self._channel.connected()
         except TimeoutError:
             raise self._channel.unavailable() from None
+
         future = self.enqueue(command)
         try:
             async with asyncio.timeout_at(deadline):
@@ -227,6 +229,7 @@ class WriteSender:
         """Resend the unacknowledged batches, and then start sending new commands."""
         if self._is_open or self._connection is None:
             return
+
         self._is_open = True
         self._window.forget(_is_pending)
         for batch in self._window.in_flight:
@@ -284,6 +287,7 @@ class WriteSender:
             )
             _fail(batch.tags, error)
             raise error
+
         for future, outcome in zip(batch.tags, outcomes.outcomes, strict=True):
             if not future.done():
                 future.set_result(Written(outcomes.revision, outcome))
@@ -321,19 +325,21 @@ class WriteSender:
         refused = self._refused
         self._refused = {}
         self._window.forget(_is_pending)
+
         for batch in refused.values():
             if self._window.find(batch.id) is batch:
                 self._resend(batch)
         self._flush()
 
     def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
-        batch = next((each for each in self._window.in_flight if future in each.tags), None)
+        batch = next((sent for sent in self._window.in_flight if future in sent.tags), None)
         is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
         error = self.retry.error
         if error is None:
             message = f"The registry did not respond within {timeout_s:g} s."
         else:
             message = f"{error} Tried {self.retry.failures} times in {timeout_s:g} s."
+
         if isinstance(error, Overloaded) and is_undone:
             return Overloaded(message, retry_after=error.retry_after)
         if is_undone:

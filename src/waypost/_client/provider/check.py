@@ -77,13 +77,14 @@ class ProgramCheck(Check, frozen=True, kw_only=True, gc=False):
 def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_checks.Check, ...]:
     """Resolve relative targets against an instance, and validate the checks."""
     counts: dict[str, int] = {}
-    made: list[health_checks.Check] = []
+    definitions: list[health_checks.Check] = []
     for check in given:
         kind, target = _target_of(check)
         counts[kind] = counts.get(kind, 0) + 1
-        numbered = kind if counts[kind] == 1 else f"{kind}-{counts[kind]}"
+        default_id = kind if counts[kind] == 1 else f"{kind}-{counts[kind]}"
+
         definition = health_checks.Check(
-            check.id or numbered,
+            check.id or default_id,
             kind=kind,
             target=target,
             interval_ms=round(check.interval * 1000),
@@ -99,10 +100,14 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
             follow_redirects=check.follow_redirects,
             keeps_origin=kind == "http" and isinstance(check, ProgramCheck),
         )
+
         is_relative = target[:1] in ("", "/", ":")
-        made.append(_at_instance(definition, instance, check.tls) if is_relative else definition)
-    health_checks.validate_checks(made)
-    return tuple(made)
+        definitions.append(
+            _at_instance(definition, instance, check.tls) if is_relative else definition
+        )
+
+    health_checks.validate_checks(definitions)
+    return tuple(definitions)
 
 
 def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
@@ -113,6 +118,7 @@ def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
             f"{sum(requested)}. For example, use Check(http='/health') or Check(tcp=True).",
             field="check",
         )
+
     target = check.http or check.tcp or check.grpc
     kind: health_checks.CheckKind = "http" if check.http else "tcp" if check.tcp else "grpc"
     return kind, target if isinstance(target, str) else ""
@@ -122,25 +128,37 @@ def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> 
     """Complete a relative target, so that a probe addresses the instance as a call does."""
     target = check.target
     headers = check.headers
-    called = host_of(instance.service)
+    called_host = host_of(instance.service)
+
     # The registration does not say whether another port uses TLS. TCP has no named port.
     if target.startswith(":") or check.kind == "tcp":
         instance = replace(instance, meta={}, ports={})
-    wanted = GrpcPort() if check.kind == "grpc" else None
-    to = destination_of(instance, called, wanted)
-    uses_tls |= to.uses_tls
-    if uses_tls and called:
-        to = destination_of(instance, full_host_of(instance.service), wanted, needs_tls=True)
+
+    wanted_port = GrpcPort() if check.kind == "grpc" else None
+    destination = destination_of(instance, called_host, wanted_port)
+    uses_tls |= destination.uses_tls
+    if uses_tls and called_host:
+        destination = destination_of(
+            instance, full_host_of(instance.service), wanted_port, needs_tls=True
+        )
+
     if not target.startswith(":"):
-        target = f":{to.port}{target}"
-    target = url_host(to.host) + target
-    name = to.name if uses_tls or (check.kind == "grpc" and not to.is_renamed) else ""
+        target = f":{destination.port}{target}"
+    target = url_host(destination.host) + target
+    server_name = (
+        destination.name
+        if uses_tls or (check.kind == "grpc" and not destination.is_renamed)
+        else ""
+    )
     if check.kind != "http":
-        return replace(check, target=target, tls=uses_tls, tls_server_name=name)
-    if to.name and "host" not in map(str.lower, headers):
-        headers = headers | {"host": to.name if check.target.startswith(":") else to.authority}
+        return replace(check, target=target, tls=uses_tls, tls_server_name=server_name)
+
+    if destination.name and "host" not in map(str.lower, headers):
+        headers = headers | {
+            "host": destination.name if check.target.startswith(":") else destination.authority
+        }
     target = f"{'https' if uses_tls else 'http'}://{target}"
-    return replace(check, target=target, headers=headers, tls_server_name=name)
+    return replace(check, target=target, headers=headers, tls_server_name=server_name)
 
 
 def validate_checks(checks: Iterable[Check] | None) -> tuple[Check, ...] | None:

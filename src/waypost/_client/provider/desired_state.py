@@ -201,6 +201,7 @@ class DesiredState:
                 "The service and id of an instance must not change."
             )
             desired.instance = instance
+
         desired.health = health or desired.health
         desired.why = desired.why if why is None else why
         desired.checks = desired.checks if checks is None else checks
@@ -269,6 +270,7 @@ class DesiredState:
         for desired in self._instances.values():
             if len(taken) == count:
                 break
+
             is_due = desired.version > desired.acknowledged and desired.under_way is None
             if is_due and desired.state != "disabled":
                 is_first = not desired.has_been_sent
@@ -292,8 +294,9 @@ class DesiredState:
         for desired in self._instances.values():
             if not desired.session:
                 continue
-            held = None if holds is None else holds.get(desired.key)
-            if held is None or desired.instance.incarnation not in (0, held):
+
+            incarnation = None if holds is None else holds.get(desired.key)
+            if incarnation is None or desired.instance.incarnation not in (0, incarnation):
                 desired.acknowledged = 0
                 desired.missed_at = revision
 
@@ -305,6 +308,7 @@ class DesiredState:
         desired = self.find(by.service, by.id)
         if desired is None or desired.state == "leaving":
             return None
+
         desired.newer = by.incarnation
         return desired if self._stands_down(desired) else None
 
@@ -342,13 +346,16 @@ class DesiredState:
         desired = due.desired
         if desired.under_way is not due:
             return False  # The command was abandoned in the meantime.
+
         desired.under_way = desired.denial = None
         if isinstance(outcome, Refused):
             return self._refused(due, outcome)
+
         if isinstance(due.command, Deregister):
             desired.acknowledged = due.version
             self._end(desired, "left")
             return False
+
         if revision > desired.missed_at:
             desired.acknowledged = due.version
         desired.instance = msgspec.structs.replace(desired.instance, incarnation=outcome)
@@ -364,34 +371,40 @@ class DesiredState:
             return True
         if refused.code == TooOld.code:
             return False  # The registry has forgotten this write, so send it as a new write.
+
         if isinstance(due.command, Deregister) and refused.code in _GONE:
             self._end(desired, "left")
             return False
         if refused.code == Superseded.code and self._continues_as_secondary(desired):
             return False
+
         desired.error = error_of(refused)
         self._end(desired, "superseded" if refused.code == Superseded.code else "refused")
         return False
 
     def _stands_down(self, desired: DesiredInstance) -> bool:
-        own = desired.instance.incarnation
-        if not 0 < own < desired.newer:
+        own_incarnation = desired.instance.incarnation
+        if not 0 < own_incarnation < desired.newer:
             return False  # Our incarnation is either unassigned or the most recent one.
         if self._continues_as_secondary(desired):
             return False
+
         desired.error = Superseded(
             f"Another process has taken over instance {desired.instance.id!r} with incarnation "
-            f"{desired.newer}, which is newer than {own}. This registration has ended."
+            f"{desired.newer}, which is newer than {own_incarnation}. This registration has ended."
         )
         self._end(desired, "superseded")
         return True
 
     def _continues_as_secondary(self, desired: DesiredInstance) -> bool:
         """Switch to a secondary id and return True, if the id that was taken over is a default."""
-        own = desired.instance
-        if not (desired.has_default_id and desired.session) or primary_id(own.id) != own.id:
+        instance = desired.instance
+        if (
+            not (desired.has_default_id and desired.session)
+            or primary_id(instance.id) != instance.id
+        ):
             return False
-        self.change_id(desired, secondary_id(own.id, own.incarnation))
+        self.change_id(desired, secondary_id(instance.id, instance.incarnation))
         return True
 
     def _check(self, desired: DesiredInstance) -> None:
@@ -423,10 +436,12 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
     instance = desired.instance
     if desired.state == "leaving":
         return Deregister(instance.service, instance.id, instance.incarnation, desired.crash)
+
     if desired.why_unable and desired.health != "draining":
         register = Register(instance, desired.session, "critical", desired.why_unable)
     else:
         register = Register(instance, desired.session, desired.health, desired.why)
+
     if desired.checks is None:
         return register
     # A probe names the service as its consumers do, without the default namespace.
@@ -440,7 +455,8 @@ _states: Final[WeakSet[DesiredState]] = WeakSet()
 def is_registered_here(service: ServiceName, port: int) -> bool:
     """Return True if a client of this process registers a service at a port."""
     return any(
-        (each.instance.service, each.instance.port) == (service, port) and not each.has_ended
+        (desired.instance.service, desired.instance.port) == (service, port)
+        and not desired.has_ended
         for state in tuple(_states)
-        for each in state
+        for desired in state
     )

@@ -50,6 +50,7 @@ def default_id(instance: Instance) -> str:
     name = instance.meta.get("celery") or instance.meta.get("path", "")
     if instance.port == PLACEHOLDER_PORT and not name:
         return random_id(instance)
+
     seed = "\0".join((socket.gethostname(), instance.host, str(instance.port), name))
     return generated_id(instance.service, instance.port, seed.encode(errors="replace"))
 
@@ -68,9 +69,11 @@ def current_host(connection: NodeConnection, instance: Instance) -> str:
         return default_host(connection, instance.port)
     if instance.host == connection.local_host or may_be_local(instance.host):
         return instance.host
+
     host = default_host(connection, instance.port)
     if is_loopback(host):  # The machine is offline, and would never lose this address again.
         return instance.host
+
     log.warning(
         "This machine no longer has the address %s. Registering %s at %s instead.",
         instance.host,
@@ -86,10 +89,14 @@ def default_host(connection: NodeConnection, port: int) -> str:
     # An asyncio server on "::", such as uvicorn, accepts no IPv4 connections.
     if not (is_ip_address(host) and _accepts("::1", port)) or _accepts(host, port):
         return host
-    if public := next((each for each in _global_ipv6_addresses() if _accepts(each, port)), ""):
+
+    if public := next(
+        (address for address in _global_ipv6_addresses() if _accepts(address, port)), ""
+    ):
         return public
     if host == "127.0.0.1":
         return "::1"
+
     if not _accepts("127.0.0.1", port):
         log.warning(
             "Port %d accepts only IPv6 connections, and has no IPv6 address that other machines "
@@ -107,6 +114,7 @@ async def address_towards(connection: NodeConnection | None, nodes: Sequence[Add
         if not (public and is_loopback(local) and may_be_local(public)):
             return local
         return public if is_ip_address(public) else routed_address("ipv4") or local
+
     for node in nodes:
         with suppress(OSError):
             host = (await server_names().resolve(node.host))[0]
@@ -127,7 +135,7 @@ def routed_address(version: Literal["ipv4", "ipv6"]) -> str:
 
 def own_addresses() -> list[str]:
     """Return this machine's IPv4 address on the default route, and its global IPv6 addresses."""
-    return [each for each in (routed_address("ipv4"), *_global_ipv6_addresses()) if each]
+    return [address for address in (routed_address("ipv4"), *_global_ipv6_addresses()) if address]
 
 
 def _global_ipv6_addresses() -> list[str]:
@@ -135,6 +143,7 @@ def _global_ipv6_addresses() -> list[str]:
         rows = [line.split() for line in _IPV6_ADDRESSES.read_text().splitlines()]
     except OSError:  # Only Linux has the file.
         return [address] if (address := routed_address("ipv6")) else []
+
     return [
         str(IPv6Address(int(address, 16)))
         for address, _, _, scope, flags, _ in rows
@@ -147,10 +156,12 @@ def _host_for_registry(connection: NodeConnection, port: int) -> str:
     public = connection.welcome.public_host
     if not public or local not in ("127.0.0.1", "::1"):
         return local
+
     if is_ip_address(public):
         other = public
     else:
         other = _OTHER_LOOPBACK if may_be_local(_OTHER_LOOPBACK) else routed_address("ipv4")
+
     if may_be_local(public) and (not _accepts(local, port) or (other and _accepts(other, port))):
         return public
     warn_about_loopback(local, port)

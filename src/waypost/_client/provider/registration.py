@@ -126,20 +126,23 @@ class Registration:
             Superseded: Another process has registered the same id.
             Rejected: The instance has been deregistered, or the registry rejected the change.
         """
-        given = {
+        arguments = {
             "weight": weight,
             "zone": zone,
             "version": version,
             "tags": None if tags is None else validate_tags(tags),
             "meta": None if meta is None else validate_own_meta(meta),
         }
-        changes = {field: value for field, value in given.items() if value is not None}
+        changes = {field: value for field, value in arguments.items() if value is not None}
         validate_types(**changes)
+
         instance = msgspec.structs.replace(self.instance, **changes)
         instance = validate_instance(instance)
         all_checks = validate_checks(checks)
+
         # Validate the checks now, so that errors are raised here and not in the background.
         complete_checks((self._desired.checks if checks is None else all_checks) or (), instance)
+
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
         await self._until_acknowledged()
 
@@ -172,6 +175,7 @@ class Registration:
         self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
         if not self._session.registers:
             return provider_wire.Drained(0, 0, 0, ())
+
         instance = self.instance
         try:
             drained = await self._session.drain(
@@ -186,6 +190,7 @@ class Registration:
                 raise
             # The instance has got a secondary id meanwhile.
             return await self._drain(deadline, is_stopping=is_stopping)
+
         if drained.unreached:
             log.warning(
                 "Consumers on unreachable nodes (%s) could not confirm the drain of %s/%s, and may "
@@ -230,6 +235,7 @@ class Registration:
         self._session.leave(self._desired)
         if self._desired.has_ended:
             return
+
         try:
             await self._session.settle(self._desired, GOODBYE_S)
         except Unavailable as error:
@@ -307,6 +313,7 @@ class RegistrationRequest:
         """
         validate_types(ttl=ttl, grace=grace, wait=wait)
         validate_choice("health", health, HEALTHS)
+
         self._ttl_ms = round(ttl * 1000)
         self._grace_ms = round(grace * 1000)
         validate_ttl(self._ttl_ms)
@@ -321,11 +328,13 @@ class RegistrationRequest:
                 field="grace",
             )
         refuse_wildcard(host)
+
         self._name = instance.service
         """The service's name in the program, without the default namespace."""
         instance = validate_instance(instance)
         if id is None:
             instance = msgspec.structs.replace(instance, id=random_id(instance))
+
         self._client_loop = session.client_loop
         self._checks = validate_checks(checks)
         """The health checks, or None if the caller did not specify any."""
@@ -341,6 +350,7 @@ class RegistrationRequest:
         If the value is None, the client registers the instance in the background instead of
         failing.
         """
+
         self._session = session
         self._instance = instance
         self._has_default_id = id is None
@@ -398,6 +408,7 @@ class RegistrationRequest:
         )
         desired.is_denial_final = self._wait_s is not None
         desired.short_name = "" if session.namespace.is_certain(self._name) else self._name
+
         try:
             if is_reached:
                 await session.settle(desired)
@@ -409,6 +420,7 @@ class RegistrationRequest:
                 desired.instance.id,
                 error,
             )
+
         desired.is_denial_final = False
         session.verify(desired)
         return Registration(session, desired)

@@ -145,6 +145,7 @@ class ClientSession:
         desired.has_default_id = has_default_id
         self.desired_state.add(desired)
         self._complete(desired)
+
         if not self.registers:
             desired.state = "disabled"
             log.warning("%s %s", instance.service, NOT_REGISTERED)
@@ -161,6 +162,7 @@ class ClientSession:
             if host != instance.host:
                 instance = replace(instance, host=host)
                 self.desired_state.alter(desired, instance=instance)
+
         # An instance that moves keeps its id, so that one write replaces the old address.
         is_new = not (desired.has_been_sent or instance.incarnation)
         if desired.has_default_id and is_new and instance.host != HOST_TO_FIND:
@@ -176,9 +178,11 @@ class ClientSession:
         """
         if not self.registers:
             return
+
         version = desired.version
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         self.push()
+
         try:
             async with asyncio.timeout(timeout_s):
                 while desired.acknowledged < version and not desired.has_ended:
@@ -187,6 +191,7 @@ class ClientSession:
                         await self._changed.wait()
         except TimeoutError:
             raise self._why_not(desired, timeout_s) from None
+
         if desired.error is not None:
             raise desired.error
         await self.show(desired.instance.service)
@@ -198,6 +203,7 @@ class ClientSession:
             with suppress(WaypostError, TimeoutError):
                 async with asyncio.timeout(self.timeout_s):
                     await connection.fence()
+
         live_view = self._views.find(service)
         if live_view is not None:
             live_view.settle(at_any_cost=True)
@@ -258,17 +264,21 @@ class ClientSession:
         """Send all pending commands, after attaching the session to the connection if necessary."""
         if self._connection is None or self._retry.is_due:
             return
+
         if self._attaching is not None:
             if self._requested_ms != self._lease_ms:
                 return  # A new instance needs a shorter lease, which must be attached first.
         elif self._lease_ms is not None and not self._is_attached:
             self._attach(self._connection, self._lease_ms)
+
         self._writes.open()
         if self._is_careful and self.desired_state.is_busy:
             return
+
         due_now = self.desired_state.due(1 if self._is_careful else None)
         self._is_careful = self._is_careful and bool(due_now)
         self._alone = due_now[0] if self._is_careful else None
+
         for due in due_now:
             future = self._writes.enqueue(due.command)
             future.add_done_callback(partial(self._on_response, due))
@@ -284,6 +294,7 @@ class ClientSession:
     async def _verify(self, desired: DesiredInstance) -> None:
         while desired.state == "pending":
             await self._changed.wait()
+
         instance = desired.instance
         connection = self._connection
         # A node on another machine cannot test a loopback address.
@@ -292,12 +303,14 @@ class ClientSession:
             return
         if self._loop.time() < self._verify_from:
             return
+
         body = wire.encode(provider_wire.Verify(instance.service, instance.id))
         verified = provider_wire.Verified(False, "not checked", "")
         for after_s in VERIFY_AFTER_S:
             await asyncio.sleep(after_s)
             if desired.state != "registered" or self._connection is None:
                 return
+
             try:
                 verified = provider_wire.decode_verified(
                     await self._connection.request(wire.VERIFY, body)
@@ -310,6 +323,7 @@ class ClientSession:
                 return
             if verified.reachable or desired.health == "draining":  # It may have closed its port.
                 return
+
         log.warning(
             "%s is registered at %s, but failed the registry's connection test. %s If consumers "
             "cannot connect either, set host= or, for a hook or a command, $WAYPOST_INSTANCE_HOST "
@@ -327,10 +341,12 @@ class ClientSession:
         if connection.welcome.cluster != self._cluster:
             self._cluster = connection.welcome.cluster
             self.desired_state.forgotten()
+
         self._connection = connection
         for desired in self.desired_state:
             if not desired.has_ended:
                 self._complete(desired)
+
         connection.on_moved = partial(self._moved, connection)
         connection.on_superseded = self._superseded
         self.push()
@@ -372,10 +388,12 @@ class ClientSession:
         """Close the session. The registry then removes the session's instances immediately."""
         for task in list(self._verifying):
             task.cancel()
+
         if self._attaching is not None:  # Registrations may have followed the request.
             await asyncio.wait([self._attaching], timeout=GOODBYE_S)
         if not await self._report_crashes():
             self._is_attached = False  # The lease expires instead, which is a crash too.
+
         connection = self._connection
         was_attached = self._is_attached
         self.disconnected()
@@ -383,6 +401,7 @@ class ClientSession:
             with suppress(TimeoutError, WaypostError):
                 async with asyncio.timeout(GOODBYE_S):
                     await connection.request(wire.DETACH, wire.encode(self._session_id))
+
         for desired in self.desired_state:
             desired.state = "left"
         self._notify_waiters()
@@ -390,16 +409,17 @@ class ClientSession:
     async def _report_crashes(self) -> bool:
         """Deregister the instances of a crashed process. Return False if that has failed."""
         self.desired_state.note_crash(crash_at_exit())
-        crashed = [each for each in self.desired_state if each.crash and each.session]
+        crashed = [desired for desired in self.desired_state if desired.crash and desired.session]
         if not self._is_attached:
             return not crashed
+
         for desired in crashed:
             self.leave(desired)
         with suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S):
                 for desired in crashed:
                     await self.ended(desired)
-        return all(each.has_ended for each in crashed)
+        return all(desired.has_ended for desired in crashed)
 
     # Lease and attachment
 
@@ -408,6 +428,7 @@ class ClientSession:
         if before is not None:
             ttl_ms = min(before[0], ttl_ms)
             grace_ms = min(before[1], grace_ms)
+
         self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
         if (ttl_ms, grace_ms) != before:
             self._lease_ms = ttl_ms, grace_ms
@@ -423,6 +444,7 @@ class ClientSession:
         if response is not self._attaching:
             response.exception()  # Keep asyncio from logging the error of an earlier connection.
             return
+
         try:
             attached = provider_wire.decode_attached(response.result())
             outcome = attached.outcomes[0]
@@ -435,6 +457,7 @@ class ClientSession:
             if connection.is_open:
                 self._retry.later(error)
             return
+
         self._attaching = self._attach_denial = None
         self._verify_from = 0.0 if attached.can_verify else self._loop.time() + VERIFY_PAUSE_S
         self._retry.succeeded()
@@ -449,12 +472,15 @@ class ClientSession:
         if future.cancelled() or error is not None:
             self._on_no_response(due, error)
             return
+
         if isinstance(self._retry.error, Denied) and self._attach_denial is None:
             self._retry.succeeded()
+
         written = future.result()
         must_attach = self.desired_state.completed(due, written.outcome, written.revision)
         if must_attach:
             self._is_attached = False
+
         desired = due.desired
         if desired.error is not None:
             _log_end(desired)
@@ -465,20 +491,24 @@ class ClientSession:
     def _on_no_response(self, due: Due, error: BaseException | None) -> None:
         if error is not None and not isinstance(error, WaypostError):
             raise error
+
         if isinstance(error, Invalid) and due is self._alone:
             self.desired_state.refused(due, error)
             log.error("Cannot register %s. %s", due.desired.instance.id, error)
             self._notify_waiters()
             self.push()
             return
+
         if isinstance(error, Denied) and due is self._alone and due.desired.is_denial_final:
             self.desired_state.refused(due, error)
             self._notify_waiters()
             self.push()
             return
+
         self.desired_state.failed(due, is_undone=isinstance(error, Denied))
         if due.desired.has_ended:
             self._notify_waiters()
+
         if isinstance(error, Denied) and due is self._alone:
             # Keep retrying, because an admin may grant the permission later. Move this instance to
             # the back of the queue so that it does not block the others.
@@ -498,6 +528,7 @@ class ClientSession:
                 f"Could not send the change to {name} within {timeout_s:g} s. "
                 f"{self.channel.unavailable()}"
             )
+
         is_denied = isinstance(self._retry.error, Denied)
         retry = self._writes.retry if self._is_attached and not is_denied else self._retry
         if retry.error is not None:

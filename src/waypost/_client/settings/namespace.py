@@ -49,6 +49,7 @@ def chosen_namespace(argument: str | None = None) -> tuple[str | None, Namespace
     text = argument if argument is not None else os.environ.get(NAMESPACE_VARIABLE) or None
     if text is None:
         return None, "identity"
+
     namespace = "" if text in ("", NO_NAMESPACE) else validate_namespace(text)
     return namespace, "variable" if argument is None else "argument"
 
@@ -102,6 +103,7 @@ class DefaultNamespace:
             self.name, self.source = current, "connection string" if in_string else "identity"
         elif self.source in ("connection string", "identity") and current != self.name:
             self._warn_of_change(current)
+
         self._remembered.remember(registry, welcome)
         self.is_final = True
         while self.on_final:

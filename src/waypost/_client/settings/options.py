@@ -83,11 +83,13 @@ def connect_options(
             f"connect_timeout is {connect_timeout:g} s.",
             field="timeout",
         )
+
     namespace, source = chosen_namespace(namespace)
     qualify = partial(qualified, namespace=namespace or "")
     if overrides := os.environ.get(OVERRIDE_VARIABLE, "").strip():
         _check_overrides(overrides)
     registers = is_on(REGISTER_VARIABLE)
+
     if is_static(reveal(address)):
         with clearing_locals():
             static = parse_static(reveal(address), qualify)
@@ -100,17 +102,20 @@ def connect_options(
             namespace=namespace,
             namespace_source=source,
         )
+
     registry = parse_connection_string(address)
     if namespace is None and registry.namespace:
         namespace = registry.namespace
         source = "connection string"
     _import_early(has_tls=bool(registry.fingerprint))
+
     if cache_dir == "auto":
         directory = directory_default(registry.file)
     else:
         directory = Path(cache_dir).expanduser() if cache_dir else None
     if report_traffic is None:
         report_traffic = is_on(TRAFFIC_VARIABLE)
+
     return ConnectOptions(
         addresses=registry.addresses,
         registry=registry,
@@ -132,7 +137,11 @@ def _check_overrides(text: str) -> None:
         instances = parse_static(text, partial(qualified, namespace=""))
     except Invalid as error:
         raise Invalid(f"${OVERRIDE_VARIABLE} is invalid. {error}", field="address") from None
-    pairs = (f"{each.service}={join_host_port(each.host, each.port)}" for each in instances)
+
+    pairs = (
+        f"{instance.service}={join_host_port(instance.host, instance.port)}"
+        for instance in instances
+    )
     log.warning("$%s replaces the registry's instances: %s.", OVERRIDE_VARIABLE, ", ".join(pairs))
 
 

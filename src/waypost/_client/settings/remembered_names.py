@@ -47,6 +47,7 @@ class RememberedNames:
         content = self._read()
         if content is None:
             return ""
+
         self.only_site = content.only_site
         if not content.has_namespaces:
             return ""
@@ -72,6 +73,7 @@ class RememberedNames:
         if latest is self._written and self._path.exists():
             os.utime(self._path)  # The cache must not prune this file before the services' files.
             return
+
         before = self._read()
         known = before.by_credential if before else {}
         entries = [
@@ -80,6 +82,7 @@ class RememberedNames:
             if key not in latest.by_credential and (latest.has_namespaces or not namespace)
         ]
         entries += latest.by_credential.items()
+
         content = _Content(
             latest.has_namespaces, dict(entries[-CREDENTIALS_MAX:]), latest.only_site
         )
