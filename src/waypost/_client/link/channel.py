@@ -17,7 +17,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import (
@@ -127,15 +127,19 @@ class Channel:
         self._connection: NodeConnection | None = None
         self._attempt: asyncio.Timeout | None = None
         """The handle that interrupts the current connection attempt, or the delay before it."""
-        self._has_connected = self._has_skipped = False
+        self._has_connected = False
+        self._has_skipped = False
+        """Whether a lookup has given up on the first node, which it may do only once."""
 
         self.refusal: Unavailable | None = None
         """The latest rejection of the connection string since the last successful connection."""
-        self._is_closed = self._is_suspended = False
+        self._is_closed = False
+        self._is_suspended = False
 
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._leave: asyncio.Future[None] = self._loop.create_future()
+        """A future that resolves when a failover is requested."""
         self._task: asyncio.Task[None]
         self._disconnected_at = self._loop.time()
 
@@ -189,8 +193,9 @@ class Channel:
             if (connection := self.connection) is not None:
                 return connection
 
-            is_expected = insist or (patient and self._has_connected)
-            if self._is_static or (self._failover.has_tried_all and not is_expected):
+            keeps_waiting = insist or (patient and self._has_connected)
+            has_failed = self._failover.has_tried_all and not keeps_waiting
+            if self._is_static or has_failed:
                 raise self.unavailable()
             await self._changed.wait()
 
@@ -221,15 +226,16 @@ class Channel:
         """
         timer: asyncio.TimerHandle
 
-        def look(since: float) -> None:
+        def check_silence(since: float) -> None:
             nonlocal timer
-            if (connection := self.connection) is not None and connection.last_contact_at > since:
-                since = connection.last_contact_at
-                timer = self._loop.call_at(since + CACHE_AFTER_S, look, since)
+            connection = self.connection
+            if connection is not None and connection.last_contact_at > since:
+                contact_at = connection.last_contact_at
+                timer = self._loop.call_at(contact_at + CACHE_AFTER_S, check_silence, contact_at)
             elif is_cached():
                 limit.reschedule(0)
 
-        timer = self._loop.call_later(CACHE_AFTER_S, look, self._loop.time())
+        timer = self._loop.call_later(CACHE_AFTER_S, check_silence, self._loop.time())
         try:
             async with asyncio.timeout(None) as limit:
                 yield
@@ -252,7 +258,8 @@ class Channel:
         Raises:
             Unavailable: The channel is closed, or all addresses have failed again.
         """
-        while self._connection is not None and not (self._connection.is_open or self._is_closed):
+        # A connection that is closing remains set until ``_run`` has handled its loss.
+        while not self._is_closed and self._connection is not None and not self._connection.is_open:
             await self._changed.wait()
 
         if self._connection is None:
@@ -295,26 +302,17 @@ class Channel:
         node. The cluster probably has no quorum, and more handshakes would delay its election.
         """
         whys: dict[Address, str] = {}
-        others = [address for address in self._failover.others if address != than.address]
-        start = self._failed_searches % (len(others) or 1)
-        others = others[start:] + others[:start]
-        if recommended := _addresses([than.redirect_address] if than.redirect_address else []):
-            # Any other node would only pass the client on, unless the client cannot reach the nodes
-            # at their advertised addresses.
-            is_advertised = str(than.address) in than.welcome.members
-            is_usable = than.is_open and not than.is_silent
-            others = recommended + ([] if able and is_advertised and is_usable else others)
-
-        for address in dict.fromkeys(others):
+        for address in self._alternatives(than, able=able):
             try:
                 other = await open_connection(address, self._connect_timeout_s, self.identity)
             except WaypostError as error:
                 whys[address] = error.message
                 continue
 
+            lacks_leader = bool(other.welcome.members) and not other.welcome.leader
             if _is_same_node(other, than):
                 other.abort("same node at a different address")
-            elif able and other.welcome.members and not other.welcome.leader:
+            elif able and lacks_leader:
                 other.abort("the node has no leader")
                 whys[address] = "it has no leader"
                 if self._failed_searches:
@@ -324,6 +322,24 @@ class Channel:
 
         failures = describe_failures("Could not use the node", whys)
         raise Unavailable(f"No other node is available. {failures}".rstrip())
+
+    def _alternatives(self, current: NodeConnection, *, able: bool) -> list[Address]:
+        """Return the addresses that ``elsewhere`` tries, in order."""
+        others = [address for address in self._failover.others if address != current.address]
+        if others:
+            start = self._failed_searches % len(others)
+            others = others[start:] + others[:start]
+
+        recommended = _addresses([current.redirect_address]) if current.redirect_address else []
+
+        # Any other node would only pass the client on to the recommended one, unless the client
+        # cannot reach the nodes at their advertised addresses.
+        is_advertised = str(current.address) in current.welcome.members
+        is_usable = current.is_open and not current.is_silent
+        if recommended and able and is_advertised and is_usable:
+            others = []
+
+        return list(dict.fromkeys(recommended + others))
 
     def saw(self, revision: Revision) -> None:
         """Update the highest revision that this client has seen."""
@@ -350,7 +366,7 @@ class Channel:
     async def close(self) -> None:
         """Flush and close the connection, and stop reconnecting."""
         self._is_closed = True
-        self._warn_of_end(0)
+        self._cancel_token_warning()
         if self._spreading is not None:
             self._spreading.cancel()
 
@@ -383,23 +399,27 @@ class Channel:
             except TimeoutError:  # ``reconnected`` has interrupted the attempt.
                 continue
             except WaypostError as error:
-                is_busy = isinstance(error, SlowHandshake)
-                is_refused = isinstance(error, Unauthenticated | WrongRegistry | CutOff)
-                self._failover.failed(
-                    attempt.address, str(error), is_busy=is_busy, is_refused=is_refused
-                )
-                if isinstance(error, TokenExpired) and not isinstance(self.refusal, TokenExpired):
-                    log.warning(with_cause("Cannot connect to the registry", error))
-                if isinstance(error, Unauthenticated | WrongRegistry):
-                    self.refusal = error
-                log.debug("%s: %s", attempt.address, error)
-                self._notify_waiters()
+                self._note_failed_attempt(attempt.address, error)
             except Exception as error:
                 self._failover.failed(attempt.address, repr(error))
                 self._notify_waiters()
                 raise
             else:
-                await self._stay(connection)
+                await self._use_until_lost(connection)
+
+    def _note_failed_attempt(self, address: Address, error: WaypostError) -> None:
+        is_busy = isinstance(error, SlowHandshake)
+        is_refused = isinstance(error, Unauthenticated | WrongRegistry | CutOff)
+        self._failover.failed(address, str(error), is_busy=is_busy, is_refused=is_refused)
+
+        has_warned = isinstance(self.refusal, TokenExpired)
+        if isinstance(error, TokenExpired) and not has_warned:
+            log.warning(with_cause("Cannot connect to the registry", error))
+        if isinstance(error, Unauthenticated | WrongRegistry):
+            self.refusal = error
+
+        log.debug("%s: %s", address, error)
+        self._notify_waiters()
 
     async def _connect(self, attempt: Attempt) -> NodeConnection:
         try:
@@ -410,7 +430,7 @@ class Channel:
         finally:
             self._attempt = None
 
-    async def _stay(self, connection: NodeConnection) -> None:
+    async def _use_until_lost(self, connection: NodeConnection) -> None:
         """Use ``connection``, and return when the client is disconnected.
 
         If a failover is requested in the meantime, switch to another node without disconnecting.
@@ -418,41 +438,45 @@ class Channel:
         try:
             self._use(connection)
             while True:
-                endings: list[asyncio.Future[str] | asyncio.Future[None]]
-                endings = [connection.closed, self._leave]
-                await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
+                events: list[asyncio.Future[Any]] = [connection.closed, self._leave]
+                await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
                 if connection.closed.done():
                     break
 
-                successor = await self._successor(connection)
+                successor = await self._find_successor(connection)
                 if successor is None:
-                    await self._rest(connection)
+                    await self._back_off(connection)
                 else:
                     self._use(successor)
                     self._hand_over(connection, successor)
                     connection = successor
         except Exception as error:
             # The listener's state is unknown, and a new connection restores all of it.
-            for each in (connection, self._connection or connection):
-                each.abort(repr(error))
+            connection.abort(repr(error))
+            if self._connection is not None:  # This may already be the successor.
+                self._connection.abort(repr(error))
             self._note_lost(connection, repr(error))
             raise
 
         self._note_lost(connection, connection.closed.result())
 
     def _note_lost(self, connection: NodeConnection, why: str) -> None:
-        self._connection, self._disconnected_at = None, self._loop.time()
+        self._connection = None
+        self._disconnected_at = self._loop.time()
+
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)
         log.warning(with_cause(f"Lost the connection to the registry at {connection.address}", why))
         self._listener.disconnected()
         self._notify_waiters()
 
-    async def _successor(self, connection: NodeConnection) -> NodeConnection | None:
+    async def _find_successor(self, connection: NodeConnection) -> NodeConnection | None:
+        """Return a connection to another node, or None if the client stays on this one."""
         if not self.has_choice:
             return None
 
-        if self._loop.time() - self._searched_at > 2 * SEARCH_BACKOFF.cap_ms / 1000:
+        since_search_s = self._loop.time() - self._searched_at
+        if since_search_s > 2 * SEARCH_BACKOFF.cap_ms / 1000:
             self._failed_searches = 0  # The earlier searches belonged to another outage.
 
         was_silent = connection.is_silent
@@ -476,7 +500,8 @@ class Channel:
             self._failed_searches = 0
             return None
 
-        if was_silent and connection.is_open and not connection.is_silent:
+        has_recovered = was_silent and connection.is_open and not connection.is_silent
+        if has_recovered:
             other.abort("the previous node is responding again")
             connection.was_only_slow()
             return None
@@ -503,7 +528,7 @@ class Channel:
         # those requests.
         self._loop.call_soon(lambda: successor.wait_for_responses().add_done_callback(end))
 
-    async def _rest(self, connection: NodeConnection) -> None:
+    async def _back_off(self, connection: NodeConnection) -> None:
         """Back off after a failed search, and ignore the requests to leave that arrive meanwhile.
 
         The sources of these requests repeat them. Only a stopping node sends its request once.
@@ -517,28 +542,23 @@ class Channel:
     def _use(self, connection: NodeConnection) -> None:
         self._connection = connection
         self._failed_searches = 0
-
-        if connection.welcome.cluster != self.cluster:
-            if self.cluster:
-                log.warning(
-                    "The id of the registry at %s has changed from %s to %s, so the registry may "
-                    "have lost data. Instances that are not registered again will be removed.",
-                    connection.address,
-                    self.cluster,
-                    connection.welcome.cluster,
-                )
-            self.cluster = connection.welcome.cluster
-            self.seen = 0
+        self._note_cluster(connection)
 
         self._leave = self._loop.create_future()
-        connection.on_going = connection.on_silent = self.leave
-        self._failover.moved(connection.address)
+        connection.on_going = self.leave
+        connection.on_silent = self.leave
         connection.on_nodes = self._learn
 
-        if (fresh := self._learn(connection.welcome.members)) and not self._has_connected:
+        self._failover.moved(connection.address)
+        discovered = self._learn(connection.welcome.members)
+        if discovered and not self._has_connected:
             wait_s = SPREAD_S * (0.5 + self._random())
-            self._spreading = self._loop.call_later(wait_s, self._spread, fresh)
-        self._warn_of_end(0 if self.identity.login.token else connection.welcome.token_left_ms)
+            self._spreading = self._loop.call_later(wait_s, self._spread, discovered)
+
+        self._cancel_token_warning()
+        is_token_renewed = bool(self.identity.login.token)
+        if connection.welcome.token_left_ms and not is_token_renewed:
+            self._schedule_token_warning(connection.welcome.token_left_ms)
 
         self._has_connected = True
         self.refusal = None
@@ -550,20 +570,35 @@ class Channel:
         if connection.is_going_away:  # GOING arrived before the callback was set.
             connection.on_going()
 
-    def _warn_of_end(self, left_ms: int) -> None:
-        """Schedule a warning that the token is about to expire.
+    def _note_cluster(self, connection: NodeConnection) -> None:
+        """Store the cluster's id. The revisions of an earlier cluster no longer apply."""
+        cluster = connection.welcome.cluster
+        if cluster == self.cluster:
+            return
 
-        ``left_ms`` is the token's remaining lifetime, or 0 if the token never expires.
-        """
+        if self.cluster:
+            log.warning(
+                "The id of the registry at %s has changed from %s to %s, so the registry may "
+                "have lost data. Instances that are not registered again will be removed.",
+                connection.address,
+                self.cluster,
+                cluster,
+            )
+        self.cluster = cluster
+        self.seen = 0
+
+    def _schedule_token_warning(self, left_ms: int) -> None:
+        """Schedule a warning shortly before the token expires in ``left_ms``."""
+        notice_ms = min(left_ms, WARN_OF_END_MS)
+        delay_s = (left_ms - notice_ms) / 1000
+        text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."
+        self._token_warning = self._loop.call_later(
+            delay_s, log.warning, text, format_time_left(notice_ms)
+        )
+
+    def _cancel_token_warning(self) -> None:
         if self._token_warning is not None:
             self._token_warning.cancel()
-
-        if left_ms:
-            early_ms = min(left_ms, WARN_OF_END_MS)
-            text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."
-            self._token_warning = self._loop.call_later(
-                (left_ms - early_ms) / 1000, log.warning, text, format_time_left(early_ms)
-            )
 
     def _learn(self, nodes: Sequence[str]) -> list[Address]:
         """Store the addresses of the nodes, and return the new ones."""
@@ -597,5 +632,6 @@ def _addresses(texts: Sequence[str]) -> list[Address]:
     return addresses
 
 
-def _is_same_node(a: NodeConnection, b: NodeConnection) -> bool:
-    return (a.welcome.cluster, a.welcome.node) == (b.welcome.cluster, b.welcome.node)
+def _is_same_node(first: NodeConnection, second: NodeConnection) -> bool:
+    is_same_cluster = first.welcome.cluster == second.welcome.cluster
+    return is_same_cluster and first.welcome.node == second.welcome.node

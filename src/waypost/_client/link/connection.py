@@ -92,8 +92,15 @@ _HTTP_PORT: Final = (
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset(
     (
-        *(wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH),
-        *(wire.RULE, wire.RULES, wire.CALLS, wire.CONFIRM),
+        wire.SNAPSHOT,
+        wire.CHANGES,
+        wire.BOOKMARK,
+        wire.WEIGHTS,
+        wire.WHICH,
+        wire.RULE,
+        wire.RULES,
+        wire.CALLS,
+        wire.CONFIRM,
     )
 )
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
@@ -142,7 +149,7 @@ class NodeConnection(asyncio.Protocol):
         self.welcome: wire.Welcome
 
         self.on_event: FrameHandler = _ignore
-        self.on_written: OnWritten = _nobodys
+        self.on_written: OnWritten = _ignore_written
         self.on_going: Callable[[], None] = _nothing
         self.on_silent: Callable[[], None] = _nothing
         self.on_data: Callable[[], None] = _nothing
@@ -156,8 +163,11 @@ class NodeConnection(asyncio.Protocol):
         self.next_id = origin.next_id
         self.closed: asyncio.Future[str] = loop.create_future()
         """A future that resolves to the close reason when the connection closes."""
-        self.opened_at = self.last_contact_at = self._last_sent_at = self._pinged_at = loop.time()
-        """Timestamps on the event loop's clock, in seconds."""
+        self.opened_at = loop.time()
+        """This and all other timestamps are on the event loop's clock, in seconds."""
+        self.last_contact_at = self.opened_at
+        self._last_sent_at = self.opened_at
+        self._pinged_at = self.opened_at
         self.lease_ms = 0
         """The lease of the session that this connection keeps alive, or 0 if there is none."""
 
@@ -169,7 +179,7 @@ class NodeConnection(asyncio.Protocol):
         self._idle_s = 0.0
         """The time for which silence does not count. It is 0 unless the connection is idle."""
         self._expects_data = False
-        self._look_at = 0.0
+        self._check_at = 0.0
         """The scheduled time of the next liveness check."""
         self._silent_pings = SILENT_PINGS
 
@@ -187,7 +197,7 @@ class NodeConnection(asyncio.Protocol):
         self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
         self._can_send = asyncio.Event()
         self._can_send.set()
-        self._watchman: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self._is_retiring = False
         self._why = ""
 
@@ -337,14 +347,14 @@ class NodeConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all pending requests."""
-        self._why = self._why or (
-            failure_reason(exc)
-            if isinstance(exc, OSError)
-            else str(exc or "closed by the registry")
-        )
+        if isinstance(exc, OSError):
+            why = failure_reason(exc)
+        else:
+            why = str(exc or "closed by the registry")
+        self._why = self._why or why
         self._transport = None
-        if self._watchman is not None:
-            self._watchman.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
 
         self._can_send.set()
         self._written.clear()
@@ -424,22 +434,22 @@ class NodeConnection(asyncio.Protocol):
             self._last_sent_at = self._loop.time()
             transport.write(b"".join(self._outbox))
             if self._idle_s:
-                self._look_later()
+                self._schedule_check()
         self._outbox.clear()
 
     # Liveness
 
     def keep_alive(self) -> None:
         """Start checking the node, at the intervals that it specified in the handshake."""
-        self._look_at = self._loop.time()
-        self._look()
+        self._check_at = self._loop.time()
+        self._check_liveness()
 
-    def _look(self) -> None:
+    def _check_liveness(self) -> None:
         ping_s = self.welcome.ping_ms / 1000
         now = self._loop.time()
         # If this timer fired late, the process was stalled and may not have read the node's data
         # yet. Don't count that delay against the node.
-        self._silent_since += now - self._look_at
+        self._silent_since += now - self._check_at
         silent_s = self._silent_s
 
         if silent_s >= self.welcome.deadline_ms / 1000:
@@ -449,17 +459,26 @@ class NodeConnection(asyncio.Protocol):
             self.on_silent()
 
         is_busy = self._expects_data or self._pending or self._written
-        if not is_busy and not 0 < self.lease_ms < IDLE_LEASE_DEADLINES * self.welcome.deadline_ms:
+        has_short_lease = 0 < self.lease_ms < IDLE_LEASE_DEADLINES * self.welcome.deadline_ms
+        if not is_busy and not has_short_lease:
             self._idle_s = IDLE_PINGS * ping_s
 
-        # TCP delivers an earlier ping, and more pings would add load to a node that is too busy.
-        # Only a lease needs them, because the node may be alive although its responses are late.
-        is_pending = self._pinged_at > self.last_contact_at
-        is_lease_due = 0 < self.lease_ms / 1000 / wire.PINGS_PER_LEASE <= now - self._last_sent_at
-        if now >= self._ping_at and (is_lease_due or not is_pending):
+        if self._needs_ping(now):
             self._pinged_at = now
             self.send_frame(wire.PING, 0)
-        self._look_later()
+        self._schedule_check()
+
+    def _needs_ping(self, now: float) -> bool:
+        if now < self._ping_at:
+            return False
+        is_unanswered = self._pinged_at > self.last_contact_at
+        if not is_unanswered:
+            return True
+
+        # TCP delivers the earlier ping, and more pings would add load to a node that is too busy.
+        # Only a lease needs them, because the node may be alive although its responses are late.
+        renewal_s = self.lease_ms / 1000 / wire.PINGS_PER_LEASE
+        return self.lease_ms > 0 and now - self._last_sent_at >= renewal_s
 
     @property
     def _ping_at(self) -> float:
@@ -467,12 +486,16 @@ class NodeConnection(asyncio.Protocol):
         quiet_since = min(self.last_contact_at, self._last_sent_at)
         return quiet_since + self._idle_s + self.welcome.ping_ms / 1000
 
-    def _look_later(self) -> None:
-        if self._watchman is not None:
-            self._watchman.cancel()
-        soon = self._loop.time() + self.welcome.ping_ms / 2000
-        self._look_at = self._ping_at if self._idle_s else soon
-        self._watchman = self._loop.call_at(self._look_at, self._look)
+    def _schedule_check(self) -> None:
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+
+        if self._idle_s:
+            self._check_at = self._ping_at
+        else:
+            ping_s = self.welcome.ping_ms / 1000
+            self._check_at = self._loop.time() + ping_s / 2
+        self._check_timer = self._loop.call_at(self._check_at, self._check_liveness)
 
     def _expect_data(self) -> None:
         """End idleness, so that the node's silence counts again."""
@@ -481,10 +504,10 @@ class NodeConnection(asyncio.Protocol):
             return
 
         now = self._loop.time()
-        stalled_s = max(0.0, now - self._look_at)
+        stalled_s = max(0.0, now - self._check_at)
         self._silent_since = min(self._silent_since + self._idle_s + stalled_s, now)
         self._idle_s = 0.0
-        self._look_later()
+        self._schedule_check()
 
     # Helpers for closing
 
@@ -561,8 +584,11 @@ async def open_connection(
     except TimeoutError:
         is_connected = connection.is_open or tls_began.is_set()
         what = "no handshake response" if is_connected else "no response"
-        connection.abort(why := f"{what} within {timeout_s:g} s")
-        raise (SlowHandshake if tls_began.is_set() else Unavailable)(why) from None
+        why = f"{what} within {timeout_s:g} s"
+        connection.abort(why)
+        if tls_began.is_set():
+            raise SlowHandshake(why) from None
+        raise Unavailable(why) from None
     except OSError as error:
         raise Unavailable(failure_reason(error)) from error
     except UnicodeError as error:
@@ -631,7 +657,7 @@ def _ignore(kind: int, frame_id: int, body: bytes) -> None:
     """Discard a watch event. This is the default handler until a real handler is installed."""
 
 
-def _nobodys(connection: NodeConnection, kind: int, write_id: int, body: bytes) -> None:
+def _ignore_written(connection: NodeConnection, kind: int, write_id: int, body: bytes) -> None:
     """Discard a write response. This is the default handler until a real handler is installed."""
 
 

@@ -86,7 +86,8 @@ class NodeFailover:
         self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
-        self._was_busy = self._was_refused = False
+        self._was_busy = False
+        self._was_refused = False
         self._whys: dict[Address, str] = {}
         self._hurry_ms = REFUSED_CAP_MS
 
@@ -114,16 +115,12 @@ class NodeFailover:
         current, *others = self.others
         fresh = [node for node in dict.fromkeys(nodes) if node not in self._order]
         wanted = self._given.union(nodes)
-        preferred = _shuffled(
-            [address for address in others if address in wanted] + fresh, self._random
-        )
+        still_wanted = [address for address in others if address in wanted]
+        preferred = _shuffled(still_wanted + fresh, self._random)
         unadvertised = [address for address in others if address not in wanted]
 
-        self._order = [
-            current,
-            *preferred,
-            *unadvertised[: max(0, ADDRESSES_MAX - 1 - len(preferred))],
-        ]
+        room = max(0, ADDRESSES_MAX - 1 - len(preferred))
+        self._order = [current, *preferred, *unadvertised[:room]]
         self._at = 0
         return fresh
 
@@ -139,7 +136,7 @@ class NodeFailover:
         wait_ms = backoff.wait_ms(self._failures - count + 1, jitter)
 
         doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
-        timeout_factor = 1 << min(doublings, TIMEOUT_DOUBLINGS)
+        timeout_factor = 2 ** min(doublings, TIMEOUT_DOUBLINGS)
         return Attempt(self._order[self._at], wait_ms, timeout_factor)
 
     def failed(
@@ -192,11 +189,14 @@ class NodeFailover:
 
 def search_wait_ms(failures: int, lease_ms: int, random: float) -> int:
     """Return the delay before the next search for a node. ``lease_ms`` is 0 without a session."""
-    wait_ms = SEARCH_BACKOFF.wait_ms(failures, jitter=1)
-    return int(min(wait_ms, lease_ms / 2 or wait_ms) * _narrow(random))
+    wait_ms: float = SEARCH_BACKOFF.wait_ms(failures, jitter=1)
+    if lease_ms:
+        wait_ms = min(wait_ms, lease_ms / 2)
+    return int(wait_ms * _narrow(random))
 
 
 def _narrow(random: float) -> float:
+    """Turn a random number in [0, 1) into a factor between ``1 - _HANDSHAKE_JITTER`` and 1."""
     return 1 - _HANDSHAKE_JITTER * (1 - random)
 
 

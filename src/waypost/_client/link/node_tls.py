@@ -83,6 +83,7 @@ def _context() -> ssl.SSLContext:
     # Require TLS 1.3, in which the server always proves possession of its private key.
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # Skip the standard verification, because check_node verifies the certificate afterward.
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_ecdh_curve(KEY_EXCHANGE)
     return context

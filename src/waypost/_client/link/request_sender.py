@@ -112,6 +112,7 @@ class RequestSender:
                 request waits until its timeout.
             more_s: Extra time to allow on top of the client's timeout, in seconds.
         """
+        connect = connect or self._channel.connected
         timeout_s = self._timeout_s + more_s
         self.check_open()
         self._budget.earn(_now_ms())
@@ -127,14 +128,14 @@ class RequestSender:
                 while True:
                     connection = self._channel.connection
                     if connection is None:
-                        connection = await (connect or self._channel.connected)()
+                        connection = await connect()
 
                     try:
-                        if connection is not refused_by or not self._channel.has_choice:
-                            refused_by = connection
-                            return await connection.request(kind, _encoded(request))
-                        refused_by = None
-                        return await self._send_to_other_node(connection, kind, request)
+                        if connection is refused_by and self._channel.has_choice:
+                            refused_by = None  # The next attempt uses the current node again.
+                            return await self._send_to_other_node(connection, kind, request)
+                        refused_by = connection
+                        return await connection.request(kind, _encoded(request))
                     except MissingSites:
                         raise  # A link stays down for longer than the retries would take.
                     except Unavailable as error:
@@ -148,12 +149,12 @@ class RequestSender:
                         may_retry = not connection.is_open or self._budget.spend(_now_ms())
                         if is_too_late or not may_retry:
                             if len(failures) > 1:
-                                raise _after(failures, error) from error
+                                raise _with_attempts(failures, error) from error
                             raise
                         await asyncio.sleep(wait_s)
         except TimeoutError:
             if refused is not None:
-                raise _after(failures, refused) from None
+                raise _with_attempts(failures, refused) from None
             raise TimedOut(
                 f"The registry did not respond within {timeout_s:g} s. Try again, or increase the "
                 "timeout."
@@ -174,7 +175,7 @@ def _encoded(request: Callable[[], object] | None) -> bytes:
     return b"" if request is None else wire.encode(request())
 
 
-def _after(tried: list[tuple[Address, str]], error: Unavailable) -> Unavailable:
+def _with_attempts(tried: list[tuple[Address, str]], error: Unavailable) -> Unavailable:
     """Return a copy of the error whose message lists the failed attempts."""
     addresses = ", ".join(dict.fromkeys(str(address) for address, _ in tried))
     others = {address: why for address, why in tried if why != error.message}

@@ -40,6 +40,14 @@ _UNKNOWN_OUTCOME: Final = (
 _T = TypeVar("_T")
 
 
+class _QueuedCommand(msgspec.Struct, Generic[_T], frozen=True):
+    """An encoded command that is not part of a batch yet."""
+
+    body: bytes
+    tag: _T
+    cost: int
+
+
 class WriteBatch(Generic[_T]):
     """A group of commands that are sent in one WRITE frame with a fixed id.
 
@@ -77,7 +85,7 @@ class WriteWindow(Generic[_T]):
 
     def __init__(self, next_id: Callable[[], int]) -> None:
         self._next_id = next_id
-        self._waiting: list[tuple[bytes, _T, int]] = []
+        self._waiting: list[_QueuedCommand[_T]] = []
         self._in_flight: dict[int, WriteBatch[_T]] = {}
         self._made = 0
 
@@ -93,12 +101,14 @@ class WriteWindow(Generic[_T]):
     @property
     def tags(self) -> list[_T]:
         """The tags of all unacknowledged commands, both sent and queued."""
-        sent = [tag for batch in self._in_flight.values() for tag in batch.tags]
-        return sent + [tag for _, tag, _ in self._waiting]
+        tags: list[_T] = []
+        for batch in self._in_flight.values():
+            tags += batch.tags
+        return tags + [command.tag for command in self._waiting]
 
     def put(self, command: bytes, tag: _T, cost: int = 1) -> None:
         """Queue an encoded command, with the result of ``cost_of`` for it."""
-        self._waiting.append((command, tag, cost))
+        self._waiting.append(_QueuedCommand(command, tag, cost))
 
     def find(self, batch_id: int) -> WriteBatch[_T] | None:
         """Return the unacknowledged batch with this id, or None."""
@@ -111,8 +121,9 @@ class WriteWindow(Generic[_T]):
         start = 0
         while start < len(waiting) and self._has_room():
             end = _end_of_batch(waiting, start)
-            body = wire.encode([msgspec.Raw(command) for command, _, _ in waiting[start:end]])
-            tags = [tag for _, tag, _ in waiting[start:end]]
+            commands = waiting[start:end]
+            body = wire.encode([msgspec.Raw(command.body) for command in commands])
+            tags = [command.tag for command in commands]
             batch = WriteBatch(self._made, self._next_id(), body, tags)
 
             self._made += 1
@@ -128,7 +139,7 @@ class WriteWindow(Generic[_T]):
 
     def forget(self, is_wanted: Callable[[_T], bool]) -> None:
         """Drop queued commands and in-flight batches for which no caller is waiting anymore."""
-        self._waiting = [each for each in self._waiting if is_wanted(each[1])]
+        self._waiting = [command for command in self._waiting if is_wanted(command.tag)]
         for batch in self.in_flight:
             if not any(map(is_wanted, batch.tags)):
                 del self._in_flight[batch.id]
@@ -140,13 +151,15 @@ class WriteWindow(Generic[_T]):
         return self._made - oldest.number < WRITES_PER_CLIENT
 
 
-def _end_of_batch(waiting: list[tuple[bytes, _T, int]], start: int) -> int:
+def _end_of_batch(waiting: list[_QueuedCommand[_T]], start: int) -> int:
+    """Return the index of the first command that does not fit. A batch has at least one."""
     size = _HEAD_BYTES
     cost = 0
     for end in range(start, len(waiting)):
-        size += len(waiting[end][0])
-        cost += waiting[end][2]
-        if (size > REQUEST_BYTES_MAX or cost > COMMANDS_PER_WRITE_MAX) and end > start:
+        size += len(waiting[end].body)
+        cost += waiting[end].cost
+        is_too_large = size > REQUEST_BYTES_MAX or cost > COMMANDS_PER_WRITE_MAX
+        if is_too_large and end > start:
             return end
     return len(waiting)
 
@@ -340,11 +353,13 @@ class WriteSender:
         else:
             message = f"{error} Tried {self.retry.failures} times in {timeout_s:g} s."
 
-        if isinstance(error, Overloaded) and is_undone:
+        if not is_undone:
+            return TimedOut(f"{message} {_UNKNOWN_OUTCOME}")
+        if isinstance(error, Overloaded):
             return Overloaded(message, retry_after=error.retry_after)
-        if is_undone:
-            return (type(error) if isinstance(error, Unavailable) else Unavailable)(message)
-        return TimedOut(f"{message} {_UNKNOWN_OUTCOME}")
+        if isinstance(error, Unavailable):
+            return type(error)(message)
+        return Unavailable(message)
 
 
 def _fail(futures: "list[asyncio.Future[Written]]", error: WaypostError) -> None:

@@ -355,7 +355,7 @@ async def test_idle_connection_has_no_timer_or_ping_while_the_node_pings(
     clocked: Callable[..., ClockedConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     link = clocked()
-    monkeypatch.setattr(link.connection, "_look", look := Mock())
+    monkeypatch.setattr(link.connection, "_check_liveness", look := Mock())
 
     for end in range(3, 30, 3):
         await link.run_until(end)
