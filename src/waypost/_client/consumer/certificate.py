@@ -59,7 +59,8 @@ class Certificate(msgspec.Struct, frozen=True, eq=False, dict=True):
 
     def context(self, *protocols: str, is_server: bool = False) -> ssl.SSLContext:
         """Return a shared context for some ALPN protocols, which the caller must not change."""
-        if (key := (protocols, is_server)) not in self._contexts:
+        key = (protocols, is_server)
+        if key not in self._contexts:
             chain = self.signed.chain
             roots = self.signed.roots
             self._contexts[key] = mutual_context(self.key, chain, roots, protocols, is_server)
@@ -115,7 +116,8 @@ class CertificateSource:
     async def _run(self) -> None:
         while True:
             before = self.current, str(self.error)
-            if self.error or not 0 <= time() - self._requested_at < _REQUEST_S:
+            is_recent = 0 <= time() - self._requested_at < _REQUEST_S
+            if self.error or not is_recent:
                 try:
                     async with asyncio.timeout(self._timeout_s):
                         await self._renew()
@@ -142,14 +144,21 @@ class CertificateSource:
         body = await connection.request(wire.SIGN, wire.encode(request))
         signed = mutual_tls.decode_signed(body)
 
-        old = self.current
-        is_same = old and msgspec.structs.replace(old.signed, chain=signed.chain) == signed
-        if not (old and is_same and 0 <= old.age_s < RENEW_S):
+        if not self._can_keep_current(signed):
             self.current = Certificate(key_pem(key), signed, time())
         self._cache.write(service, msgspec.msgpack.encode(self.current))
 
+    def _can_keep_current(self, signed: mutual_tls.Signed) -> bool:
+        """Return True if the certificate is recent, and a new one differs only in its chain."""
+        if self.current is None:
+            return False
+        is_same = msgspec.structs.replace(self.current.signed, chain=signed.chain) == signed
+        return is_same and 0 <= self.current.age_s < RENEW_S
+
     def _note_failure(self, error: WaypostError) -> None:
-        self.error, age_s = error, inf if self.current is None else self.current.age_s
+        self.error = error
+
+        age_s = inf if self.current is None else self.current.age_s
         if age_s >= LIFETIME_S:
             self.current = None
             warning = "The client has no valid certificate for mutual TLS."
@@ -165,7 +174,7 @@ class CertificateSource:
 
     @property
     def _full_name(self) -> ServiceName:
-        return self._service and self._namespace.full_name(self._service)
+        return self._namespace.full_name(self._service) if self._service else ""
 
     def _read(self) -> Certificate | None:
         with suppress(ssl.SSLError, msgspec.MsgspecError):

@@ -88,10 +88,9 @@ class ConsumerCore:
     def _load_static(self) -> None:
         """Give the cache the static instances, under their full names as far as they are known."""
         overrides = parse_static(self._overrides, self.namespace.qualify)
-        names = {instance.service for instance in overrides}
-        self.cache.preload(
-            [*overrides, *(instance for instance in self._static if instance.service not in names)]
-        )
+        overridden = {instance.service for instance in overrides}
+        others = [instance for instance in self._static if instance.service not in overridden]
+        self.cache.preload([*overrides, *others])
 
     @property
     def is_closing(self) -> bool:
@@ -203,7 +202,10 @@ class ConsumerCore:
         if self.channel.has_connected:
             return False
         recalled = self.cache.recall(self.namespace.full_name(name))
-        return recalled is not None and bool(recalled[0].records)
+        if recalled is None:
+            return False
+        known, _ = recalled
+        return bool(known.records)
 
     @on_client_loop
     async def learn_site_names(self, wait_s: float) -> None:

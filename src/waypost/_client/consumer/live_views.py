@@ -62,6 +62,9 @@ REPORTED_CANDIDATES_MAX: Final = 30
 
 The limit keeps the report small.
 """
+REPORTED_WHY_CHARS_MAX: Final = 200
+"""The maximum length of a candidate's explanation, which also keeps that report small."""
+
 REWATCH_S: Final = 0.5
 """The delay before retrying a watch after a temporary error.
 
@@ -265,9 +268,10 @@ class LiveView:
         has_instances = cached is not None and any(map(is_resolvable, cached.records))
 
         try:
-            await (
-                channel.connected_promptly() if has_instances else channel.connected(patient=False)
-            )
+            if has_instances:
+                await channel.connected_promptly()
+            else:
+                await channel.connected(patient=False)
         except Unavailable:
             self._recall()
             if self.is_known:
@@ -285,17 +289,24 @@ class LiveView:
 
     def _recall(self) -> None:
         """Load the view from the cache, because the registry cannot provide it."""
-        recalled = self._views.cache.recall(self.service)
-        if recalled is not None and not self.is_known:
-            known, source = recalled
-            self.is_static = self._views.cache.is_static(self.service)
-            records = known.records
-            if self._missing is not None and not (records := self._missing.still_valid(records)):
+        cache = self._views.cache
+        recalled = cache.recall(self.service)
+        if recalled is None or self.is_known:
+            return
+
+        known, source = recalled
+        self.is_static = cache.is_static(self.service)
+        records = known.records
+        if self._missing is not None:
+            records = self._missing.still_valid(records)
+            if not records:
                 return
-            self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
-            self.rule, self.calls = self._views.cache.routing_of(known)
-            self._notify(self.view.load(known.cluster, records, source))
-            self.suspects.dropped = dict(known.dropped)
+
+        self._as_of_ms = known.as_of_ms
+        self._cached_revision = known.revision
+        self.rule, self.calls = cache.routing_of(known)
+        self._notify(self.view.load(known.cluster, records, source))
+        self.suspects.dropped = dict(known.dropped)
 
     def rename(self, service: ServiceName) -> None:
         """Follow another service, and drop the cached instances. The watch must not have begun."""
@@ -326,7 +337,8 @@ class LiveView:
                 self._recall()
             return
 
-        self.is_static, connection = False, self._views.connection
+        self.is_static = False
+        connection = self._views.connection
         if connection is None or self.watch_id or not self._may_begin or self._is_forgotten:
             return
 
@@ -337,6 +349,9 @@ class LiveView:
             node.poll()
             return
 
+        self._start_watch(connection)
+
+    def _start_watch(self, connection: NodeConnection) -> None:
         self._parts = []
         self._waiting_since = None
         self._to_confirm = 0
@@ -344,11 +359,20 @@ class LiveView:
         self._views.by_id[self.watch_id] = self
 
         since = self.view.resume_at(connection.welcome.cluster)
-        self._next_rule = self.rule if since else None
-        self._next_calls = self.calls if since else NO_CALL_SETTINGS
+        if since:
+            self._next_rule = self.rule
+            self._next_calls = self.calls
+            since_age_ms = max(1, time.time_ns() // 1_000_000 - self._as_of_ms)
+        else:
+            self._next_rule = None
+            self._next_calls = NO_CALL_SETTINGS
+            since_age_ms = 0
         self._next_rules = {}
 
-        ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
+        ages_ms = None
+        if since or connection.welcome.sites:
+            ages_ms = site_ages_ms(self.cached())
+
         watch = wire.Watch(
             self.service,
             since,
@@ -356,7 +380,7 @@ class LiveView:
             consumer="" if self.is_guess else own_name(self._views.namespace.name),
             holds_other_sites=ages_ms is not None,
             site_ages_ms=ages_ms,
-            since_age_ms=max(1, time.time_ns() // 1_000_000 - self._as_of_ms) if since else 0,
+            since_age_ms=since_age_ms,
             rule=True,
         )
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
@@ -364,7 +388,8 @@ class LiveView:
     def _must_wait_for(self, node: NodeProgress) -> bool:
         """Return True if watching on this node would replace the data with an older state."""
         # A node with a quorum resumes a watch correctly even if it lags behind the view.
-        if not (node.is_stale or self._cached_revision or self._waiting_since is not None):
+        must_compare = node.is_stale or self._cached_revision or self._waiting_since is not None
+        if not must_compare:
             return False
 
         known = self.cached()
@@ -392,78 +417,91 @@ class LiveView:
         """Process a watch event."""
         match kind:
             case wire.SNAPSHOT:
-                snapshot = wire.decode_snapshot(body)
-                self._parts += snapshot.records
-                if snapshot.more:
-                    return
-                parts = self._parts
-                self._parts = []
-                self._cached_revision = 0
-                if snapshot.revision < self.view.resume_at(cluster):
-                    self._wait_for_node()
-                    return
-                is_restored = not self.is_known and any(map(is_unconfirmed, parts))
-                if is_restored and outranks_backup(self.cached(), cluster, parts):
-                    self._recall()
-                    self._cached_revision = 0
-                if (
-                    not self.is_known
-                    and any(record.suspect for record in parts)
-                    and (known := self.cached())
-                ):
-                    self.suspects.dropped = dict(known.dropped)
-                reported = self.view.replace(cluster, snapshot.revision, parts)
-                self._next_rules = dict.fromkeys(self._rules) | self._next_rules
+                self._take_snapshot(cluster, wire.decode_snapshot(body))
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
                 reported = self.view.apply(changes.revision, changes.changes)
+                self._publish(reported, may_postpone=True)
+            case wire.BOOKMARK:
+                self._publish(self.view.apply(wire.decode_number(body), ()))
             case wire.CONFIRM:
                 self._to_confirm = wire.decode_number(body)
                 self._confirm()
-                return
             case wire.WHICH:
-                self.is_choice_wanted, self._sampling_watch_id = True, self.watch_id
-                return
+                self.is_choice_wanted = True
+                self._sampling_watch_id = self.watch_id
             case wire.WEIGHTS:
                 self._weigh(wire.decode_weights(body))
-                return
             case wire.RULE:
                 self._next_rule = wire.decode_rule(body)
-                return
             case wire.RULES:
                 self._next_rules |= wire.decode_rules(body)
-                return
             case wire.CALLS:
                 self._next_calls = wire.decode_calls(body)
-                return
-            case wire.BOOKMARK:
-                reported = self.view.apply(wire.decode_number(body), ())
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
-                return
 
+    def _take_snapshot(self, cluster: str, snapshot: wire.Snapshot) -> None:
+        """Collect one part of a snapshot, and apply the snapshot after its last part."""
+        self._parts += snapshot.records
+        if snapshot.more:
+            return
+
+        records = self._parts
+        self._parts = []
+        self._cached_revision = 0
+        if snapshot.revision < self.view.resume_at(cluster):
+            self._wait_for_node()
+            return
+
+        # A registry that was restored from a backup may know less than the cache.
+        is_restored = not self.is_known and any(map(is_unconfirmed, records))
+        if is_restored and outranks_backup(self.cached(), cluster, records):
+            self._recall()
+            self._cached_revision = 0
+
+        # An earlier process may have found some of the suspects unreachable.
+        if not self.is_known and any(record.suspect for record in records):
+            cached = self.cached()
+            if cached is not None:
+                self.suspects.dropped = dict(cached.dropped)
+
+        reported = self.view.replace(cluster, snapshot.revision, records)
+        # The rules that the node has not sent with the snapshot no longer exist.
+        self._next_rules = dict.fromkeys(self._rules) | self._next_rules
+        self._publish(reported)
+
+    def _publish(self, changes: list[Change], *, may_postpone: bool = False) -> None:
+        """Apply the routing that preceded an event, and pass its changes to the subscribers."""
         is_rerouted = self.rule is not self._next_rule or self.calls is not self._next_calls
         if is_rerouted:
-            self.rule, self.calls = self._next_rule, self._next_calls
+            self.rule = self._next_rule
+            self.calls = self._next_calls
             self._saved_at = 0.0
 
-        self.error = self._missing = None
+        self.error = None
+        self._missing = None
         self.suspects.set_view_current(self._is_current)
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
 
-        if kind != wire.CHANGES or is_rerouted or not self._postpone(reported):
-            self._notify(reported, self._apply_rules())
+        if may_postpone and not is_rerouted and self._postpone(changes):
+            return
+        self._notify(changes, self._apply_rules())
 
     def _postpone(self, changes: list[Change]) -> bool:
         """Schedule a late refresh and return True, unless a subscriber needs the changes now."""
         is_due = self._due is not None and not self.is_postponed
-        if is_due or self.watches or self.suspects.lost or not (changes and self.postponers):
+        if is_due or self.watches or self.suspects.lost:
             return False
-        if not all(postpone(change) for postpone in self.postponers for change in changes):
+        if not changes or not self.postponers:
             return False
+        for postpone in self.postponers:
+            if not all(map(postpone, changes)):
+                return False
 
-        self._due = self._due or asyncio.get_running_loop().call_later(POSTPONE_S, self._settle)
+        if self._due is None:
+            self._due = asyncio.get_running_loop().call_later(POSTPONE_S, self._settle)
         self.is_postponed = True
         self._saved_at = 0.0
         self._roles = None
@@ -505,14 +543,18 @@ class LiveView:
 
     def report_choice(self, choice: Choice) -> None:
         """Send a load-balancing decision to the registry, unless the watch has restarted."""
-        if self.watch_id == self._sampling_watch_id and self._views.connection is not None:
-            some = sorted(choice.candidates, key=lambda each: not each.why)[
-                :REPORTED_CANDIDATES_MAX
-            ]
-            some = [replace(each, why=each.why[:200]) for each in some]
-            self._views.connection.send_frame(
-                wire.CHOICE, self.watch_id, wire.encode(replace(choice, candidates=tuple(some)))
-            )
+        connection = self._views.connection
+        if self.watch_id != self._sampling_watch_id or connection is None:
+            return
+
+        # The candidates that have an explanation come first.
+        ranked = sorted(choice.candidates, key=lambda candidate: not candidate.why)
+        reported = tuple(
+            replace(candidate, why=candidate.why[:REPORTED_WHY_CHARS_MAX])
+            for candidate in ranked[:REPORTED_CANDIDATES_MAX]
+        )
+        body = wire.encode(replace(choice, candidates=reported))
+        connection.send_frame(wire.CHOICE, self.watch_id, body)
 
     def _weigh(self, weights: dict[str, float]) -> None:
         for weigh in self.on_weights:
@@ -566,9 +608,8 @@ class LiveView:
         self._hold = None
         changes = self.view.lapse()
         self._notify(changes)
-        self.suspects.keep(
-            (change.record for change in changes if change.kind == "down"), self._as_of_ms
-        )
+        removed = [change.record for change in changes if change.kind == "down"]
+        self.suspects.keep(removed, self._as_of_ms)
 
     @property
     def _is_current(self) -> bool:
@@ -634,9 +675,9 @@ class LiveView:
 
         If the view is being throttled, the refresh only runs when ``at_any_cost`` is True.
         """
-        if self._due is not None and (
-            at_any_cost or asyncio.get_running_loop().time() >= self._rests_until
-        ):
+        if self._due is None:
+            return
+        if at_any_cost or asyncio.get_running_loop().time() >= self._rests_until:
             self._due.cancel()
             self._settle()
 
@@ -656,7 +697,8 @@ class LiveView:
         self.test_suspects()
 
         took_s = loop.time() - began
-        self._rests_until = began + (min(REST * took_s, REST_MAX_S) if took_s > REST_FROM_S else 0)
+        rest_s = min(REST * took_s, REST_MAX_S) if took_s > REST_FROM_S else 0
+        self._rests_until = began + rest_s
         self._save(began + took_s)
 
         if self.refreshes or self.watches:
@@ -764,18 +806,23 @@ class LiveViews:
 
         An empty name stands for all services.
         """
-        key = service = name and self.namespace.full_name(name)
-        short_name = "" if not name or self.namespace.is_certain(name) else name.lower()
+        service = self.namespace.full_name(name) if name else ""
+        may_be_renamed = name and not self.namespace.is_certain(name)
+        short_name = name.lower() if may_be_renamed else ""
 
+        key = service
         live_view = self._by_service.get(key)
         if live_view is not None and live_view.short_name != short_name:
-            # The two names may turn out to be different services. No service has such a key.
-            live_view = self._by_service.get(key := f"{service}\n{short_name}")
+            # The two names may turn out to be different services, so each needs its own view.
+            # No service name contains a newline.
+            key = f"{service}\n{short_name}"
+            live_view = self._by_service.get(key)
 
         if live_view is None:
-            live_view = self._by_service[key] = LiveView(service, self)
+            live_view = LiveView(service, self)
             live_view.key = key
             live_view.short_name = short_name
+            self._by_service[key] = live_view
             live_view.begin()
             self._poll_if_stale()
         return live_view
@@ -812,12 +859,13 @@ class LiveViews:
 
     def is_behind(self, service: ServiceName, revision: Revision) -> bool:
         """Return True if a connected view of the service has not yet received ``revision``."""
-        return any(
-            live_view is not None
-            and live_view.view.source == "follower"
-            and live_view.view.revision < revision
-            for live_view in (self._by_service.get(service), self._by_service.get(""))
-        )
+        for key in (service, ""):  # The view of all services includes this one.
+            live_view = self._by_service.get(key)
+            if live_view is None:
+                continue
+            if live_view.view.source == "follower" and live_view.view.revision < revision:
+                return True
+        return False
 
     def last_contact_at_ms(self) -> int:
         """Return the Unix time in milliseconds at which the registry last sent data.
@@ -866,7 +914,8 @@ class LiveViews:
 
     def _check_for_lost_writes(self) -> None:
         """Stop requiring a revision that the registry has lost, as no read could ever succeed."""
-        node, (seen, connected_at) = self.node, self._seen_before
+        node = self.node
+        seen, connected_at = self._seen_before
         if node is None or node.revision >= seen:
             return
         if node.current_at < connected_at:

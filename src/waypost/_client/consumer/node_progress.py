@@ -41,7 +41,8 @@ class NodeProgress:
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._is_polling = self._is_closed = False
+        self._is_polling = False
+        self._is_closed = False
         self._polls = 0
         self._note_age(connection.welcome.stale_ms)
 

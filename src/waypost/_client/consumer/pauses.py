@@ -92,8 +92,10 @@ class PauseDetector:
         """Whether the latest refresh has reached the registry."""
         self._is_outage = False
         """Whether the refresh before the latest one did not reach the registry."""
-        self._refreshed_s = self._waits_until = -inf
-        """The loop times at which the latest refresh began, and the wait after a pause ends."""
+        self._refreshed_s = -inf
+        """The loop time at which the latest refresh began."""
+        self._waits_until = -inf
+        """The loop time at which the wait after a pause ends."""
 
     def limit_s(self, time_left_s: float) -> float:
         """Return the time after which a caller must stop waiting for ``catch_up``."""
@@ -112,25 +114,31 @@ class PauseDetector:
 
         began_s = self._loop.time()
         connection = self._channel.connection
-        may_start = began_s > self._refreshed_s + QUIET_S and not self._is_refreshing
-        if time_left_s > 0 and may_start and connection is not None and not connection.is_silent:
-            self._start_refresh(0)
-
-        if time_left_s > 0 and self._channel.is_starting:
-            with suppress(TimeoutError, WaypostError):
-                async with asyncio.timeout(min(time_left_s, self._timeout_s)):
-                    await self._channel.connected(patient=False)
-                    await self._views.loaded()
+        if time_left_s > 0:
+            is_responsive = connection is not None and not connection.is_silent
+            has_just_refreshed = began_s <= self._refreshed_s + QUIET_S
+            if is_responsive and not has_just_refreshed and not self._is_refreshing:
+                self._start_refresh(paused_s=0)
+            if self._channel.is_starting:
+                await self._wait_for_first_connection(time_left_s)
 
         while self._refresh is not None and self._is_refreshing:
-            wait_s = min(time_left_s, WAIT_S if self._is_outage else self._timeout_s)
-            if (left_s := max(self._waits_until, began_s + wait_s) - self._loop.time()) <= 0:
+            limit_s = WAIT_S if self._is_outage else self._timeout_s
+            deadline = max(self._waits_until, began_s + min(time_left_s, limit_s))
+            left_s = deadline - self._loop.time()
+            if left_s <= 0:
                 break
             await asyncio.wait([self._refresh], timeout=left_s)
             self.note_running()  # The process may have been paused again.
 
         if abs(time() - self.used_at) >= QUIET_S:  # The users of other views will skip this method.
             self._views.settle()
+
+    async def _wait_for_first_connection(self, time_left_s: float) -> None:
+        with suppress(TimeoutError, WaypostError):
+            async with asyncio.timeout(min(time_left_s, self._timeout_s)):
+                await self._channel.connected(patient=False)
+                await self._views.loaded()
 
     @property
     def _is_refreshing(self) -> bool:
@@ -194,7 +202,8 @@ class PauseDetector:
         # A connection or an attempt from before the pause may fail although the registry is up.
         for _ in range(2):
             with suppress(WaypostError):
-                await (await self._channel.reconnected(DEAD_AFTER_S)).fence()
+                connection = await self._channel.reconnected(DEAD_AFTER_S)
+                await connection.fence()
                 await self._views.loaded()  # A node responds between the parts of a snapshot.
                 return True
         return False

@@ -223,8 +223,10 @@ class LiveService:
         self._pauses = pauses
         self._has_caught_up = False
         """Whether a user has waited for the loaded view to reach the disk cache."""
-        self._reported_run, self._first_attempts = -1, 0
-        """The latest ``TrafficReporter.run`` whose first call has ended, and the attempts since."""
+        self._reported_run = -1
+        """The latest ``TrafficReporter.run`` whose first call has ended."""
+        self._first_attempts = 0
+        """The number of attempts that the first call of the current run has made."""
         self.records: tuple[Record, ...] = ()
         self._is_listed = False
         """Whether the application reads the list of instances, so that no change can wait."""
@@ -332,7 +334,8 @@ class LiveService:
         await self.live_view.stored()
 
     def _note_caught_up(self) -> None:
-        self._has_caught_up, self._pauses.used_at = self.is_ready, time()
+        self._has_caught_up = self.is_ready
+        self._pauses.used_at = time()
 
     def key_for(self, key: AffinityKey | None) -> AffinityKey | None:
         """Return the key for a pick without a request, which may be that of this process."""
@@ -424,7 +427,9 @@ class LiveService:
 
         traffic.unanswered.discard(started)
         try:
-            name, tally = self.live_view.service, traffic.tally
+            # This runs for every request, so its steps are not separate methods.
+            name = self.live_view.service
+            tally = traffic.tally
             if outcome not in _NO_ERRORS or status == CANCELED:
                 bucket = FAILED
             else:
@@ -433,14 +438,21 @@ class LiveService:
                     with counter_lock:
                         tally.calls[name, "answered"] += 1
 
-            if SITE_KEY not in instance.meta:
-                if (status or bucket >= OVERDUE_BUCKET) and started.is_long_poll:
+            if SITE_KEY not in instance.meta:  # Other sites get no reports.
+                is_failed_or_slow = status or bucket >= OVERDUE_BUCKET
+                if is_failed_or_slow and started.is_long_poll:
                     status = long_poll_status(status, bucket)
                 if started.page_part is not None and not status.startswith(LONG_POLL):
                     self._judge_page(tally, started, status)
                     status = PAGE_PART + status
+
+                route = ""
+                if bucket == FAILED and request:
+                    method, target = request
+                    if target:
+                        route = route_of(method, target)
+
                 key = name, instance.id, instance.version, status, bucket
-                route = route_of(*request) if bucket == FAILED and request and request[1] else ""
                 if started in tally.streams:
                     tally.end_stream(started, key, monotonic_ns(), route)
                 elif route:
@@ -458,7 +470,8 @@ class LiveService:
 
     def _judge_page(self, tally: Tally, started: "StartedCall", status: str) -> None:
         now_ns = monotonic_ns()
-        is_old_stream = not is_early(now_ns - tally.streams.get(started, now_ns))
+        opened_ns = tally.streams.get(started, now_ns)
+        is_old_stream = not is_early(now_ns - opened_ns)
         if started.page_part is not None and not is_old_stream:
             row = self.name, started.instance.id, started.instance.version
             tally.judge_page(row, started.page_part, status)
@@ -583,7 +596,9 @@ class LiveService:
         is_used = self.holders or self.in_flight or self.pool.callers_instance
         self.idle_s = 0.0 if is_used else self.idle_s + elapsed_s
 
-        if self.idle_s > (IDLE_S if self.records or self.pool.endpoints else EMPTY_IDLE_S):
+        has_instances = self.records or self.pool.endpoints
+        limit_s = IDLE_S if has_instances else EMPTY_IDLE_S
+        if self.idle_s > limit_s:
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)
             self.live_view.refreshes.remove(self.refresh)
@@ -626,29 +641,28 @@ class LiveService:
     def _reachable(self, records: Sequence[Record]) -> tuple[Sequence[Record], str]:
         """Omit the instances that a call cannot or must not use, and say why."""
         why = ""
-        if self.live_view.calls.mtls and not all(
-            has_mutual_tls(record.instance) for record in records
-        ):
-            records = [record for record in records if has_mutual_tls(record.instance)]
+        with_tls = [record for record in records if has_mutual_tls(record.instance)]
+        if self.live_view.calls.mtls and len(with_tls) < len(records):
+            records = with_tls
             why = (
                 f"The service {self.name!r} enforces mutual TLS, and has no usable instance with "
                 "it at this site. Start one with 'waypost run --mtls'."
             )
-
-        if self._open_source is None or not any(
-            has_mutual_tls(record.instance) for record in records
-        ):
+        if self._open_source is None or not with_tls:
             return records, why
 
         if self._source is None:
             self._source = self._open_source()
             self._source.on_change.append(self.refresh)
 
-        if (certificate := self._source.current) is not None:
+        certificate = self._source.current
+        if certificate is not None:
             self.certificate = certificate
             return records, why
+
+        without_tls = [record for record in records if not has_mutual_tls(record.instance)]
         why = f"The client has no certificate for mutual TLS. {self._source.error or ''}".strip()
-        return [record for record in records if not has_mutual_tls(record.instance)], why
+        return without_tls, why
 
     def refresh(self) -> None:
         """Update the records and the pool from the view."""
@@ -661,7 +675,8 @@ class LiveService:
         rule = self.live_view.rule
         suspects = self.live_view.suspects
         suspects.update()
-        candidates = suspects.marked((*records, *select(suspects.lost.values(), self.query)))
+        lost = select(suspects.lost.values(), self.query)
+        candidates = suspects.marked((*records, *lost))
         candidates, why_fewer = self._reachable(candidates)
 
         is_local = not any(record.site for record in records)  # Other sites get no reports.
@@ -688,16 +703,15 @@ class LiveService:
 
 def connections_to_drained(traffic: TrafficReporter, live_view: LiveView) -> dict[str, int]:
     """Count the open streams and tunnels to each draining instance of a view."""
-    counts = Counter(
-        (call.instance.service, call.instance.id)
-        for call in traffic.tally.streams.copy()
-        if isinstance(call, StartedCall) and call.service.live_view is live_view
-    )
-    return {
-        key[1]: count
-        for key, count in counts.items()
-        if (record := live_view.view.records.get(key)) and record.health == "draining"
-    }
+    counts = Counter[str]()
+    for call in traffic.tally.streams.copy():
+        if not isinstance(call, StartedCall) or call.service.live_view is not live_view:
+            continue
+        instance = call.instance
+        record = live_view.view.records.get((instance.service, instance.id))
+        if record is not None and record.health == "draining":
+            counts[instance.id] += 1
+    return dict(counts)
 
 
 def caller_key() -> CallerKey:

@@ -94,6 +94,9 @@ LOCK_WAIT_S: Final = 0.5
 
 Writing takes milliseconds. The limit prevents a suspended process from blocking this one.
 """
+_TIME_DIGITS_MAX: Final = 16
+"""More digits than any Unix time in milliseconds has. It bounds the cost of parsing metadata."""
+
 _CHECKSUM_BYTES: Final = 4
 _SUFFIX: Final = ".msgpack"
 
@@ -142,15 +145,15 @@ def outranks_backup(known: CachedService | None, cluster: str, records: Iterable
     """
     if known is None or known.cluster == cluster or not any(map(is_resolvable, known.records)):
         return False
-    usable = list(filter(is_resolvable, records))
-    return bool(usable) and all(
-        is_unconfirmed(record) and record.since_ms <= known.as_of_ms for record in usable
-    )
+    usable = [record for record in records if is_resolvable(record)]
+    if not usable:
+        return False
+    return all(is_unconfirmed(record) and record.since_ms <= known.as_of_ms for record in usable)
 
 
 def as_of_ms_of(record: Record, current_at_ms: int) -> int:
     """Return the Unix time at which a record of a copy from ``current_at_ms`` was last current."""
-    mark = record.instance.meta.get(AS_OF_KEY, "")[:16]
+    mark = record.instance.meta.get(AS_OF_KEY, "")[:_TIME_DIGITS_MAX]
     return min(current_at_ms, int(mark)) if mark.isdecimal() else current_at_ms
 
 
@@ -161,8 +164,10 @@ def site_ages_ms(known: CachedService | None) -> dict[str, int] | None:
 
     now_ms = time.time_ns() // 1_000_000
     by_site = {record.site: record for record in known.records if record.site}
-    ages = {site: now_ms - as_of_ms_of(record, known.as_of_ms) for site, record in by_site.items()}
-    return {site: max(0, age_ms) for site, age_ms in ages.items()} or None
+    ages_ms: dict[str, int] = {}
+    for site, record in by_site.items():
+        ages_ms[site] = max(0, now_ms - as_of_ms_of(record, known.as_of_ms))
+    return ages_ms or None
 
 
 def _successor(old: CachedService | None, new: CachedService) -> CachedService | None:
@@ -185,7 +190,8 @@ def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedServic
         return new
     new = msgspec.structs.replace(new, calls=old.calls)
     # A rule belongs to one site, and the service may have spilled over or returned since then.
-    old_sites, new_sites = ({r.site for r in serving(each.records, None)} for each in (old, new))
+    old_sites = {record.site for record in serving(old.records, None)}
+    new_sites = {record.site for record in serving(new.records, None)}
     if old_sites and new_sites and old_sites != new_sites:
         return new
     return msgspec.structs.replace(new, rule=old.rule, dropped=old.dropped)
@@ -295,7 +301,8 @@ class ServiceCache:
 
     def routing_of(self, known: CachedService) -> tuple[RoutingRule | None, CallSettings]:
         """Return a recalled entry's rule and call settings, which may be only on disk."""
-        known = _with_rule_of(None if known.is_rule_known else self._read(known.service), known)
+        if not known.is_rule_known:
+            known = _with_rule_of(self._read(known.service), known)
         return known.rule, known.calls
 
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
@@ -424,12 +431,14 @@ class ServiceCache:
         path = self._path(entry.service)
         old = self._read(entry.service)
         if old is not None and entry.as_of_ms > _modified_at(path) * 1000 + RESET_AFTER_MS:
-            old, entry = None, _with_rule_of(old, entry)
+            entry = _with_rule_of(old, entry)
+            old = None
 
         known = _successor(old, entry)
         if known is None:
             return
 
+        # The checksum is the last field, so it can replace a placeholder at the end of the file.
         content = _encode(msgspec.structs.replace(known, checksum=bytes(_CHECKSUM_BYTES)))
         content = content[:-_CHECKSUM_BYTES] + _checksum(content)
         if len(content) > FILE_BYTES_MAX:

@@ -19,7 +19,7 @@ import asyncio
 import errno
 import socket
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from random import sample
 from typing import Final
@@ -114,17 +114,26 @@ class Suspects:
     def keep(self, lost: Iterable[Record], heard_ms: int) -> None:
         """Keep calling instances that are missing only because the registry has lost its data."""
         for record in lost:
-            if not record.site:
-                silence = record.silence if _may_be_gone(record) else None
-                silence = silence or Silence("session", heard_ms, 0)
-                self.lost[_target(record)] = replace(record, suspect=True, silence=silence)
-                self._lost_until_s = asyncio.get_running_loop().time() + LOST_S
+            if record.site:
+                continue
+
+            silence = record.silence
+            if silence is None or not _may_be_gone(record):
+                silence = Silence("session", heard_ms, lease_ms=0)
+            self.lost[_target(record)] = replace(record, suspect=True, silence=silence)
+            self._lost_until_s = asyncio.get_running_loop().time() + LOST_S
 
     def forget_lost(self, changes: Iterable[Change]) -> None:
         """Stop keeping the lost instances that the registry knows again."""
-        if self.lost:
-            ids = {change.record.instance.id for change in changes}
-            self.lost = {target: each for target, each in self.lost.items() if target[0] not in ids}
+        if not self.lost:
+            return
+
+        known_ids = {change.record.instance.id for change in changes}
+        self.lost = {
+            target: record
+            for target, record in self.lost.items()
+            if record.instance.id not in known_ids
+        }
 
     def update(self) -> None:
         """Compare the failures with the view, before a pool is filled."""
@@ -133,39 +142,52 @@ class Suspects:
 
         records = {_target(record): record for record in self._view.records.values()}
         records |= self.lost
-
-        for target, since_ms in list(self.dropped.items()):
-            if target not in records or _is_heard(records[target], since_ms):
-                del self.dropped[target]
-
-        for target, failed_ms in list(self._failed_ms.items()):
-            if (record := records.get(target)) is None:
-                del self._failed_ms[target]
-                self._deferred.discard(target)
-            elif target in self._deferred:
-                continue
-            elif _may_be_gone(record) and _heard_ms(record) <= failed_ms + MARGIN_MS:
-                self.dropped[target] = max(self._failed_ms.pop(target), _heard_ms(record))
-                name = record.instance.service
-                log.warning("Instance %s/%s was dropped because %s.", name, target[0], WHY_DROPPED)
+        self._readmit_heard(records)
+        self._drop_failed(records)
 
         suspects = {target for target, record in records.items() if record.suspect}
         suspects -= self.dropped.keys()
         self._skipped = {target: end for target, end in self._skipped.items() if target in suspects}
 
+    def _readmit_heard(self, records: dict[Target, Record]) -> None:
+        """Forget the dropped instances that were removed, or whose provider was heard again."""
+        for target, since_ms in list(self.dropped.items()):
+            if target not in records or _is_heard(records[target], since_ms):
+                del self.dropped[target]
+
+    def _drop_failed(self, records: dict[Target, Record]) -> None:
+        """Drop the suspects to which a connection has failed since they were last heard."""
+        for target, failed_ms in list(self._failed_ms.items()):
+            record = records.get(target)
+            if record is None:
+                del self._failed_ms[target]
+                self._deferred.discard(target)
+                continue
+            if target in self._deferred:
+                continue
+
+            heard_ms = _heard_ms(record)
+            if _may_be_gone(record) and heard_ms <= failed_ms + MARGIN_MS:
+                del self._failed_ms[target]
+                self.dropped[target] = max(failed_ms, heard_ms)
+                instance = record.instance
+                log.warning(
+                    "Instance %s/%s was dropped because %s.",
+                    instance.service,
+                    instance.id,
+                    WHY_DROPPED,
+                )
+
     def marked(self, records: Sequence[Record]) -> Sequence[Record]:
         """Return the records for a pool, in which those that must get no calls are critical."""
         if self.dropped:
-            records = [
-                _failed(record) if _target(record) in self.dropped else record for record in records
-            ]
+            records = _mark_failed(records, self.dropped)
+
+        # A skipped instance still gets calls if there is no other.
         if self._skipped:
-            others = [
-                _failed(record) if _target(record) in self._skipped else record
-                for record in records
-            ]
-            if any(map(is_resolvable, others)):
-                return others
+            without_skipped = _mark_failed(records, self._skipped)
+            if any(map(is_resolvable, without_skipped)):
+                return without_skipped
         return records
 
     def use(self, suspects: Iterable[Record]) -> None:
@@ -190,7 +212,8 @@ class Suspects:
 
     def _start_tests(self) -> None:
         waiting = [target for target in self._in_use if target not in self._tests]
-        for target in sample(waiting, min(len(waiting), PROBED_MAX - len(self._tests))):
+        room = PROBED_MAX - len(self._tests)
+        for target in sample(waiting, min(len(waiting), room)):
             test = partial(self._test, target, self._in_use[target])
             self._tests[target] = start_task("suspect test", test)
 
@@ -237,6 +260,10 @@ def _is_heard(record: Record, since_ms: int) -> bool:
     return _heard_ms(record) > since_ms and not is_unconfirmed(record)
 
 
+def _mark_failed(records: Sequence[Record], targets: Container[Target]) -> list[Record]:
+    return [_failed(record) if _target(record) in targets else record for record in records]
+
+
 def _failed(record: Record) -> Record:
     return replace(record, health="critical", suspect=True, why=WHY_DROPPED)
 
@@ -249,7 +276,8 @@ async def _fails(instance: Instance, names: HostNames) -> bool:
         addresses = await names.resolve(instance.host)
         began_s = loop.time()
         async with asyncio.timeout(TIMEOUT_S):
-            (await connect_to_any(asyncio.Protocol(), addresses, instance.port)).close()
+            transport = await connect_to_any(asyncio.Protocol(), addresses, instance.port)
+            transport.close()
     except TimeoutError:
         # A late timeout means that this process was frozen.
         return began_s is not None and loop.time() < began_s + 1.5 * TIMEOUT_S

@@ -128,20 +128,24 @@ class TrafficReporter:
         self.report()
 
     def _start_timer(self) -> None:
-        if self._timer is None and not self._is_closed:
-            connection = self._channel.connection
-            first_s = connection.welcome.traffic_ms / 1000 if connection else 0
-            self._began_s = self._loop.time()
-            self._timer = self._loop.call_later(
-                self._interval_s or first_s or REPORT_S, self.report
-            )
+        if self._timer is not None or self._is_closed:
+            return
+
+        # Until the node has responded to a report, the interval from its handshake applies.
+        connection = self._channel.connection
+        first_s = connection.welcome.traffic_ms / 1000 if connection else 0
+        interval_s = self._interval_s or first_s or REPORT_S
+
+        self._began_s = self._loop.time()
+        self._timer = self._loop.call_later(interval_s, self.report)
 
     def report(self) -> None:
         """Send the attempts since the last report, if the node accepts reports."""
         period_ms = 0
         if self._timer is not None:
             self._timer.cancel()
-            self._timer, period_ms = None, round((self._loop.time() - self._began_s) * 1000)
+            self._timer = None
+            period_ms = round((self._loop.time() - self._began_s) * 1000)
         self.is_scheduled = False
 
         self._count_overdue()
@@ -153,7 +157,10 @@ class TrafficReporter:
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return
-        for report in self._by_source(reports) if self.proxied else reports:
+
+        if self.proxied:
+            reports = list(self._by_source(reports))
+        for report in reports:
             response = connection.start_request(wire.TRAFFIC, wire.encode(report))
             response.add_done_callback(self._set_pace)
 

@@ -72,11 +72,13 @@ class View:
             self.held = set(self.records)
 
         self._deferred = {}
-        for record in records if self.held else ():
-            if not is_awaited(record):
-                self.held.discard(_key(record))
-            elif _key(record) in self.held:
-                self._deferred[_key(record)] = record
+        if self.held:
+            for record in records:
+                key = _key(record)
+                if not is_awaited(record):
+                    self.held.discard(key)
+                elif key in self.held:
+                    self._deferred[key] = record
 
         changes = self._become(records, revision)
         self.cluster = cluster
@@ -106,12 +108,14 @@ class View:
                 continue
 
             self.records[key] = change.record
-            kind: ChangeKind = "up" if before is None else "changed"
             if was_held and before is not None and _is_same(before, change.record):
-                continue
-            reported.append(
-                change if change.kind == kind else msgspec.structs.replace(change, kind=kind)
-            )
+                continue  # The subscribers never learned that the registry had lost the instance.
+
+            kind: ChangeKind = "up" if before is None else "changed"
+            if change.kind == kind:
+                reported.append(change)
+            else:
+                reported.append(msgspec.structs.replace(change, kind=kind))
 
         self.revision = max(self.revision, revision)
         self.source = "follower"
@@ -124,7 +128,8 @@ class View:
 
     def roll_back(self) -> None:
         """Accept any snapshot next, because the registry has lost the revision of this view."""
-        self.revision, self.held = 0, set(self.records)
+        self.revision = 0
+        self.held = set(self.records)
 
     def retain(self, records: Sequence[Record]) -> list[Change]:
         """Remove all other records without advancing the revision, and return the changes."""
@@ -142,8 +147,13 @@ class View:
         self.held = set()
         self._deferred = {}
 
-        current = (deferred.get(key) if key in held else own for key, own in self.records.items())
-        return self._become(list(filter(None, current)), self.revision)
+        remaining: list[Record] = []
+        for key, record in self.records.items():
+            if key not in held:
+                remaining.append(record)
+            elif key in deferred:
+                remaining.append(deferred[key])
+        return self._become(remaining, self.revision)
 
     def _become(self, records: Sequence[Record], revision: Revision) -> list[Change]:
         before = self.records
@@ -179,14 +189,14 @@ def _down(record: Record, revision: Revision) -> Change:
     return Change(revision, "down", last, 0)
 
 
-def _is_same(a: Record, b: Record) -> bool:
+def _is_same(old: Record, new: Record) -> bool:
     """Return True if two records differ only in bookkeeping fields, such as the revision."""
     return (
-        a.instance == b.instance
-        and a.health == b.health
-        and (a.why, a.cause, a.has_failed_check) == (b.why, b.cause, b.has_failed_check)
-        and a.suspect == b.suspect
-        and a.silence == b.silence
+        old.instance == new.instance
+        and old.health == new.health
+        and (old.why, old.cause, old.has_failed_check) == (new.why, new.cause, new.has_failed_check)
+        and old.suspect == new.suspect
+        and old.silence == new.silence
     )
 
 

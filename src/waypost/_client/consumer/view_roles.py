@@ -24,47 +24,50 @@ class ViewRoles:
 
         The view must already have the changes, and the new rules of the ``rerouted`` services.
         """
-        names = dict.fromkeys(rerouted)
+        affected = dict.fromkeys(rerouted)  # The keys are an ordered set of services.
         changed = set[Key]()
         for change in changes:
-            name, instance_id = key = change.record.instance.service, change.record.instance.id
-            self.services[name].put(instance_id, None if change.kind == "down" else change.record)
-            names[name] = None
-            changed.add(key)
+            instance = change.record.instance
+            record = None if change.kind == "down" else change.record
+            self.services[instance.service].put(instance.id, record)
+            affected[instance.service] = None
+            changed.add((instance.service, instance.id))
 
-        others: list[Key] = []
-        for name in names:
-            roles = self.services[name]
-            groups = list(filter(None, roles.decide(self._rule_of(name))))
-            others += [(name, member_id) for member_id in roles.members(groups)]
+        reassigned: list[Key] = []
+        for service in affected:
+            reassigned += self._decide(service)
 
         at_ms = changes[-1].at_ms if changes else 0
-        events = list(map(self._event, changes))
-        events += [self._new_role(key, at_ms) for key in others if key not in changed]
+        events = [self._event(change) for change in changes]
+        events += [self._new_role(key, at_ms) for key in reassigned if key not in changed]
 
-        for name in names:
-            if not self.services[name].groups:
-                del self.services[name]
+        for service in affected:
+            if not self.services[service].groups:
+                del self.services[service]
         return events
+
+    def _decide(self, service: ServiceName) -> list[Key]:
+        """Decide the roles in a service again, and return the instances whose role has changed."""
+        roles = self.services[service]
+        groups = [group for group in roles.decide(self._rule_of(service)) if group]
+        return [(service, instance_id) for instance_id in roles.members(groups)]
 
     def since(self, known: dict[Key, WatchEvent]) -> list[WatchEvent]:
         """Return the net changes for a reader, given its last event about each instance."""
-        view = self._view
-        changes = diff(
-            {key: event.record for key, event in known.items()}, view.records, view.revision
-        )
+        known_records = {key: event.record for key, event in known.items()}
+        changes = diff(known_records, self._view.records, self._view.revision)
         changed = {
             (change.record.instance.service, change.record.instance.id) for change in changes
         }
-        others = [
-            self._new_role(key, 0)
-            for key, event in known.items()
-            if key not in changed and event.role != self._role_of(event.record)
-        ]
-        return [
-            *map(self._event, changes),
-            *sorted(others, key=lambda event: event.role != "serving"),
-        ]
+
+        new_roles: list[WatchEvent] = []
+        for key, event in known.items():
+            if key not in changed and event.role != self._role_of(event.record):
+                new_roles.append(self._new_role(key, at_ms=0))
+
+        # The reader learns of the instances that start serving before those that stop.
+        new_roles.sort(key=lambda event: event.role != "serving")
+        return [self._event(change) for change in changes] + new_roles
 
     def _role_of(self, record: Record) -> Role:
         roles = self.services.get(record.instance.service)
