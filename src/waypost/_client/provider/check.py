@@ -101,10 +101,10 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
             keeps_origin=kind == "http" and isinstance(check, ProgramCheck),
         )
 
-        is_relative = target[:1] in ("", "/", ":")
-        definitions.append(
-            _at_instance(definition, instance, check.tls) if is_relative else definition
-        )
+        is_relative = not target or target.startswith(("/", ":"))
+        if is_relative:
+            definition = _at_instance(definition, instance, check.tls)
+        definitions.append(definition)
 
     health_checks.validate_checks(definitions)
     return tuple(definitions)
@@ -120,45 +120,51 @@ def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
         )
 
     target = check.http or check.tcp or check.grpc
-    kind: health_checks.CheckKind = "http" if check.http else "tcp" if check.tcp else "grpc"
-    return kind, target if isinstance(target, str) else ""
+    if not isinstance(target, str):  # True stands for the instance's own host and port.
+        target = ""
+
+    if check.http:
+        return "http", target
+    if check.tcp:
+        return "tcp", target
+    return "grpc", target
 
 
 def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> CheckDefinition:
     """Complete a relative target, so that a probe addresses the instance as a call does."""
-    target = check.target
-    headers = check.headers
-    called_host = host_of(instance.service)
-
-    # The registration does not say whether another port uses TLS. TCP has no named port.
-    if target.startswith(":") or check.kind == "tcp":
+    has_own_port = check.target.startswith(":")
+    if has_own_port or check.kind == "tcp":
+        # The registration does not say whether another port uses TLS. TCP has no named port.
         instance = replace(instance, meta={}, ports={})
 
+    called_host = host_of(instance.service)
     wanted_port = GrpcPort() if check.kind == "grpc" else None
     destination = destination_of(instance, called_host, wanted_port)
-    uses_tls |= destination.uses_tls
+    uses_tls = uses_tls or destination.uses_tls
     if uses_tls and called_host:
-        destination = destination_of(
-            instance, full_host_of(instance.service), wanted_port, needs_tls=True
-        )
+        full_host = full_host_of(instance.service)
+        destination = destination_of(instance, full_host, wanted_port, needs_tls=True)
 
-    if not target.startswith(":"):
-        target = f":{destination.port}{target}"
-    target = url_host(destination.host) + target
-    server_name = (
-        destination.name
-        if uses_tls or (check.kind == "grpc" and not destination.is_renamed)
-        else ""
-    )
+    host = url_host(destination.host)
+    if has_own_port:
+        target = f"{host}{check.target}"
+    else:
+        target = f"{host}:{destination.port}{check.target}"
+
+    needs_name = uses_tls or (check.kind == "grpc" and not destination.is_renamed)
+    server_name = destination.name if needs_name else ""
     if check.kind != "http":
         return replace(check, target=target, tls=uses_tls, tls_server_name=server_name)
 
-    if destination.name and "host" not in map(str.lower, headers):
-        headers = headers | {
-            "host": destination.name if check.target.startswith(":") else destination.authority
-        }
-    target = f"{'https' if uses_tls else 'http'}://{target}"
-    return replace(check, target=target, headers=headers, tls_server_name=server_name)
+    headers = check.headers
+    has_host_header = any(name.lower() == "host" for name in headers)
+    if destination.name and not has_host_header:
+        authority = destination.name if has_own_port else destination.authority
+        headers = headers | {"host": authority}
+
+    scheme = "https" if uses_tls else "http"
+    url = f"{scheme}://{target}"
+    return replace(check, target=url, headers=headers, tls_server_name=server_name)
 
 
 def validate_checks(checks: Iterable[Check] | None) -> tuple[Check, ...] | None:

@@ -110,9 +110,9 @@ class DesiredInstance:
         self.crash = ""
         """How the provider has crashed, for the deregistration. Empty after a planned stop."""
         self.why_unable = ""
-        """Whether the application's event loop is blocked.
+        """Why the process cannot serve requests, such as a blocked event loop, or "" if it can.
 
-        If so, the instance is reported as critical.
+        While there is a reason, the instance is reported as critical.
         """
         self.version = 1
         self.acknowledged = 0
@@ -195,16 +195,19 @@ class DesiredState:
         checks: tuple[Check, ...] | None = None,
     ) -> None:
         """Update the desired state of an instance. Raise an error if the registration has ended."""
-        self._check(desired)
+        self._check_active(desired)
         if instance is not None:
             assert (instance.service, instance.id) == desired.key, (
                 "The service and id of an instance must not change."
             )
             desired.instance = instance
 
-        desired.health = health or desired.health
-        desired.why = desired.why if why is None else why
-        desired.checks = desired.checks if checks is None else checks
+        if health:
+            desired.health = health
+        if why is not None:
+            desired.why = why
+        if checks is not None:
+            desired.checks = checks
         desired.version += 1
 
     def set_unable(self, why: str) -> None:
@@ -224,7 +227,8 @@ class DesiredState:
         del self._instances[desired.key]
         desired.instance = msgspec.structs.replace(desired.instance, id=instance_id)
         desired.under_way = None
-        desired.acknowledged = desired.newer = 0
+        desired.acknowledged = 0
+        desired.newer = 0
         self.add(desired)
 
     def qualify_again(self, qualify: Callable[[str], str]) -> None:
@@ -245,7 +249,7 @@ class DesiredState:
 
         The caller sends the change to the registry in a separate request, such as a drain.
         """
-        self._check(desired)
+        self._check_active(desired)
         desired.health = health
         desired.why = why
 
@@ -310,7 +314,7 @@ class DesiredState:
             return None
 
         desired.newer = by.incarnation
-        return desired if self._stands_down(desired) else None
+        return desired if self._end_if_superseded(desired) else None
 
     def failed(self, due: Due, *, is_undone: bool = False) -> None:
         """Make a command eligible for resending. ``is_undone`` means that it had no effect."""
@@ -347,7 +351,8 @@ class DesiredState:
         if desired.under_way is not due:
             return False  # The command was abandoned in the meantime.
 
-        desired.under_way = desired.denial = None
+        desired.under_way = None
+        desired.denial = None
         if isinstance(outcome, Refused):
             return self._refused(due, outcome)
 
@@ -361,10 +366,11 @@ class DesiredState:
         desired.instance = msgspec.structs.replace(desired.instance, incarnation=outcome)
         if desired.state == "pending" and desired.acknowledged:
             desired.state = "registered"
-        self._stands_down(desired)
+        self._end_if_superseded(desired)
         return False
 
     def _refused(self, due: Due, refused: Refused) -> bool:
+        """Handle a rejected command. Return True if the session must be reattached."""
         desired = due.desired
         if refused.code == UnknownSession.code:
             self._undone(due)
@@ -382,7 +388,8 @@ class DesiredState:
         self._end(desired, "superseded" if refused.code == Superseded.code else "refused")
         return False
 
-    def _stands_down(self, desired: DesiredInstance) -> bool:
+    def _end_if_superseded(self, desired: DesiredInstance) -> bool:
+        """End a registration and return True, if a newer incarnation has taken over its id."""
         own_incarnation = desired.instance.incarnation
         if not 0 < own_incarnation < desired.newer:
             return False  # Our incarnation is either unassigned or the most recent one.
@@ -399,15 +406,14 @@ class DesiredState:
     def _continues_as_secondary(self, desired: DesiredInstance) -> bool:
         """Switch to a secondary id and return True, if the id that was taken over is a default."""
         instance = desired.instance
-        if (
-            not (desired.has_default_id and desired.session)
-            or primary_id(instance.id) != instance.id
-        ):
+        is_primary = primary_id(instance.id) == instance.id
+        if not (desired.has_default_id and desired.session and is_primary):
             return False
+
         self.change_id(desired, secondary_id(instance.id, instance.incarnation))
         return True
 
-    def _check(self, desired: DesiredInstance) -> None:
+    def _check_active(self, desired: DesiredInstance) -> None:
         if desired.error is not None:
             raise desired.error
         if desired.has_ended or desired.state == "leaving":
@@ -454,9 +460,9 @@ _states: Final[WeakSet[DesiredState]] = WeakSet()
 
 def is_registered_here(service: ServiceName, port: int) -> bool:
     """Return True if a client of this process registers a service at a port."""
-    return any(
-        (desired.instance.service, desired.instance.port) == (service, port)
-        and not desired.has_ended
-        for state in tuple(_states)
-        for desired in state
-    )
+    for state in tuple(_states):
+        for desired in state:
+            instance = desired.instance
+            if instance.service == service and instance.port == port and not desired.has_ended:
+                return True
+    return False

@@ -87,13 +87,13 @@ def default_host(connection: NodeConnection, port: int) -> str:
     """Return the host at which consumers can reach a port of this machine."""
     host = _host_for_registry(connection, port)
     # An asyncio server on "::", such as uvicorn, accepts no IPv4 connections.
-    if not (is_ip_address(host) and _accepts("::1", port)) or _accepts(host, port):
+    needs_ipv6 = is_ip_address(host) and _accepts("::1", port) and not _accepts(host, port)
+    if not needs_ipv6:
         return host
 
-    if public := next(
-        (address for address in _global_ipv6_addresses() if _accepts(address, port)), ""
-    ):
-        return public
+    for address in _global_ipv6_addresses():
+        if _accepts(address, port):
+            return address
     if host == "127.0.0.1":
         return "::1"
 
@@ -111,9 +111,12 @@ async def address_towards(connection: NodeConnection | None, nodes: Sequence[Add
     if connection is not None:
         local = connection.local_host
         public = connection.welcome.public_host
-        if not (public and is_loopback(local) and may_be_local(public)):
+        is_on_nodes_machine = public and is_loopback(local) and may_be_local(public)
+        if not is_on_nodes_machine:
             return local
-        return public if is_ip_address(public) else routed_address("ipv4") or local
+        if is_ip_address(public):
+            return public
+        return routed_address("ipv4") or local
 
     for node in nodes:
         with suppress(OSError):
@@ -135,20 +138,26 @@ def routed_address(version: Literal["ipv4", "ipv6"]) -> str:
 
 def own_addresses() -> list[str]:
     """Return this machine's IPv4 address on the default route, and its global IPv6 addresses."""
-    return [address for address in (routed_address("ipv4"), *_global_ipv6_addresses()) if address]
+    ipv4 = routed_address("ipv4")
+    ipv6 = _global_ipv6_addresses()
+    return [ipv4, *ipv6] if ipv4 else ipv6
 
 
 def _global_ipv6_addresses() -> list[str]:
     try:
-        rows = [line.split() for line in _IPV6_ADDRESSES.read_text().splitlines()]
+        lines = _IPV6_ADDRESSES.read_text().splitlines()
     except OSError:  # Only Linux has the file.
-        return [address] if (address := routed_address("ipv6")) else []
+        routed = routed_address("ipv6")
+        return [routed] if routed else []
 
-    return [
-        str(IPv6Address(int(address, 16)))
-        for address, _, _, scope, flags, _ in rows
-        if scope == "00" and not int(flags, 16) & _UNSTABLE
-    ]
+    addresses: list[str] = []
+    for line in lines:
+        hex_address, _, _, scope, flags, _ = line.split()
+        is_global = scope == "00"
+        is_unstable = int(flags, 16) & _UNSTABLE
+        if is_global and not is_unstable:
+            addresses.append(str(IPv6Address(int(hex_address, 16))))
+    return addresses
 
 
 def _host_for_registry(connection: NodeConnection, port: int) -> str:
@@ -157,15 +166,23 @@ def _host_for_registry(connection: NodeConnection, port: int) -> str:
     if not public or local not in ("127.0.0.1", "::1"):
         return local
 
-    if is_ip_address(public):
-        other = public
-    else:
-        other = _OTHER_LOOPBACK if may_be_local(_OTHER_LOOPBACK) else routed_address("ipv4")
-
-    if may_be_local(public) and (not _accepts(local, port) or (other and _accepts(other, port))):
+    if may_be_local(public) and not _listens_only_on_loopback(port, local, public):
         return public
     warn_about_loopback(local, port)
     return local
+
+
+def _listens_only_on_loopback(port: int, loopback: str, public: str) -> bool:
+    if not _accepts(loopback, port):
+        return False  # The server may not have started yet.
+
+    if is_ip_address(public):
+        other = public
+    elif may_be_local(_OTHER_LOOPBACK):
+        other = _OTHER_LOOPBACK
+    else:
+        other = routed_address("ipv4")
+    return not other or not _accepts(other, port)
 
 
 def warn_about_loopback(host: str, port: int) -> None:

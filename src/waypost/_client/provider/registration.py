@@ -141,7 +141,8 @@ class Registration:
         all_checks = validate_checks(checks)
 
         # Validate the checks now, so that errors are raised here and not in the background.
-        complete_checks((self._desired.checks if checks is None else all_checks) or (), instance)
+        checks_in_effect = self._desired.checks if checks is None else all_checks
+        complete_checks(checks_in_effect or (), instance)
 
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
         await self._until_acknowledged()

@@ -10,7 +10,7 @@ import asyncio
 import secrets
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -71,6 +71,13 @@ Several attempts must fit into that time, in case one fails.
 """
 
 
+class _Lease(NamedTuple):
+    """How long a session survives without contact, and after its connection breaks."""
+
+    ttl_ms: int
+    grace_ms: int
+
+
 class ClientSession:
     """Synchronizes the registry with this client's desired state."""
 
@@ -100,11 +107,10 @@ class ClientSession:
         self._views = views
         writes.on_unattached = self._unattached
         self._cluster = ""
-        self._lease_ms: tuple[int, int] | None = None
-        """The session's TTL and grace period, or None until an instance with a TTL is registered.
-        """
-        self._requested_ms: tuple[int, int] | None = None
-        """The TTL and grace period of the latest ATTACH request."""
+        self._lease: _Lease | None = None
+        """The session's lease, or None until an instance with a TTL is registered."""
+        self._requested_lease: _Lease | None = None
+        """The lease in the latest ATTACH request."""
         self._is_attached = False
         self._attach_denial: Denied | None = None
         self._attaching: asyncio.Future[bytes] | None = None
@@ -115,6 +121,7 @@ class ClientSession:
         After a batch is rejected, the session uses this mode to identify the offending command.
         """
         self._alone: Due | None = None
+        """The latest command that was sent in that mode, so that an error must be its own."""
         self._changed = asyncio.Event()
         self._verifying: set[asyncio.Task[None]] = set()
         self._verify_from = 0.0
@@ -266,10 +273,10 @@ class ClientSession:
             return
 
         if self._attaching is not None:
-            if self._requested_ms != self._lease_ms:
+            if self._requested_lease != self._lease:
                 return  # A new instance needs a shorter lease, which must be attached first.
-        elif self._lease_ms is not None and not self._is_attached:
-            self._attach(self._connection, self._lease_ms)
+        elif self._lease is not None and not self._is_attached:
+            self._attach(self._connection, self._lease)
 
         self._writes.open()
         if self._is_careful and self.desired_state.is_busy:
@@ -424,19 +431,22 @@ class ClientSession:
     # Lease and attachment
 
     def _shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
-        before = self._lease_ms
-        if before is not None:
-            ttl_ms = min(before[0], ttl_ms)
-            grace_ms = min(before[1], grace_ms)
-
+        if self._lease is not None:
+            ttl_ms = min(self._lease.ttl_ms, ttl_ms)
+            grace_ms = min(self._lease.grace_ms, grace_ms)
         self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
-        if (ttl_ms, grace_ms) != before:
-            self._lease_ms = ttl_ms, grace_ms
+
+        lease = _Lease(ttl_ms, grace_ms)
+        if lease != self._lease:
+            self._lease = lease
             self._is_attached = False
 
-    def _attach(self, connection: NodeConnection, lease_ms: tuple[int, int]) -> None:
-        self._requested_ms, connection.lease_ms = lease_ms, lease_ms[0]
-        body = wire.encode(provider_wire.AttachSession(self._session_id, *lease_ms))
+    def _attach(self, connection: NodeConnection, lease: _Lease) -> None:
+        self._requested_lease = lease
+        connection.lease_ms = lease.ttl_ms
+
+        request = provider_wire.AttachSession(self._session_id, lease.ttl_ms, lease.grace_ms)
+        body = wire.encode(request)
         self._attaching = connection.start_request(wire.ATTACH, body)
         self._attaching.add_done_callback(partial(self._attached, connection))
 
@@ -458,10 +468,11 @@ class ClientSession:
                 self._retry.later(error)
             return
 
-        self._attaching = self._attach_denial = None
+        self._attaching = None
+        self._attach_denial = None
         self._verify_from = 0.0 if attached.can_verify else self._loop.time() + VERIFY_PAUSE_S
         self._retry.succeeded()
-        self._is_attached = self._requested_ms == self._lease_ms
+        self._is_attached = self._requested_lease == self._lease
         self.desired_state.attached(attached.revision, _by_key(attached.holds))
         self.push()
 
@@ -491,35 +502,40 @@ class ClientSession:
     def _on_no_response(self, due: Due, error: BaseException | None) -> None:
         if error is not None and not isinstance(error, WaypostError):
             raise error
-
-        if isinstance(error, Invalid) and due is self._alone:
-            self.desired_state.refused(due, error)
-            log.error("Cannot register %s. %s", due.desired.instance.id, error)
-            self._notify_waiters()
-            self.push()
+        if isinstance(error, Invalid | Denied) and due is self._alone:
+            self._on_rejected(due, error)
             return
 
-        if isinstance(error, Denied) and due is self._alone and due.desired.is_denial_final:
-            self.desired_state.refused(due, error)
-            self._notify_waiters()
-            self.push()
-            return
-
-        self.desired_state.failed(due, is_undone=isinstance(error, Denied))
-        if due.desired.has_ended:
-            self._notify_waiters()
-
-        if isinstance(error, Denied) and due is self._alone:
-            # Keep retrying, because an admin may grant the permission later. Move this instance to
-            # the back of the queue so that it does not block the others.
-            self.desired_state.postpone(due.desired)
-            due.desired.denial = error
-            self._retry.later(error)
-        elif isinstance(error, Invalid | Denied):
+        self._note_failed(due, error)
+        if isinstance(error, Invalid | Denied):
+            # Any command of the batch may be the cause.
             self._is_careful = True
             self._loop.call_soon(self.push)
         elif error is not None:
             self._retry.later(error)
+
+    def _on_rejected(self, due: Due, error: Invalid | Denied) -> None:
+        """Handle the rejection of a command that was sent alone."""
+        desired = due.desired
+        if isinstance(error, Denied) and not desired.is_denial_final:
+            # Keep retrying, because an admin may grant the permission later. Move this instance to
+            # the back of the queue so that it does not block the others.
+            self._note_failed(due, error)
+            self.desired_state.postpone(desired)
+            desired.denial = error
+            self._retry.later(error)
+            return
+
+        self.desired_state.refused(due, error)
+        if isinstance(error, Invalid):
+            log.error("Cannot register %s. %s", desired.instance.id, error)
+        self._notify_waiters()
+        self.push()
+
+    def _note_failed(self, due: Due, error: WaypostError | None) -> None:
+        self.desired_state.failed(due, is_undone=isinstance(error, Denied))
+        if due.desired.has_ended:
+            self._notify_waiters()
 
     def _why_not(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
         name = f"{desired.instance.service}/{desired.instance.id}"
@@ -532,8 +548,7 @@ class ClientSession:
         is_denied = isinstance(self._retry.error, Denied)
         retry = self._writes.retry if self._is_attached and not is_denied else self._retry
         if retry.error is not None:
-            error = type(retry.error)
-            kind = error if issubclass(error, Unavailable) else Unavailable
+            kind = type(retry.error) if isinstance(retry.error, Unavailable) else Unavailable
             return kind(f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s.")
         return TimedOut(
             f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. The "
