@@ -114,9 +114,8 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
             could substitute another certificate.
     """
     registry = parse_connection_string(server)
-    if not registry.fingerprint and not all(
-        is_loopback(address.host) for address in registry.addresses
-    ):
+    is_local = all(is_loopback(address.host) for address in registry.addresses)
+    if not registry.fingerprint and not is_local:
         raise Invalid(
             "Without a fingerprint, an attacker on the network could substitute another "
             "certificate. Use the full connection string printed by 'waypost allow', or run this "
@@ -127,7 +126,7 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
     connection = await _reach(server)
     try:
         async with asyncio.timeout(CONNECT_S):
-            body = signing_request and wire.encode(signing_request)
+            body = wire.encode(signing_request) if signing_request else b""
             certificate = wire.decode_bytes(await connection.request(wire.CERTIFICATE, body))
     except TimeoutError:
         raise Unavailable(
@@ -154,7 +153,7 @@ async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterat
         what: str = consistency
         while chunk := wire.decode_bytes(await connection.request(wire.BACKUP, wire.encode(what))):
             yield chunk
-            what = ""
+            what = ""  # This requests the next chunk.
     finally:
         connection.abort("request completed")
 
@@ -165,7 +164,7 @@ async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncI
     try:
         while chunk := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
             yield chunk
-            ago_ms = -1
+            ago_ms = -1  # This requests the next chunk.
     finally:
         connection.abort("request completed")
 

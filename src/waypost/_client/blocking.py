@@ -59,7 +59,7 @@ def _waits_for(
     return wait
 
 
-class _Living(Generic[_Wrapped]):
+class _Recreated(Generic[_Wrapped]):
     """A wrapper that recreates a client-owned object, such as a watch, after a fork."""
 
     def __init__(
@@ -69,18 +69,21 @@ class _Living(Generic[_Wrapped]):
         self._create = create
         registry = self._registry()
         self._live = registry, self._open(core_of(registry))
+        """The client and its object. They are one value, so that threads see a matching pair."""
 
     def _wrapped(self) -> _Wrapped:
         registry = self._registry()
-        if self._live[0] is not registry:
-            self._live = registry, self._open(core_of(registry))
-        return self._live[1]
+        owner, wrapped = self._live
+        if owner is not registry:  # The process has forked.
+            wrapped = self._open(core_of(registry))
+            self._live = registry, wrapped
+        return wrapped
 
     def _open(self, core: ClientCore) -> _Wrapped:
         return self._create(core)
 
 
-class BlockingService(_Living[LiveService]):
+class BlockingService(_Recreated[LiveService]):
     """A live, thread-safe view of a service for blocking code.
 
     Create it with ``BlockingRegistry.service``. The view is updated in the background, and serves
@@ -219,7 +222,7 @@ class BlockingCall:
         self._started.service.end_block(self._started, error)
 
 
-class BlockingWatch(_Living[ChangeQueue]):
+class BlockingWatch(_Recreated[ChangeQueue]):
     """A blocking iterator over the changes to one service or to all services.
 
     Create it with ``BlockingRegistry.watch``. It yields an "up" ``WatchEvent`` for each existing
@@ -234,7 +237,8 @@ class BlockingWatch(_Living[ChangeQueue]):
         return self
 
     def __next__(self) -> WatchEvent:
-        if self._live[1].is_closed:
+        _, queue = self._live
+        if queue.is_closed:
             raise StopIteration
         watch = self._wrapped()
         if not watch.taken:
@@ -278,7 +282,8 @@ class BlockingWatch(_Living[ChangeQueue]):
 
         Closing twice has no effect.
         """
-        self._live[1].close()
+        _, queue = self._live
+        queue.close()
 
     def __enter__(self) -> Self:
         return self

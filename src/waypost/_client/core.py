@@ -120,7 +120,10 @@ class ClientCore(ConsumerCore):
             async with asyncio.timeout(timeout_s):
                 connection = await self.channel.connected(insist=True)
                 qualify = self.namespace.qualify
-                attempts = [replace(a, service=qualify(a.service)) for a in report.attempts]
+                attempts = [
+                    replace(attempt, service=qualify(attempt.service))
+                    for attempt in report.attempts
+                ]
                 body = wire.encode(replace(report, attempts=attempts))
                 return decode_receipt(await connection.request(wire.ATTEMPTS, body))
         except TimeoutError:
@@ -164,9 +167,11 @@ class ClientCore(ConsumerCore):
             self._watchdog.stop()
         try:
             if drain is not None:
-                wanted = self.session.desired_state
-                held = [Registration(self.session, desired) for desired in wanted]
-                await asyncio.gather(*(_drained(registration, drain) for registration in held))
+                drains = [
+                    _drained(Registration(self.session, desired), drain)
+                    for desired in self.session.desired_state
+                ]
+                await asyncio.gather(*drains)
             await super()._leave()
             self.requests.close()
             await self.session.close()

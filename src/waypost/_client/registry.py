@@ -535,7 +535,8 @@ class Registry:
 
         omitted = omitted_fields(plan_fields)
         try:
-            validate_plan(plan := RolloutPlan(**plan_fields))
+            plan = RolloutPlan(**plan_fields)
+            validate_plan(plan)
             return await self._core.rollout(
                 RolloutRequest(service, "start", version, plan, omitted)
             )
@@ -745,7 +746,7 @@ class Registry:
         query = query_of(health, tags, zone, version, meta)
         validate_choice("consistency", consistency, CONSISTENCIES)
 
-        stale_ms = -1
+        stale_ms = -1  # There is no limit.
         if max_stale is not None:
             validate_types(max_stale=max_stale)
             stale_ms = round(max_stale * 1000)
@@ -763,7 +764,8 @@ class Registry:
             return None if wants_fresh else self._recall(full_name(), query)
 
         def has_instances() -> bool:
-            return (recalled := cached()) is not None and bool(recalled.records)
+            recalled = cached()
+            return recalled is not None and bool(recalled.records)
 
         async def connect() -> NodeConnection:
             if has_instances():
@@ -801,9 +803,12 @@ class Registry:
     ) -> ResolveResult | None:
         """Return the cached result to use instead of raising an error, if there is one."""
         recalled = self._recall(service, query)
-        node = self._views.node
-        if recalled is None or not isinstance(error, MissingSites) or (node and node.is_stale):
+        if recalled is None or not isinstance(error, MissingSites):
             return recalled
+        node = self._views.node
+        if node is not None and node.is_stale:
+            return recalled
+
         records = tuple(error.still_valid(recalled.records))
         return msgspec.structs.replace(recalled, records=records) if records else None
 
@@ -822,19 +827,10 @@ class Registry:
         live_view = self._views.find(service)
         as_of_ms = time.time_ns() // 1_000_000 - resolved.age_ms
 
-        if resolved.age_ms > STALE_MS and not wants_fresh:
-            known = self._cached(service)
-            is_behind = known is not None and is_older(cluster, revision, max(0, as_of_ms), known)
-            if is_behind and (result := self._recall(service, query)) is not None:
-                return result
-
-        if resolved.records and not wants_fresh and all(map(is_awaited, resolved.records)):
-            is_better = live_view or outranks_backup(
-                self._cached(service), cluster, resolved.records
-            )
-            own = self._recall(service, query) if is_better else None
-            if own and not all(map(is_awaited, own.records)):
-                return own
+        if not wants_fresh:
+            cached = self._better_cached_result(service, query, resolved, as_of_ms)
+            if cached is not None:
+                return cached
 
         self._channel.saw(revision)
         if query.is_plain and live_view is None:
@@ -843,6 +839,30 @@ class Registry:
 
         age_s = resolved.age_ms / 1000
         return ResolveResult(tuple(resolved.records), revision, age_s, resolved.source)
+
+    def _better_cached_result(
+        self, service: ServiceName, query: Query, resolved: wire.Resolved, as_of_ms: int
+    ) -> ResolveResult | None:
+        """Return the cached result if the client knows more than the node that has responded."""
+        cluster = self._channel.cluster
+
+        # A node without a quorum may be behind the cache.
+        if resolved.age_ms > STALE_MS:
+            known = self._cached(service)
+            if known is not None and is_older(cluster, resolved.revision, max(0, as_of_ms), known):
+                cached = self._recall(service, query)
+                if cached is not None:
+                    return cached
+
+        # A restored registry may only know instances whose providers it has not heard yet.
+        if resolved.records and all(map(is_awaited, resolved.records)):
+            is_watched = self._views.find(service) is not None
+            if is_watched or outranks_backup(self._cached(service), cluster, resolved.records):
+                cached = self._recall(service, query)
+                if cached is not None and not all(map(is_awaited, cached.records)):
+                    return cached
+
+        return None
 
     @on_client_loop
     async def services(self, site: str = "") -> ServiceList:
@@ -1002,9 +1022,10 @@ class Registry:
         age = max(0.0, time.time() - known.as_of_ms / 1000)
         # The rule may be on disk, and only chooses among versions.
         has_versions = len({record.instance.version for record in known.records}) > 1
-        records = select(
-            known.records, query, self._cache.routing_of(known)[0] if has_versions else None
-        )
+        rule = None
+        if has_versions:
+            rule, _ = self._cache.routing_of(known)
+        records = select(known.records, query, rule)
         return ResolveResult(tuple(records), 0, age, source)
 
 

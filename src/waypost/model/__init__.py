@@ -439,9 +439,10 @@ def validate_host(host: str) -> None:
         return
 
     address, _, port = host.rpartition(":")
+    is_bare_ipv6 = ":" in address and not address.endswith("]")
     if "://" in host:
         problem = "is a URL. Pass the host name and the port separately."
-    elif port.isdecimal() and address and (":" not in address or address.endswith("]")):
+    elif port.isdecimal() and address and not is_bare_ipv6:
         problem = (
             f"includes a port. Pass {address.strip('[]')!r} as the host, and the port separately."
         )
@@ -535,10 +536,12 @@ def validate_instance(instance: Instance) -> Instance:
 def validate_query(query: Query) -> None:
     """Raise ``Invalid`` if a query has more or longer conditions than any instance can meet."""
     _validate_tags(query.tags)
+
+    meta_chars = sum(map(len, query.meta)) + sum(map(len, query.meta.values()))
     for field, size, limit in (
         ("zone", len(query.zone), TEXT_CHARS_MAX),
         ("version", len(query.version), TEXT_CHARS_MAX),
-        ("meta", sum(map(len, (*query.meta, *query.meta.values()))), 2 * NACOS_META_CHARS_MAX),
+        ("meta", meta_chars, 2 * NACOS_META_CHARS_MAX),
     ):
         if size > limit:
             raise Invalid(
@@ -599,7 +602,8 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
         _validate_nacos_meta(meta)
         return
 
-    if len(meta) > META_PAIRS_MAX and (count := len(meta) - (NOTES_KEY in meta)) > META_PAIRS_MAX:
+    count = len(meta) - 1 if NOTES_KEY in meta else len(meta)
+    if count > META_PAIRS_MAX:
         raise Invalid(
             f"The metadata has {count} pairs, but the limit is {META_PAIRS_MAX}. Store the data "
             "elsewhere and register only its address.",
@@ -628,7 +632,10 @@ def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
         )
 
     for key in meta:
-        if key not in valid_keys and (len(key) <= TEXT_CHARS_MAX or not key.isprintable()):
+        if key in valid_keys:
+            continue
+        is_only_too_long = len(key) > TEXT_CHARS_MAX and key.isprintable()
+        if not is_only_too_long:  # Only the total size is limited.
             _validate_meta_key(key)
 
 

@@ -46,7 +46,9 @@ def qualified(name: str, namespace: str) -> str:
     """
     if name.startswith("/"):
         return name[1:]
-    return name if not namespace or "/" in written_name(name) else f"{namespace}/{name}"
+    if not namespace or "/" in written_name(name):
+        return name
+    return f"{namespace}/{name}"
 
 
 def command_argument(full_name: str) -> str:
@@ -59,11 +61,17 @@ def command_argument(full_name: str) -> str:
 
 def written_name(name: str) -> str:
     """Convert ``orders.service.team-a.ns`` to ``team-a/orders``, and keep other names."""
-    found = "." in name and _DOTTED.fullmatch(name)
-    return "{1}/{0}{2}".format(*found.groups("")) if found else name
+    match = _DOTTED.fullmatch(name) if "." in name else None
+    if match is None:
+        return name
+    service, namespace, site_suffix = match.groups("")
+    return f"{namespace}/{service}{site_suffix}"
 
 
 def dotted_name(name: str) -> str:
     """Convert ``team-a/orders`` to ``orders.service.team-a.ns``, and keep other names."""
-    found = "/" in name and _NAMESPACED.fullmatch(name)
-    return "{1}.service.{0}.ns".format(*found.groups()) if found else name
+    match = _NAMESPACED.fullmatch(name) if "/" in name else None
+    if match is None:
+        return name
+    namespace, service = match.groups()
+    return f"{service}.service.{namespace}.ns"

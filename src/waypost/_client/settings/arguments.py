@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from math import isfinite
 from numbers import Real
 from types import NoneType
-from typing import Any, Final, get_args
+from typing import Any, Final, NamedTuple, get_args
 
 from waypost._protocol.instance_address import refuse_mtls_key
 from waypost._protocol.native.wire import Consistency
@@ -18,34 +18,44 @@ from waypost.model import HEALTHS, HealthFilter, Query
 CONSISTENCIES: Final[tuple[str, ...]] = get_args(Consistency)
 _HEALTH_FILTERS: Final = ("resolvable", "any", *HEALTHS)
 _NUMBER: Final = (float, int, Real)  # Real is last, because checking an ABC is slow.
-_TYPES: Final[dict[str, tuple[tuple[type, ...], str, str]]] = {
-    "port": ((int,), "an integer", "8080"),
-    "host": ((NoneType, str), "a string", "'10.0.0.5'"),
-    "id": ((NoneType, str), "a string", "'orders-1'"),
-    "weight": ((NoneType, *_NUMBER), "a number", "2"),
-    "enabled": ((NoneType, bool), "a boolean", "False"),
-    "shares": ((Mapping,), "a dict of percentages", "{'2.14': 95, '2.15': 5}"),
-    "why": ((str,), "a string", "'new disk'"),
-    "zone": ((str,), "a string", "'eu-1'"),
-    "version": ((str,), "a string", "'2'"),
-    "ttl": (_NUMBER, "a number of seconds", "10"),
-    "grace": (_NUMBER, "a number of seconds", "2"),
-    "wait": ((NoneType, *_NUMBER), "a number of seconds", "10"),
-    "hold": (_NUMBER, "a number of seconds", "120"),
-    "warm_up": (_NUMBER, "a number of seconds", "60"),
-    "stall_timeout": (_NUMBER, "a number of seconds", "300"),
-    "deadline": ((NoneType, *_NUMBER), "a number of seconds", "3600"),
-    "max_stale": (_NUMBER, "a number of seconds", "5"),
+
+
+class _Accepted(NamedTuple):
+    """The types of an argument, with the description and the example for an error message."""
+
+    types: tuple[type, ...]
+    description: str
+    example: str
+
+
+_TYPES: Final = {
+    "port": _Accepted((int,), "an integer", "8080"),
+    "host": _Accepted((NoneType, str), "a string", "'10.0.0.5'"),
+    "id": _Accepted((NoneType, str), "a string", "'orders-1'"),
+    "weight": _Accepted((NoneType, *_NUMBER), "a number", "2"),
+    "enabled": _Accepted((NoneType, bool), "a boolean", "False"),
+    "shares": _Accepted((Mapping,), "a dict of percentages", "{'2.14': 95, '2.15': 5}"),
+    "why": _Accepted((str,), "a string", "'new disk'"),
+    "zone": _Accepted((str,), "a string", "'eu-1'"),
+    "version": _Accepted((str,), "a string", "'2'"),
+    "ttl": _Accepted(_NUMBER, "a number of seconds", "10"),
+    "grace": _Accepted(_NUMBER, "a number of seconds", "2"),
+    "wait": _Accepted((NoneType, *_NUMBER), "a number of seconds", "10"),
+    "hold": _Accepted(_NUMBER, "a number of seconds", "120"),
+    "warm_up": _Accepted(_NUMBER, "a number of seconds", "60"),
+    "stall_timeout": _Accepted(_NUMBER, "a number of seconds", "300"),
+    "deadline": _Accepted((NoneType, *_NUMBER), "a number of seconds", "3600"),
+    "max_stale": _Accepted(_NUMBER, "a number of seconds", "5"),
 }
-"""The accepted types of each scalar argument, with a description and an example value."""
+"""The accepted types of each scalar argument."""
 
 
 def validate_types(**arguments: object) -> None:
     """Raise ``Invalid`` if a scalar argument has the wrong type. Other arguments are ignored."""
     for name, value in arguments.items():
-        rule = _TYPES.get(name)
-        if rule is not None and not isinstance(value, rule[0]):
-            raise _wrong_type(name, value, rule[1], rule[2])
+        accepted = _TYPES.get(name)
+        if accepted is not None and not isinstance(value, accepted.types):
+            raise _wrong_type(name, value, accepted.description, accepted.example)
 
 
 def validate_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
@@ -58,7 +68,8 @@ def validate_duration_ms(name: str, seconds: float) -> int:
     """Convert an argument to milliseconds, or raise ``Invalid`` if it is not a finite number."""
     validate_types(**{name: seconds})
     if not isfinite(seconds * 1000):
-        raise _wrong_type(name, seconds, *_TYPES[name][1:])
+        accepted = _TYPES[name]
+        raise _wrong_type(name, seconds, accepted.description, accepted.example)
     return round(seconds * 1000)
 
 

@@ -46,12 +46,15 @@ def chosen_namespace(argument: str | None = None) -> tuple[str | None, Namespace
     Raises:
         Invalid: The namespace is malformed.
     """
-    text = argument if argument is not None else os.environ.get(NAMESPACE_VARIABLE) or None
-    if text is None:
-        return None, "identity"
+    if argument is not None:
+        return _parse(argument), "argument"
+    if text := os.environ.get(NAMESPACE_VARIABLE):
+        return _parse(text), "variable"
+    return None, "identity"
 
-    namespace = "" if text in ("", NO_NAMESPACE) else validate_namespace(text)
-    return namespace, "variable" if argument is None else "argument"
+
+def _parse(text: str) -> str:
+    return "" if text in ("", NO_NAMESPACE) else validate_namespace(text)
 
 
 def verbatim(service: ServiceName) -> str:
@@ -100,17 +103,20 @@ class DefaultNamespace:
         in_string = registry.namespace if registry else ""
         current = in_string or welcome.namespace
         if self.source == "identity" and not self.is_final:
-            self.name, self.source = current, "connection string" if in_string else "identity"
+            self.name = current
+            self.source = "connection string" if in_string else "identity"
         elif self.source in ("connection string", "identity") and current != self.name:
             self._warn_of_change(current)
 
         self._remembered.remember(registry, welcome)
         self.is_final = True
         while self.on_final:
-            self.on_final.pop()()
+            callback = self.on_final.pop()
+            callback()
 
     def _warn_of_change(self, current: str) -> None:
-        if self._ignored != (shown := current or NO_NAMESPACE):
+        shown = current or NO_NAMESPACE
+        if shown != self._ignored:
             self._ignored = shown
             log.warning(
                 "The default namespace of the token has changed from %r to %r, but this process "

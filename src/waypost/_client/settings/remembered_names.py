@@ -76,11 +76,11 @@ class RememberedNames:
 
         before = self._read()
         known = before.by_credential if before else {}
-        entries = [
-            (key, namespace)
-            for key, namespace in known.items()
-            if key not in latest.by_credential and (latest.has_namespaces or not namespace)
-        ]
+        entries: list[tuple[str, str]] = []
+        for key, namespace in known.items():
+            is_obsolete = bool(namespace) and not latest.has_namespaces
+            if key not in latest.by_credential and not is_obsolete:
+                entries.append((key, namespace))
         entries += latest.by_credential.items()
 
         content = _Content(
@@ -98,7 +98,7 @@ class RememberedNames:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
-            return _Content(True, {})
+            return _Content(has_namespaces=True, by_credential={})  # Every credential is unknown.
 
 
 def _credential_key(registry: ConnectionString | None) -> str:
@@ -107,7 +107,8 @@ def _credential_key(registry: ConnectionString | None) -> str:
     if registry is not None and registry.jwt_file is not None:
         # A JWT is replaced every few minutes, but these claims stay the same for a workload.
         try:
-            payload = urlsafe_b64decode(registry.jwt_file.read_text().split(".")[1] + "==")
+            encoded_payload = registry.jwt_file.read_text().split(".")[1]
+            payload = urlsafe_b64decode(encoded_payload + "==")  # A JWT omits the padding.
             claims = msgspec.json.decode(payload, type=dict[str, Any])
         except (OSError, ValueError, IndexError, msgspec.MsgspecError):
             return ""
