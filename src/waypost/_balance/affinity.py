@@ -60,10 +60,11 @@ class CallersInstance:
         if not self._failures:
             self._began_ns = now_ns
         self._failures += 1
+
         is_broken = self._failures >= _BROKEN_FAILURES and now_ns - self._began_ns >= _BROKEN_NS
         has_alternative = any(
-            max(each.ejection.last_failure_ns, each.overload.until_ns) < self._began_ns
-            for each in peers
+            max(peer.ejection.last_failure_ns, peer.overload.until_ns) < self._began_ns
+            for peer in peers
         )
         return "it failed several calls in a row" if is_broken and has_alternative else ""
 
@@ -97,19 +98,20 @@ class Ranking:
     """
 
     def __init__(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
-        self.weights = weights = {each: each.weight for each in endpoints}
-        self.names = names = {each: lasting_name(each.instance) for each in endpoints}
+        self.weights = weights = {endpoint: endpoint.weight for endpoint in endpoints}
+        self.names = names = {endpoint: lasting_name(endpoint.instance) for endpoint in endpoints}
         self._endpoints = endpoints
         self._heaviest = max(weights.values(), default=1.0)
         self._table = b"".join(
-            shake_128(digest_of(names[each])).digest(_COLUMNS) for each in weights
+            shake_128(digest_of(names[endpoint])).digest(_COLUMNS) for endpoint in weights
         )
 
     def is_current(self, endpoints: tuple[TrackedEndpoint, ...]) -> bool:
         """Return True if a new ranking of these instances would equal this one."""
         return endpoints == self._endpoints and all(
-            (each.weight, lasting_name(each.instance)) == (self.weights[each], self.names[each])
-            for each in endpoints
+            (endpoint.weight, lasting_name(endpoint.instance))
+            == (self.weights[endpoint], self.names[endpoint])
+            for endpoint in endpoints
         )
 
     def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
@@ -117,14 +119,17 @@ class Ranking:
         column = int.from_bytes(digest[:4]) % _COLUMNS
         offset = digest[4]
         levels = self._table[column::_COLUMNS].translate(_LEVELS[offset:] + _LEVELS[:offset])
+
         nearest: list[tuple[float, int]] = []
         for level in _LEVELS if len(levels) > len(_LEVELS) // 4 else sorted(set(levels)):
             while nearest and nearest[0][0] <= distance(level / 256) / self._heaviest:
                 yield self._endpoints[heappop(nearest)[1]]
+
             index = -1
             while (index := levels.find(level, index + 1)) >= 0:
                 endpoint = self._endpoints[index]
                 fraction = (level + fraction_of(digest, self.names[endpoint])) / 256
                 heappush(nearest, (distance(fraction) / self.weights[endpoint], index))
+
         for _, index in sorted(nearest):
             yield self._endpoints[index]

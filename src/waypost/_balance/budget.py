@@ -93,9 +93,11 @@ class RetryBudget:
         """Record a success or a client error."""
         if now_s > self._aged_s + _HALF_LIFE_S:
             self._age(now_s)
+
         history = self._history_of(endpoint)
         history.served_s = now_s
         history.responses_owed -= 1
+
         self._tokens += 1 / _RESPONSES_PER_FAILURE
         if endpoint is self._retried:
             self._tokens = max(self._tokens, 1)
@@ -109,6 +111,7 @@ class RetryBudget:
         else:
             history.responses_owed = _RESPONSES_PER_FAILURE
             history.error_s = now_s
+
         if endpoint is self._retried:
             self._retried = None
 
@@ -126,22 +129,33 @@ class RetryBudget:
         Returns:
             The instances that the retry should avoid, or None if it must not be sent.
         """
-        known = [(each, history) for each in endpoints if (history := self._histories.get(each))]
-        failing = {each for each, history in known if history.is_stalled(now_s)}
+        known = [
+            (endpoint, history)
+            for endpoint in endpoints
+            if (history := self._histories.get(endpoint))
+        ]
+        failing = {endpoint for endpoint, history in known if history.is_stalled(now_s)}
         # The errors of one broken path must not prevent the retries after a timeout.
         if kind != "attempt_timeout":
-            failing.update(each for each, history in known if history.has_errors(now_s))
+            failing.update(endpoint for endpoint, history in known if history.has_errors(now_s))
             began_s = min(began_s, now_s - _CURRENT_S)
+
         if len(failing) <= min(len(endpoints) / 2, _FEW):
-            return frozenset(each.id for each in failing)
-        working = {each for each, history in known if history.served_s > began_s} - failing
+            return frozenset(endpoint.id for endpoint in failing)
+
+        working = {endpoint for endpoint, history in known if history.served_s > began_s} - failing
         for domain_of in _DOMAINS:
             affected = set(map(domain_of, failing))
-            working.update(each for each in endpoints if domain_of(each) not in affected)
+            working.update(
+                endpoint for endpoint in endpoints if domain_of(endpoint) not in affected
+            )
         if working:
-            return frozenset(each.id for each in endpoints if each not in working)
+            return frozenset(endpoint.id for endpoint in endpoints if endpoint not in working)
+
         self._age(now_s)
-        return frozenset(each.id for each in failing) if self._tokens >= _cost(kind) else None
+        return (
+            frozenset(endpoint.id for endpoint in failing) if self._tokens >= _cost(kind) else None
+        )
 
     def note_retry(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
         """Record a retry. It uses a token even if it needed none, as it may be the first probe."""
@@ -152,6 +166,7 @@ class RetryBudget:
     def _age(self, now_s: float) -> None:
         elapsed_s = max(now_s - self._aged_s, 0)
         self._aged_s = now_s
+
         if self._tokens > 1:
             self._tokens = 1 + (self._tokens - 1) * 0.5 ** (elapsed_s / _HALF_LIFE_S)
         else:

@@ -58,17 +58,19 @@ class Custom:
 
     def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         # Copy the shares, because another thread may update them.
-        shares = [each.share for each in endpoints]
+        shares = [endpoint.share for endpoint in endpoints]
         largest = max(shares)
         offered = tuple(
-            each
-            for each, share in zip(endpoints, shares, strict=True)
+            endpoint
+            for endpoint, share in zip(endpoints, shares, strict=True)
             if share == largest or self._random() * largest < share
         )
+
         chosen = self._function(offered)
-        for each in offered:
-            if each is chosen:
-                return each
+        for endpoint in offered:
+            if endpoint is chosen:
+                return endpoint
+
         raise Invalid(
             f"The policy function returned {chosen!r}, which is not one of the objects that it "
             "received in this call. Return one of those, not a copy or an endpoint from an earlier "

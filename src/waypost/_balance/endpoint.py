@@ -78,18 +78,23 @@ class TrackedEndpoint:
         self.id: InstanceId = record.instance.id
         self.record = record
         self.in_flight = 0
+
         self.failed_at_ns: int | None = None
         self.is_out = self.is_unmeasured = self.is_withdrawn = self.is_ejected = False
         self.waited_ns = 0
+
         self.sampled_at_ns: int | None = None
         self.cost = self.cost_unit = 1.0
+
         self.share = 1.0
         self.why = ""
         self.load_weight = 1.0
         self.joined_ns: int | None = None
+
         self.known_until_s = self.ended_s = self.keep_alive_s = 0.0
         self.used_ns = -inf
         self.skips = 0
+
         self.ejection = Ejection()
         self.overload = Overload()
 

@@ -54,11 +54,16 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
         parts = [f"{self.policy} picked {chosen} out of {len(self.candidates)}"]
         if self.version_share is not None:
             parts.append(f"its version gets {100 * self.version_share:.3g}% of the calls")
+
         parts += [
-            f"compared {each.id} ({each.in_flight} in flight, slowness {each.slowness:.2f}, load "
-            f"weight {each.load_weight:.2f})"
-            for each in self.compared
+            f"compared {candidate.id} ({candidate.in_flight} in flight, slowness {candidate.slowness:.2f}, load "
+            f"weight {candidate.load_weight:.2f})"
+            for candidate in self.compared
         ]
-        limited = [each for each in self.candidates if each.why]
-        parts += [f"{each.id} gets {each.share:.0%} ({each.why})" for each in limited[:10]]
+
+        limited = [candidate for candidate in self.candidates if candidate.why]
+        parts += [
+            f"{candidate.id} gets {candidate.share:.0%} ({candidate.why})"
+            for candidate in limited[:10]
+        ]
         return "; ".join(parts)

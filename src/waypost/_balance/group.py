@@ -51,11 +51,14 @@ class Group:
 
     def share_out(self, zone: str, now_ns: int) -> int:
         """Update the instances' shares and the policy, and return the time of the next update."""
-        self.endpoints = tuple([each for each in self.endpoints if not each.is_withdrawn])
+        self.endpoints = tuple(
+            [endpoint for endpoint in self.endpoints if not endpoint.is_withdrawn]
+        )
         uses_weights = not isinstance(self.next_policy, Random | RoundRobin)
         due_ns = assign_shares(
             self.endpoints, self.expected, zone, now_ns, uses_weights=uses_weights
         )
+
         preferred = tuple(endpoint for endpoint in self.endpoints if endpoint.share)
         if preferred:
             self.next_policy.replace(preferred)
@@ -65,7 +68,7 @@ class Group:
 
     def is_ejected(self, now_ns: int) -> bool:
         """Return True if every instance has qualified for an ejection."""
-        return all(each.ejection.returns_ns > now_ns for each in self.endpoints)
+        return all(endpoint.ejection.returns_ns > now_ns for endpoint in self.endpoints)
 
     def ranking(self) -> Ranking:
         """Return the ranking for keys. It is built on demand, because most services have none."""
@@ -87,6 +90,7 @@ class Group:
 
         In an overload, the first instance to recover must not get the calls of all others.
         """
+
         some = self._some()
         working = [
             each

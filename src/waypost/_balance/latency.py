@@ -135,6 +135,7 @@ class Latency:
             if endpoint.waited_ns <= SLOW_FACTOR * self.usual_ns:
                 return False
             endpoint.waited_ns = 0
+
         self._advance()
         if ok:
             self._trust(endpoint)
@@ -142,6 +143,7 @@ class Latency:
             endpoint.failed_at_ns = self.last_contact_ns
         elif self.last_contact_ns - elapsed_ns >= endpoint.failed_at_ns:
             endpoint.is_out = True  # Overlapping calls don't count, as one glitch may fail both.
+
         self._blend(endpoint, self._ratio(elapsed_ns) if ok else SLOWEST)
         return True
 
@@ -174,9 +176,10 @@ class Latency:
         """
         if endpoint.is_out:
             self._forget(endpoint)
-            for one in self._endpoints:
-                if one.is_out and (one.failed_at_ns or 0) >= self._last_response_ns:
-                    self._forget(one)
+            for other in self._endpoints:
+                if other.is_out and (other.failed_at_ns or 0) >= self._last_response_ns:
+                    self._forget(other)
+
         self._last_response_ns = self.last_contact_ns
         endpoint.failed_at_ns = None
         endpoint.waited_ns = 0
@@ -191,6 +194,7 @@ class Latency:
         """Return a response time relative to the pool's average, and update the average."""
         usual_ns = self.usual_ns or max(elapsed_ns, 1)
         ratio = min(elapsed_ns / usual_ns, SLOWEST)
+
         # The first response is often unusually slow, so the second response overwrites the average
         # instead of being blended into it.
         step = max(1 / max(self._responses, 1), USUAL_STEP)
@@ -203,6 +207,7 @@ class Latency:
         # Test tools such as freezegun move even the monotonic clock backward.
         self._now_ns += min(max(last_contact_ns - self.last_contact_ns, 0), SILENCE_NS_MAX)
         self.last_contact_ns = last_contact_ns
+
         if self._now_ns - self._origin_ns > ORIGIN_AGE_MAX_NS:
             self._move_origin()
 

@@ -72,12 +72,13 @@ class LeastResponseTime:
     def weigh(self) -> None:
         """Apply the current working set and load weights."""
         shares, self._overflow = self._working_set.select()
-        measured = [each.load_weight for each in shares if not each.is_unmeasured]
+        measured = [member.load_weight for member in shares if not member.is_unmeasured]
         usual = sum(measured) / len(measured) if measured else 1.0
         weights = [
-            share * (min(each.load_weight, usual) if each.is_unmeasured else each.load_weight)
-            for each, share in shares.items()
+            share * (min(member.load_weight, usual) if member.is_unmeasured else member.load_weight)
+            for member, share in shares.items()
         ]
+
         members = tuple(shares)
         is_even = min(weights) == max(weights)
         self._tickets = members if is_even else lottery(members, weights, self._random())
@@ -96,6 +97,7 @@ class LeastResponseTime:
         best = self._better_of_two(self._tickets)
         if self._overflow and working_set.calls > _UNREPORTED_MAX:
             best = self._better(working_set.any_like(best), best)
+
         if best.in_flight:
             for other in self._overflow.get(best, ()):
                 if other.in_flight < best.in_flight and not other.is_withdrawn:
@@ -106,7 +108,7 @@ class LeastResponseTime:
 
     def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick one of the endpoints for a retry."""
-        weights = [each.weight for each in endpoints]
+        weights = [endpoint.weight for endpoint in endpoints]
         if min(weights) < max(weights):
             endpoints = lottery(endpoints, weights, self._random())
         return self._better_of_two(endpoints)
@@ -125,10 +127,12 @@ class LeastResponseTime:
         b_in_flight = b.in_flight
         if b.is_unmeasured and not a.is_unmeasured:
             b_in_flight = max(b_in_flight, a.in_flight)
+
         if a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost:
             # Count the new call for b, or else a light instance would win whenever it is idle.
             is_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
             return b if is_busier else a
+
         # An estimate decays so that an idle instance is tried again. Undo the decay for an instance
         # that has a call already, or one that hangs would soon appear to be the fastest.
         unit = max(a.cost_unit, b.cost_unit)

@@ -106,6 +106,7 @@ class LoadWeights:
         sums.open_s += load.open_s
         sums.round = self._round
         sums.weight = weight
+
         if len(sums.by_process) > _PROCESSES_MAX:
             sums.by_process.clear()
         sums.by_process[load.process] = self._round, load.open
@@ -116,14 +117,17 @@ class LoadWeights:
         self._sums = {name: s for name, s in self._sums.items() if now - s.round < _ROUNDS_SILENT}
         if not self._sums:
             return {}
+
         for sums in self._sums.values():
             sums.open = sum(n for at, n in sums.by_process.values() if now - at <= _ROUNDS_OPEN)
         usual_s, usual_open = _usual(self._sums.values())
+
         # Failures that all instances have, as from a bad path or a per-user rate limit, say nothing
         # about any of them. Up to twice the median rate is noise.
         normal_rate = 2 * median_low(
             s.failed and s.failed / (s.completed + s.failed) for s in self._sums.values()
         )
+
         weights: dict[InstanceId, float] = {}
         for name, sums in self._sums.items():
             usual_times = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
@@ -133,6 +137,7 @@ class LoadWeights:
             weight = min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT
             if weight < 0.9:
                 weights[name] = max(round(weight, 3), LIGHTEST)
+
             sums.completed *= _DECAY
             sums.failed *= _DECAY
             sums.open_s *= _DECAY
@@ -145,9 +150,12 @@ def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
     Both statistics weight each instance by its number of completed requests. Without this
     weighting, slow instances would be treated as normal as soon as half of the instances were slow.
     """
-    responding = sorted((s.open_s / s.completed, s.completed) for s in everybody if s.completed)
+    responding = sorted(
+        (sums.open_s / sums.completed, sums.completed) for sums in everybody if sums.completed
+    )
     if not responding:
         return 1.0, sum(sums.open for sums in everybody) / sum(sums.weight for sums in everybody)
+
     upto = list(accumulate(completed for _, completed in responding))
     median_s, _ = responding[bisect_left(upto, upto[-1] / 2)]
     capacity = sum(sums.weight * (sums.completed / upto[-1]) for sums in everybody) or 1.0

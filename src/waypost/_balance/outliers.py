@@ -142,9 +142,11 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         self.log_squares += logarithm * logarithm
         if self.responses < RESPONSES_JUDGED:
             return False
+
         mean = self.log_sum / RESPONSES_JUDGED
         self.typical_ns = exp(mean)
         self.spread = sqrt(max(self.log_squares / RESPONSES_JUDGED - mean * mean, 0))
+
         self.responses = 0
         self.log_sum = 0.0
         self.log_squares = 0.0
@@ -164,6 +166,7 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
             self.strikes += _STRIKE_UNSENT
         elif failure == "timeout" or others_work or not self.strikes:
             self.strikes += 1
+
         self.last_failure_ns = now_ns
         self._update_rates(1)
 
@@ -175,19 +178,22 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
 
     def why_failing(self, failure: Failure, peers: Sequence[Self]) -> str:
         """Return the reason to eject an instance that has just failed, or "" if there is none."""
-        others = [each for each in peers if each is not self]
-        working = [each for each in others if each.strikes < _STRIKES]
+        others = [peer for peer in peers if peer is not self]
+        working = [peer for peer in others if peer.strikes < _STRIKES]
         if not working:
             return ""
-        are_others_failing = median_low(each.strikes for each in others) > 0
-        rates = [max(each.failure_rate, each.lasting_failure_rate) for each in working]
+
+        are_others_failing = median_low(peer.strikes for peer in others) > 0
+        rates = [max(peer.failure_rate, peer.lasting_failure_rate) for peer in working]
         chance = fmean(rates)
         if failure == "error":  # A few calls without an error do not show that errors are rare.
-            chance = max(chance, FAILING / (1 + sum(each.calls for each in working)))
+            chance = max(chance, FAILING / (1 + sum(peer.calls for peer in working)))
         elif failure == "unsent" and not are_others_failing:  # No request explains this failure.
             chance = 0.0
+
         if self.strikes >= _STRIKES and chance**self.strikes < UNLIKELY:
             return "it failed several calls in a row"
+
         usual = median(rates)
         if not are_others_failing and self.failure_rate > max(FAILING, _TIMES_WORSE * usual):
             return (
@@ -207,14 +213,17 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         self.is_slow = False
         if own_ns < _SLOWER_NS:
             return ""
+
         # An instance whose calls time out still has the fast sample from before a stall. That
         # sample would eject the first instance to recover.
-        measured = (each for each in peers if each.typical_ns and not each.strikes)
-        others = [each for each in measured if each is not self] or [self]
-        usual_ns = median_low(max(each.typical_ns, each.last_ns) for each in others)
-        usual_spread = median_low(each.spread for each in others)
+        measured = (peer for peer in peers if peer.typical_ns and not peer.strikes)
+        others = [peer for peer in measured if peer is not self] or [self]
+        usual_ns = median_low(max(peer.typical_ns, peer.last_ns) for peer in others)
+        usual_spread = median_low(peer.spread for peer in others)
+
         noise = exp(max(_OWN_SPREADS * self.spread, _USUAL_SPREADS * usual_spread))
         self.is_slow = own_ns > max(max(_TIMES_WORSE, noise) * usual_ns, usual_ns + _SLOWER_NS)
+
         if was_slow and self.is_slow:
             return (
                 f"it responds in {own_ns / 1e6:.0f} ms, compared with {usual_ns / 1e6:.0f} ms for "
@@ -233,6 +242,7 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         self.ejected_ns = min(2 * self.ejected_ns or EJECTED_NS, EJECTED_NS_MAX)
         self.returns_ns = now_ns + int(self.ejected_ns * (1 + jitter / 4))
         self.why = why
+
         # Reset the failure rate, or old failures would count when the instance returns.
         self.failure_rate = 0.0
         return self.returns_ns

@@ -81,7 +81,8 @@ class Overload(msgspec.Struct, gc=False, eq=False):
         """Return the reason to eject an instance that has just rejected a call, or ""."""
         if self.rejections < _BROKEN_REJECTIONS or now_ns - self.began_ns < _BROKEN_NS:
             return ""
-        rates = [each.rate for each in peers if each.accepted_ns > self.began_ns]
+
+        rates = [peer.rate for peer in peers if peer.accepted_ns > self.began_ns]
         if rates and fmean(rates) ** self.rejections < UNLIKELY:
             return "it rejects every call, and other instances do not"
         return ""
@@ -90,12 +91,12 @@ class Overload(msgspec.Struct, gc=False, eq=False):
 def reductions(instances: Sequence[Overload], now_ns: int) -> dict[Overload, float]:
     """Return the factor by which to multiply the share of each overloaded instance."""
     factors: dict[Overload, float] = {}
-    if rejecting := [each for each in instances if each.until_ns > now_ns]:
+    if rejecting := [instance for instance in instances if instance.until_ns > now_ns]:
         # Compare with the lower quartile, so that calls find spare capacity even if most instances
         # are full. Up to twice that rate is noise.
-        normal = 2 * sorted(each.rate for each in instances)[(len(instances) - 1) // 4]
-        for each in rejecting:
-            halvings = int((each.rate - normal) / _HALVING_RATE)
+        normal = 2 * sorted(instance.rate for instance in instances)[(len(instances) - 1) // 4]
+        for instance in rejecting:
+            halvings = int((instance.rate - normal) / _HALVING_RATE)
             if halvings > 0:
-                factors[each] = 0.5 ** min(halvings, _HALVINGS_MAX)
+                factors[instance] = 0.5 ** min(halvings, _HALVINGS_MAX)
     return factors

@@ -112,8 +112,10 @@ class ServicePool:
         self.policy: PolicyName | PolicyFunction = policy
         self._panics = panic
         self._zone = zone
+
         self._peers = Counter[tuple[str, str, bool]]()
         """The healthy instances by ``_kind_of``, less those that postponed changes have taken."""
+
         self._clock = clock
         self._began_ns: int | None = None
         """The time at which the first call ended."""
@@ -123,15 +125,18 @@ class ServicePool:
         self._shared_ns = 0
         """The time at which the shares were last updated."""
         self._due_ns = self._weights_end_ns = NEVER
+
         self._routing = Routing(policy, zone, random)
         self.on_ejected: Callable[[TrackedEndpoint], None] = lambda _: None
         self._latency = Latency(clock)
+
         self._known: dict[InstanceId, TrackedEndpoint] = {}
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         self.serving: tuple[TrackedEndpoint, ...] = ()
         self.shared_versions = frozenset[str]()
         self.pick_now = self._refuse
         self.emptied_ns = -NEVER
+
         self._has_keys = False
         self._callers_instance: CallersInstance | None = None
         self._why_none = why_none(service, ())
@@ -174,21 +179,26 @@ class ServicePool:
         for endpoint in known.values():
             if endpoint.is_withdrawn and is_resolvable(endpoint.record):
                 endpoint.is_withdrawn = False
+
         self._peers.clear()
         if len(records) >= _POSTPONES_FROM and self.policy == DEFAULT_POLICY and not self._panics:
             self._peers.update(map(self._kind_of, filter(is_pickable, records)))
-        expected = [each for each in known.values() if _should_serve(each.record)]
+
+        expected = [endpoint for endpoint in known.values() if _should_serve(endpoint.record)]
         before = set(self.endpoints)
         usable = serving(records, rule)
         if rule is not None:  # A retry can reach the healthy spares.
-            ids = {each.instance.id for each in usable}
-            usable = [each for each in records if each.instance.id in ids or is_pickable(each)]
+            ids = {record.instance.id for record in usable}
+            usable = [
+                record for record in records if record.instance.id in ids or is_pickable(record)
+            ]
         self.endpoints = tuple(known[record.instance.id] for record in usable)
-        critical = [each for each in expected if each.record.health == "critical"]
+        critical = [endpoint for endpoint in expected if endpoint.record.health == "critical"]
         if self._panics and 2 * len(critical) > len(expected):
             # The address of a suspect that has failed may belong to another program.
-            gone = {each for each in critical if each.record.suspect}
-            self.endpoints = tuple(each for each in expected if each not in gone)
+            gone = {endpoint for endpoint in critical if endpoint.record.suspect}
+            self.endpoints = tuple(endpoint for endpoint in expected if endpoint not in gone)
+
         now_ns = self._clock()
         # Apply slow start only if this consumer has been making calls for a while. A new or idle
         # consumer cannot distinguish instances that just started from established instances.
@@ -196,10 +206,12 @@ class ServicePool:
         if began_ns < now_ns - SLOW_START_NS < self._latency.last_contact_ns:
             for endpoint in set(self.endpoints) - before:
                 endpoint.joined_ns = max(now_ns, endpoint.ejection.returns_ns)
+
         if not self.endpoints:
             self._why_none = why_fewer or why_none(self.service, records, excluded)
             if before:
                 self.emptied_ns = now_ns
+
         self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
         self._share_out(now_ns)
 
@@ -219,6 +231,7 @@ class ServicePool:
         old = self._known.get(record.instance.id)
         if not self._peers or record.suspect or (old and old.record.suspect):
             return False
+
         arrives = not is_gone and is_pickable(record)
         if old and is_pickable(old.record):  # The instance changes or leaves.
             policy = self._routing.group_of(old).policy
@@ -227,6 +240,7 @@ class ServicePool:
                 return False
         elif arrives and not self._take_peers(record):
             return False
+
         if is_gone:
             self._known.pop(record.instance.id, None)
         else:
@@ -251,6 +265,7 @@ class ServicePool:
         lightest = _SPILL_WEIGHT if now_ns < self._spills_until_ns else 0.0
         self._weights_end_ns = now_ns + WEIGHTS_LAST_NS if weights else NEVER
         self._due_ns = min(self._due_ns, self._weights_end_ns)
+
         for endpoint in self._known.values():
             endpoint.load_weight = max(weights.get(endpoint.id, 1.0), lightest)
         for group in self._routing.groups_in_use:
@@ -260,6 +275,7 @@ class ServicePool:
     def _share_out(self, now_ns: int) -> None:
         if now_ns >= self._weights_end_ns:
             self.weigh({})
+
         routing = self._routing
         due_ns = routing.share_out(now_ns)
         self._latency.replace(tuple(e for group in routing.groups_in_use for e in group.preferred))
@@ -285,6 +301,7 @@ class ServicePool:
             return endpoint
         if (digest := _digest(key)) is None:
             return self.pick_now()
+
         self._has_keys, endpoint = True, self._first_group(digest).pick(digest)
         if isinstance(key, CallerKey):
             self._callers_instance = CallersInstance(endpoint)
@@ -351,12 +368,14 @@ class ServicePool:
             tiers = self._routing.for_retry(filter(None, map(self.find, tried)), digest)
         else:
             tiers = [[self._first_group(digest)]]
+
         skips = (avoided.union(tried), tried) if avoided else (tried,)
         # At ``NEVER``, every ejection has ended.
         for groups, skipped, at_ns in product(tiers, skips, (now_ns, NEVER)):
             for group in groups:
                 if endpoint := group.pick_except(skipped, digest, at_ns):
                     return endpoint
+
         raise NoInstance(
             f"This call has already tried all {len(self.serving)} available instances "
             f"of {self.service}. Report the last failure, or try again later."
@@ -403,18 +422,21 @@ class ServicePool:
             self._latency.hold(endpoint)
         elif not self._latency.observe(endpoint, elapsed_ns, ok):
             return
+
         now_ns = self._latency.last_contact_ns
         if self._began_ns is None:
             self._began_ns = now_ns
         endpoint.is_unmeasured = not ok
         if isinstance(policy := self._routing.group_of(endpoint).policy, LeastResponseTime):
             policy.note_call(endpoint, elapsed_ns, self._latency.usual_ns, now_ns)
+
         why = self._judge(endpoint, elapsed_ns, outcome, now_ns)
         if (own := self._callers_instance) and own.endpoint is endpoint:
             if outcome in ("success", "client_error"):
                 own.note_served()
             elif not (why and outcome == "failed_before_sending"):  # A refusal needs no comparison.
                 why = own.note_failure(sample_of(self._routing.rivals(endpoint)[0]), now_ns)
+
         if outcome != "failed_before_sending":
             failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
             endpoint.skips = min(failures * _SKIPS_PER_FAILURE, _SKIPS_MAX)
@@ -423,6 +445,7 @@ class ServicePool:
         is_sound = ok and endpoint.error_rate < 0.001
         is_known = is_sound and elapsed_ns < KNOWN_S * 1e9
         endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_known else 0.0
+
         if endpoint.overload.until_ns > now_ns:
             pause_ns = len(self.endpoints) * _SHARING_PAUSE_NS
             self._due_ns = min(self._due_ns, self._shared_ns + pause_ns)
@@ -451,25 +474,28 @@ class ServicePool:
             # With keys, the instances serve different users, so their speeds are not comparable.
             if outcome == "success" and ejection.note_latency(elapsed_ns) and not self._has_keys:
                 peers = sample_of(self._routing.group_of(endpoint).endpoints)
-                return ejection.why_slow([each.ejection for each in peers])
+                return ejection.why_slow([peer.ejection for peer in peers])
             return ""
+
         peers = sample_of(self._routing.rivals(endpoint)[0])
         for peer in peers:  # The next success of a peer is evidence, so it must be recorded.
             peer.known_until_s = 0.0
+
         if outcome == "overloaded":
             endpoint.overload.note_rejection(now_ns)
             if endpoint.load_weight > _SPILL_WEIGHT:
                 self._spills_until_ns = now_ns + _SPILL_NS
             if now_ns - endpoint.overload.began_ns < SLOW_FACTOR * self._latency.usual_ns:
                 return ""  # The instance may be full of calls that it has accepted.
-            return endpoint.overload.why_broken([each.overload for each in peers], now_ns)
+            return endpoint.overload.why_broken([peer.overload for peer in peers], now_ns)
+
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
             failure = outliers.kind_of_sent_failure(
                 elapsed_ns, SLOW_FACTOR * self._latency.usual_ns
             )
         ejection.note_failure(failure, now_ns - elapsed_ns, now_ns, self._served_ns)
-        if why := ejection.why_failing(failure, [each.ejection for each in peers]):
+        if why := ejection.why_failing(failure, [peer.ejection for peer in peers]):
             self._latency.penalize(endpoint)
         return why
 
@@ -533,6 +559,7 @@ class ServicePool:
         endpoint = self._known.get(record.instance.id)
         if endpoint is None:
             return TrackedEndpoint(record)
+
         known = endpoint.record
         if known is not record and (
             known.instance.incarnation != record.instance.incarnation
@@ -540,6 +567,7 @@ class ServicePool:
             or known.site != record.site
         ):
             return TrackedEndpoint(record)
+
         endpoint.record = record
         return endpoint
 

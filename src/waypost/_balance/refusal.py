@@ -28,6 +28,7 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
             f"No instance of {service} is registered. Start a provider, or check the service name "
             "and namespace."
         )
+
     kinds = Counter(_kind(record) for record in records)
     if kinds["drained"] == len(records):
         return (
@@ -35,6 +36,7 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
             "drain with 'waypost drain --undo NAME ID', set a weight above 0, or register another "
             "instance."
         )
+
     counts = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
     worst = next(record for record in records if _kind(record) != "drained")
     example = f"Instance {worst.instance.id!r} is {worst.health}"

@@ -109,13 +109,16 @@ def decide(call: CallState, service: ServiceState, now_s: float) -> Return | Ret
     """Return the next step of a call that has not succeeded so far."""
     if why := _why_final(call, now_s):
         return Return(why)
+
     last = call.failures[-1] if call.failures else None
     if last is None or last.kind in UNSENT_KINDS:
         return Retry() if service.has_untried else _without_instance(call, service, now_s)
+
     may_stay = last.instance_id in service.instance_ids and _may_use_same_instance(call)
     if not (service.has_untried or may_stay):
         is_gone = last.kind == "reset" and not service.instance_ids
         return _without_instance(call, service, now_s) if is_gone else NO_OTHER_INSTANCE
+
     if not service.has_budget:
         return Return("most instances are failing")
     if last.retry_at_s is not None and last.retry_at_s > now_s:
@@ -130,26 +133,27 @@ def _may_use_same_instance(call: CallState) -> bool:
 
 
 def _count_sent(call: CallState) -> int:
-    return sum(each.kind not in UNSENT_KINDS for each in call.failures)
+    return sum(failure.kind not in UNSENT_KINDS for failure in call.failures)
 
 
 def _why_final(call: CallState, now_s: float) -> str:
     """Return the reason why the call must end in any state of the service, or ""."""
     failures = call.failures
     sent = _count_sent(call)
-    unreached = {each.instance_id for each in failures if each.kind in UNSENT_KINDS}
+    unreached = {failure.instance_id for failure in failures if failure.kind in UNSENT_KINDS}
     latest_retry_s = call.ends_s if call.ends_s < inf else now_s + _PUSHBACK_S_MAX
-    if now_s + SHORTEST_S >= call.ends_s or any(each.kind == "timeout" for each in failures):
+
+    if now_s + SHORTEST_S >= call.ends_s or any(failure.kind == "timeout" for failure in failures):
         return "the call timed out"
     if sent and not call.is_idempotent:
         return "the request is not idempotent"
-    if call.has_key and any(each.is_rate_limit for each in failures):
+    if call.has_key and any(failure.is_rate_limit for failure in failures):
         return "a rate limit does not move an affinity key"
     if sent >= call.max_attempts:
         return "max_attempts was reached"
     if len(unreached) >= UNREACHED_MAX:
         return f"{UNREACHED_MAX} instances were unreachable"
-    if any((each.retry_at_s or 0) > latest_retry_s for each in failures):
+    if any((failure.retry_at_s or 0) > latest_retry_s for failure in failures):
         return "the server's pushback forbids a retry"
     return ""
 
@@ -158,9 +162,11 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
     """Decide for a call that may continue, but has no instance left to try."""
     if not call.is_view_current:
         return Wait(call.ends_s - now_s, "registry")
-    latest = {each.instance_id: each.kind for each in call.failures}
-    if any(latest.get(each) != "refused" for each in service.instance_ids):
+
+    latest = {failure.instance_id: failure.kind for failure in call.failures}
+    if any(latest.get(instance_id) != "refused" for instance_id in service.instance_ids):
         return NO_OTHER_INSTANCE
+
     if not call.waited_s:
         # The refusals began when the process first waited.
         lost_s = service.first_wait_s if service.instance_ids else service.emptied_s
@@ -168,6 +174,7 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
             return NO_OTHER_INSTANCE
         if now_s + SHORTEST_S >= service.first_wait_s + call.wait_s:
             return EARLIER_WAIT
+
     # The attempt after the wait needs some time too.
     left_s = min(call.wait_s - call.waited_s, call.ends_s - now_s - POLL_S)
     if left_s < SHORTEST_S:

@@ -30,6 +30,7 @@ class RoundRobin:
         if min(shares) < max(shares):
             self._next = rotation(endpoints, slots_of(shares), self._random())
             return
+
         if self._last is None:
             start = int(self._random() * len(endpoints))
         else:

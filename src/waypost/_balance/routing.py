@@ -88,7 +88,7 @@ class Versions:
         self, tried: Iterable[TrackedEndpoint], digest: bytes | None, random: Rng
     ) -> list[Group]:
         """Return the groups that a retry may use, beginning with the best."""
-        failures = Counter(each.instance.version for each in tried)
+        failures = Counter(endpoint.instance.version for endpoint in tried)
         versions = self.split.versions_for(digest) if digest else self.split.shuffled(random)
         versions.sort(key=lambda version: failures[version] >= _ATTEMPTS_PER_VERSION)
         return [self._groups[version] for version in (*versions, *self.ejected)]
@@ -101,6 +101,7 @@ class Routing:
         self._policy: PolicyName | PolicyFunction = policy
         self._zone = zone
         self._random = random
+
         self._rule: RoutingRule | None = None
         self._canary: str | None = None
         """The new version of the active rollout, if there is one."""
@@ -108,6 +109,7 @@ class Routing:
         """The remaining seconds of ``FAILING_SECONDS_MAX``, and the start of the next one."""
         self._can_report = True
         self._points: Iterator[int] | None = None
+
         self._whole = self._new_group()
         """The instances of the best tier. The group is used only if that tier has no shares."""
         self.groups: dict[str, Group] = {}
@@ -118,6 +120,7 @@ class Routing:
         """The split, or None if there is no rule or no version with a share is usable."""
         self._lower_tiers: list[list[Group]] = []
         """The tiers that a retry may use after the best one."""
+
         self.serving: tuple[TrackedEndpoint, ...] = ()
         """The instances that the attempts of a call can reach."""
         self._preferred: tuple[TrackedEndpoint, ...] = ()
@@ -146,6 +149,7 @@ class Routing:
         self._rule = rule
         self._next_groups = {}
         self._can_report = can_report
+
         if rule is not None and usable:
             members: dict[str, list[TrackedEndpoint]] = {}
             for endpoint in expected:
@@ -165,8 +169,9 @@ class Routing:
                     group.expected = some
                     self._next_groups[version] = group
             best = set(tiers_of(rule, self._next_groups)[0])
-            usable = tuple(each for each in usable if each.instance.version in best)
-            expected = [each for each in expected if each.instance.version in best]
+            usable = tuple(endpoint for endpoint in usable if endpoint.instance.version in best)
+            expected = [endpoint for endpoint in expected if endpoint.instance.version in best]
+
         self._whole.endpoints = usable
         self._whole.expected = expected
 
@@ -176,6 +181,7 @@ class Routing:
         rule = self._rule
         whole = self._whole
         dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
+
         serving = whole.endpoints
         if rule and (shares := shares_among(rule, _sizes(groups))):
             self._points = self._points or golden_sequence(self._random)
@@ -189,6 +195,7 @@ class Routing:
         else:
             dues_ns.append(whole.share_out(self._zone, now_ns))
             self.versions, self._preferred = None, whole.preferred
+
         lower_tiers: list[list[Group]] = []
         for tier in tiers_of(rule, groups)[1:]:
             if not all(each.record.suspect for each in serving):
@@ -196,6 +203,7 @@ class Routing:
             lower = sorted((groups[v] for v in tier), key=lambda g: g.endpoints[0].record.suspect)
             lower_tiers.append(lower)
             serving += tuple(each for group in lower for each in group.endpoints + group.reserves)
+
         self.groups = groups
         self._lower_tiers = lower_tiers
         self.serving = serving
@@ -275,6 +283,7 @@ class Routing:
         rule = self._rule
         versions = self.versions
         version = endpoint.instance.version
+
         if versions and version in versions.ejected:
             return endpoint.why
         if rule is None or version in tiers_of(rule, [version, *self.groups])[0]:

@@ -72,6 +72,7 @@ def assign_shares(
             due_ns = min(due_ns, now_ns + SLOW_START_NS // _SLOW_START_STEPS)
         else:
             endpoint.joined_ns = None
+
     usable = [endpoint for endpoint in candidates if endpoint.share]
     if 2 * sum(endpoint.share < 1 for endpoint in usable) > len(usable):
         # Most instances are still in slow start, and the few others could not handle all of the
@@ -79,13 +80,15 @@ def assign_shares(
         for endpoint in usable:
             endpoint.share = 1.0
             endpoint.why = ""
-    reductions = overload.reductions([each.overload for each in usable], now_ns)
+
+    reductions = overload.reductions([endpoint.overload for endpoint in usable], now_ns)
     for endpoint in candidates:
         endpoint.is_ejected = not endpoint.share
         if factor := reductions.get(endpoint.overload):
             endpoint.share = endpoint.share * factor
             endpoint.why = "overloaded"
             due_ns = min(due_ns, endpoint.overload.until_ns)
+
     if zone:
         _prefer_zone(usable, reductions, expected, zone, uses_weights=uses_weights)
     return due_ns
@@ -112,11 +115,13 @@ def _prefer_zone(
     elsewhere = sum(capacities.values())
     if not here or not elsewhere:
         return
+
     # Crashed instances leave the list, so only the other zones show how large this one should be.
-    registered = sum(weight_of(each) for each in expected if each.instance.zone == zone)
+    registered = sum(weight_of(endpoint) for endpoint in expected if endpoint.instance.zone == zone)
     needed = max(registered, elsewhere / len(capacities)) / _OVERPROVISIONING
     # A rounding error must not become a share, because schedules give every share some calls.
     spilled = round(min(1.0, max(0.0, needed - here) / elsewhere), 9)
+
     for endpoint in (each for each in usable if each.instance.zone != zone):
         endpoint.share *= spilled
         endpoint.why = f"not in zone {zone}"

@@ -49,9 +49,11 @@ class Split:
         """Return the versions in the order in which a key prefers them."""
         return sorted(
             self._versions,
-            key=lambda each: distance(fraction_of(key, f"version {each}")) / self.shares[each],
+            key=lambda version: (
+                distance(fraction_of(key, f"version {version}")) / self.shares[version]
+            ),
         )
 
     def shuffled(self, random: Rng) -> list[str]:
         """Return the versions in a random order, in which larger shares tend to come first."""
-        return sorted(self._versions, key=lambda each: distance(random()) / self.shares[each])
+        return sorted(self._versions, key=lambda version: distance(random()) / self.shares[version])

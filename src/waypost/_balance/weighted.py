@@ -64,6 +64,7 @@ class Weighted:
         slots = slots_of([endpoint.instance.weight for endpoint in endpoints])
         if any(endpoint.share < 1 for endpoint in endpoints):
             slots = slots_of([n * e.share for n, e in zip(slots, endpoints, strict=True)])
+
         shares = dict(zip(endpoints, slots, strict=True))
         if shares != self._shares:
             self._shares, self._next = shares, rotation(endpoints, slots, self._random())
@@ -102,8 +103,10 @@ def slots_of(weights: Sequence[float | None]) -> list[int]:
     slots_max = max(SLOTS_MAX, 2 * len(exact))
     if total <= slots_max:
         return exact
+
     wanted = SLOTS_OF_LIGHTEST * total // min(exact)
     slots = min(max(wanted, SLOTS_MIN), slots_max)
+
     # Use the largest remainder method: round down, and give the leftover slots to the largest
     # fractions.
     floors = [weight * slots // total for weight in exact]
@@ -117,6 +120,7 @@ def lay_out(shares: Sequence[int]) -> list[int]:
     """Return a schedule in which each index i appears ``shares[i]`` times, evenly spaced."""
     owners = len(shares)
     period = sum(shares)
+
     # Encode each pick's deadline and instance index as one integer. Integers compare faster than
     # tuples, and the lower index wins if two deadlines are equal.
     opening: list[list[int]] = [[] for _ in range(period)]
@@ -124,6 +128,7 @@ def lay_out(shares: Sequence[int]) -> list[int]:
         for j in range(share):
             deadline = -(-(j + 1) * period // share)
             opening[j * period // share].append(deadline * owners + owner)
+
     ready: list[int] = []
     order: list[int] = []
     for step, jobs in enumerate(opening, start=1):

@@ -76,12 +76,14 @@ class WorkingSet:
         """Set the instances. Known ones keep their order, and new ones get a random place."""
         known = set(self._order)
         current = set(endpoints)
-        self._order = order = [each for each in self._order if each in current]
+        self._order = order = [endpoint for endpoint in self._order if endpoint in current]
+
         for endpoint in endpoints:
             if endpoint not in known:
                 order.insert(int(self._random() * (len(order) + 1)), endpoint)
                 if self._reviewed_ns is not None:
                     self._new_until_ns[endpoint] = self._reviewed_ns + _NEW_NS
+
         self._classify()
 
     def discard(self, endpoint: TrackedEndpoint) -> None:
@@ -134,6 +136,7 @@ class WorkingSet:
             self._reviewed_ns = None
             self._size = inf
             return False
+
         idle_ns = now_ns - elapsed_ns - called.used_ns
         called.used_ns = now_ns
         if not called.is_unmeasured:
@@ -141,14 +144,16 @@ class WorkingSet:
                 self._connected_ns = _blend(self._connected_ns or elapsed_ns, elapsed_ns)
             elif self._connected_ns:
                 self._delayed = _blend(self._delayed, elapsed_ns > _DELAYED * self._connected_ns)
+
         if self._reviewed_ns is None:
-            self._order.sort(key=lambda each: each is not called)  # Its connection is open.
+            self._order.sort(key=lambda endpoint: endpoint is not called)  # Its connection is open.
             self._classify()
             self._reviewed_ns = now_ns
             self._rotated_ns = now_ns
             self.calls = 0
             self._size = SIZE_MIN
             return True
+
         return self.calls >= _REVIEW_CALLS and self._review(self._reviewed_ns, usual_ns, now_ns)
 
     def _review(self, since_ns: int, usual_ns: float, now_ns: int) -> bool:
@@ -158,10 +163,12 @@ class WorkingSet:
         self._calls_since_rotation += self.calls
         self._reviewed_ns = now_ns
         self.calls = 0
+
         before = self._size
         self._size = self._needed_size(usual_ns)
         if self._calls_since_rotation < _ROTATION_CALLS or now_ns < self._rotated_ns + _ROTATION_NS:
             return self._size != before
+
         self._rotated_ns = now_ns
         self._calls_since_rotation = 0
         self._order.append(self._order.pop(0))

@@ -154,9 +154,9 @@ class AccessEntry:
                 _writer.put(partial(self._log, monotonic() - self._began_s))
 
     def _log(self, duration_s: float) -> None:
-        outcomes = [each.outcome for each in self._attempts]
+        outcomes = [attempt.outcome for attempt in self._attempts]
         if self._prefers_response:
-            outcomes = [each for each in outcomes if each != CONNECT]
+            outcomes = [outcome for outcome in outcomes if outcome != CONNECT]
         outcome = outcomes[-1] if outcomes else NO_INSTANCE
 
         call = LoggedCall(
@@ -197,6 +197,7 @@ class _Writer:
             self._queue = SimpleQueue()
             self._pid = os.getpid()
             self._dropped = 0
+
         start_thread(self._run, "waypost access log")
         if multiprocessing := sys.modules.get("multiprocessing.util"):  # Its children skip atexit.
             multiprocessing.Finalize(None, self.flush, exitpriority=0)

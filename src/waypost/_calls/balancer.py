@@ -108,6 +108,7 @@ class Balancer:
             validate_policy(policy)
         if server_name:
             validate_server_name(server_name)
+
         numbers = {
             "max_attempts": max_attempts,
             "attempt_timeout": attempt_timeout,
@@ -116,12 +117,14 @@ class Balancer:
         }
         for field, number in numbers.items():
             _validate_number(field, number)
+
         lists: dict[str, object] = {"idempotent": idempotent, "services": services, "tags": tags}
-        for field, given in lists.items():
-            if isinstance(given, str | bool):
+        for field, value in lists.items():
+            if isinstance(value, str | bool):
                 raise Invalid(
-                    f"The {field} option must be a list of strings, not {given!r}.", field=field
+                    f"The {field} option must be a list of strings, not {value!r}.", field=field
                 )
+
         arguments: dict[str, object] = {
             **numbers,
             "policy": policy,
@@ -238,6 +241,7 @@ class CallRouter(ServiceNames):
         registry = self._registry
         if registry is None or isinstance(registry, str):
             return _shared.client(registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))).get()
+
         # Only a program that has opened its own client loads the modules for providers.
         from waypost._client.blocking import current_core
 
@@ -268,7 +272,9 @@ class _SharedClients:
     def drop_released(self) -> None:
         """Remove the routes to released services, so that the next call watches them again."""
         with self._lock:
-            self._routes = {s: route for s, route in self._routes.items() if not s.is_released}
+            self._routes = {
+                service: route for service, route in self._routes.items() if not service.is_released
+            }
             for router in self._routers:
                 for host, route in router.routes.copy().items():
                     if route.service.is_released:
@@ -286,9 +292,9 @@ class _SharedClients:
         with self._lock:
             if service not in self._routes:
                 self._routes = {
-                    s: route
-                    for s, route in self._routes.items()
-                    if not (s.is_closed or s.is_released)
+                    watched: route
+                    for watched, route in self._routes.items()
+                    if not (watched.is_closed or watched.is_released)
                 }
                 self._routes[service] = Route(service)
             return self._routes[service]

@@ -125,18 +125,22 @@ class BalancedCall(ABC, Generic[_R]):
         self.route = route
         self.method = method
         self.can_resend = can_resend
+
         self.settings = settings = router.settings_for(service)
         self.began_s = now_s = monotonic()
         self.ends_s = now_s + min(timeout_s, settings.deadline_s)
         self.limit_s = settings.first_limit_s
+
         self.is_idempotent = can_resend and (method in IDEMPOTENT_METHODS or self.may_repeat())
         self._has_retries = self.is_idempotent and settings.max_attempts > 1
         self.checks_age = not self._has_retries and len(service.pool.serving) > 1
         if settings.key is not None and self.key is None:
             self.key = self._affinity_key(settings.key)
+
         service.idle_s = 0.0
         if route.ended:
             route.record_ended()
+
         if observers or collected.get() or log.logger.isEnabledFor(DEBUG):
             self._report = CallReport(
                 service.name, settings=dict(settings.values), sources=dict(settings.sources)
@@ -181,7 +185,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def is_refusal(self, error: Exception) -> bool:
         """Return True if an attempt was not sent because its connection was refused."""
-        return _has_cause(error, lambda each: isinstance(each, ConnectionRefusedError))
+        return _has_cause(error, lambda cause: isinstance(cause, ConnectionRefusedError))
 
     def is_pool_full(self, _error: Exception, /) -> bool:
         """Return True if an attempt has failed while it waited for a free connection."""
@@ -238,6 +242,7 @@ class BalancedCall(ABC, Generic[_R]):
             self._result = self.no_instance(f"{problem}{cause}")
             self._result.__cause__ = cause
             return self.next_step()
+
         return pool.safer_than(picked) if picked.skips and not self._has_retries else picked
 
     def pick_of(self, version: str) -> TrackedEndpoint | None:
@@ -282,7 +287,7 @@ class BalancedCall(ABC, Generic[_R]):
         service = self.route.service
         has_timed_out = monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s
         for name, has_applied in {
-            "attempt_timeout": any(each.kind == "attempt_timeout" for each in state.failures),
+            "attempt_timeout": any(failure.kind == "attempt_timeout" for failure in state.failures),
             "deadline": has_timed_out,
             "wait": state.waited_s > 0 or step is EARLIER_WAIT,
         }.items():
@@ -323,9 +328,10 @@ class BalancedCall(ABC, Generic[_R]):
         self._result = None  # An error's traceback refers to this object.
         if not self.is_unharmed:
             self.route.service.count_failed_call("failed" if self.tried else "no_instance")
+
         if (report := self._report) is not None:
             report.seconds = monotonic() - self.began_s
-            has_failed = all(each.error for each in report.attempts)
+            has_failed = all(attempt.error for attempt in report.attempts)
             report.gave_up = (report.gave_up or _ENDED_BY_CALLER.why) if has_failed else ""
             publish(report)
         if self._entry is not None:
@@ -394,6 +400,7 @@ class BalancedCall(ABC, Generic[_R]):
                 has_response=has_response,
                 request=request,
             )
+
         if outcome in FINAL_OUTCOMES:
             self._note_served(started)
         self._report_attempt(started, error)
@@ -426,6 +433,7 @@ class BalancedCall(ABC, Generic[_R]):
         endpoint = started.endpoint
         status = getattr(response, self.status_field, 200)
         endpoint.ended_s = now_s = monotonic()
+
         outcome: Outcome = "success"
         label = ""
         if status >= 400:
@@ -443,11 +451,13 @@ class BalancedCall(ABC, Generic[_R]):
                 return self._after_status(started, response)
         elif status >= 300:
             label = status_of_http(status)
+
         self.is_unharmed = True
         self.needs_finish = self._report is not None or self._failover is not None
         if self._entry is not None:
             self.needs_finish = True
             self._entry.success = str(status) if self.status_field and not self.is_grpc else "OK"
+
         is_known = now_s <= endpoint.known_until_s and not self.needs_finish
         if self.has_open_body(response):
             if not is_known:
@@ -480,6 +490,7 @@ class BalancedCall(ABC, Generic[_R]):
                 self._result = response
                 self._is_result_a_response = True
             return step
+
         if is_open:  # Keep the attempt in flight, or the instance's connections could be closed.
             reading = started.service.begin(started.endpoint)
             self.follow(response, OpenBody(self.route, reading, None))
@@ -505,6 +516,7 @@ class BalancedCall(ABC, Generic[_R]):
         else:
             self.release(started, self.name_of(error))
             self.is_unharmed = True
+
         self._result = error
         return _ENDED_BY_CALLER
 
@@ -532,6 +544,7 @@ class BalancedCall(ABC, Generic[_R]):
         status = name = self.name_of(error)
         retry_at_s = self.retry_at_s(error) if is_status else None
         failure = Failure(kind, endpoint.id, retry_at_s, name in RATE_LIMITS)
+
         if kind == "refused" and failure in self.failover.state.failures:
             self.forget(started)  # A waiting call connects many times, which is only one failure.
         else:
@@ -540,10 +553,12 @@ class BalancedCall(ABC, Generic[_R]):
             elif not self.is_response(error):
                 status = RESET if kind == "reset" else TIMEOUT
             self.end(started, outcome, status, name, has_response=is_status)
+
         if kind == "reset":
             endpoint.keep_alive_s = 0.0
         if kind == "reset" or (kind in UNSENT_KINDS and not self.is_pool_full(error)):
             started.service.note_failed_connection(endpoint, is_reset=kind == "reset")
+
         # A 429 with its ``Retry-After`` is more useful than the refused connection of its retry.
         if not (self._is_result_a_response and kind in UNSENT_KINDS):
             self._result = error
@@ -553,6 +568,7 @@ class BalancedCall(ABC, Generic[_R]):
                 f"{', '.join(dict.fromkeys(self.tried))}. This error is from the attempt at "
                 f"{join_host_port(instance.host, instance.port)}."
             )
+
         self.failover.add(started, failure)
         return self.next_step()
 
@@ -571,7 +587,7 @@ def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: i
     if not (depth and isinstance(error, BaseException)):
         return False
     inner = error.__cause__, *error.args, *getattr(error, "exceptions", ())
-    return matches(error) or any(_has_cause(each, matches, depth - 1) for each in inner)
+    return matches(error) or any(_has_cause(cause, matches, depth - 1) for cause in inner)
 
 
 def _is_refused_certificate(error: BaseException) -> bool:

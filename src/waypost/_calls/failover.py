@@ -62,19 +62,27 @@ class Failover:
         route = self._route
         now_s = monotonic()
         serving = route.service.pool.serving
-        untried = [each for each in serving if self._tried_ports.get(each) != each.instance.port]
+        untried = [
+            endpoint
+            for endpoint in serving
+            if self._tried_ports.get(endpoint) != endpoint.instance.port
+        ]
         failing = self._to_avoid(untried, now_s)
+
         is_starting = self._waits_for_first and route.service.pool.emptied_ns == -NEVER
         service = ServiceState(
-            instance_ids=[each.id for each in serving],
+            instance_ids=[endpoint.id for endpoint in serving],
             has_untried=bool(untried),
             has_budget=failing is not None,
             emptied_s=now_s if is_starting else route.service.pool.emptied_ns / 1e9,
             first_wait_s=route.first_wait_s,
         )
+
         decision = decide(self.state, service, now_s)
         if isinstance(decision, Retry):
-            tried = {each.id for each in self._tried_ports} - {each.id for each in untried}
+            tried = {endpoint.id for endpoint in self._tried_ports} - {
+                endpoint.id for endpoint in untried
+            }
             return self._retry(decision, tried, last_resorts | (failing or _NONE), now_s)
         if isinstance(decision, Wait):
             self._note_wait(decision, now_s)
@@ -86,12 +94,16 @@ class Failover:
         """Return the instances that a retry should avoid, or None if the budget forbids it."""
         if self._sent is None or not self.state.is_idempotent:
             return _NONE
+
         route = self._route
         kind = self.state.failures[-1].kind
         # While a healthy instance is untried, the suspect ones say nothing about the retry.
-        suspects = {each.id for each in untried if each.record.suspect}
+        suspects = {endpoint.id for endpoint in untried if endpoint.record.suspect}
         reserves = suspects if len(suspects) < len(untried) else _NONE
-        endpoints = [each for each in route.service.pool.serving if each.id not in reserves]
+        endpoints = [
+            endpoint for endpoint in route.service.pool.serving if endpoint.id not in reserves
+        ]
+
         failing = route.budget.to_avoid(endpoints, kind, self._sent.began_ns / 1e9, now_s)
         if failing is None:
             return _NONE if self._has_paid and kind != "attempt_timeout" else None
@@ -107,6 +119,7 @@ class Failover:
             endpoint = endpoint or pool.pick_except(tried, self._key, avoided=avoided)
         except NoInstance:  # The instance has left since the decision.
             return NO_OTHER_INSTANCE
+
         if self._sent is not None:
             self._has_paid |= failures[-1].kind == "status"
             self._route.budget.note_retry(endpoint, failures[-1].kind, now_s)

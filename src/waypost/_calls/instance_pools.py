@@ -132,6 +132,7 @@ class InstancePools(Generic[_P]):
         now_s = monotonic()
         if now_s < self._sweeps_s and not self._has_grown:
             return ()
+
         taken: list[_P] = []
         with self._lock:
             self._has_grown = False
@@ -160,6 +161,7 @@ class InstancePools(Generic[_P]):
                     or (entry.used_s < before_s and len(group.entries) > POOLS_MIN)
                 ):
                     self._take(group, entry, taken)
+
             if group.peak_s < before_s:
                 group.peak = service.in_flight
             if not group.entries:
@@ -171,10 +173,12 @@ class InstancePools(Generic[_P]):
         if not groups:
             _counts.pop(id(self), None)
             return
+
         _counts[id(self)] = own = sum(group.count() for group in groups)
         limit = connections_max()
         counts = _counts.copy().values()
         allowed = max(limit - (sum(counts) - own), _RESERVED * limit / len(counts))
+
         for group in sorted(groups, key=lambda group: -len(group.entries)):
             candidates = list(group.entries.values())
             most = POOLS_MAX + 2 * group.peak

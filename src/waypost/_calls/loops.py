@@ -29,17 +29,20 @@ class SyncCall(BalancedCall[_R]):
                     self.pause(step)
                     step = self.next_step()
                     continue
+
                 started = self.begin(step)
                 try:
                     response = self.send(step)
                 except BaseException as error:  # noqa: BLE001
                     step = self.after_error(started, error)
                     continue
+
                 if (following := self.after_response(started, response)) is None:
                     return response
                 if self.has_open_body(response):
                     self.discard(response)
                 step = following
+
             return self.result()
         finally:
             if self.needs_finish:
@@ -70,17 +73,20 @@ class AsyncCall(BalancedCall[_R]):
                     await self.route.pause(step)
                     step = self.next_step()
                     continue
+
                 started = self.begin(step)
                 try:
                     response = await self.send(step)
                 except BaseException as error:  # noqa: BLE001
                     step = self.after_error(started, error)
                     continue
+
                 if (following := self.after_response(started, response)) is None:
                     return response
                 if self.has_open_body(response):
                     await self.discard(response)
                 step = following
+
             return self.result()
         finally:
             if self.needs_finish:

@@ -62,8 +62,10 @@ class OpenBody:
         self._outcome: Outcome | None = outcome
         self._request = request
         self._entry = entry
+
         if entry is not None:
             entry.hold()
+
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
         self._waited_ns = self._headers_ns = monotonic_ns() - started.began_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
@@ -102,6 +104,7 @@ class OpenBody:
                 except BaseException as error:
                     self._interrupt(error, monotonic_ns() - began_ns)
                     raise
+
                 self._waited_ns += monotonic_ns() - began_ns
                 if chunk is None:
                     break
@@ -170,6 +173,7 @@ class OpenBody:
         if not status:
             self.close()
             return
+
         if self._open and self._report is not None:
             self._report.error = status
         self._end(outcome or outcome_of_error(status), status, self._waited_ns)
@@ -179,6 +183,7 @@ class OpenBody:
             started = self._open.pop()
         except IndexError:
             return
+
         started.endpoint.ended_s = monotonic_ns() / 1e9
         started.stop()
         if self._outcome is not None:
@@ -191,6 +196,7 @@ class OpenBody:
             if outcome is None:
                 waited_ns = latency_ns
             self._route.ended.append((started, outcome, waited_ns))
+
         if self._entry is not None:
             self._entry.close_body(status or ("" if outcome else TIMEOUT))
 

@@ -44,6 +44,7 @@ class Frames:
             has_code = opcode == _CLOSE and length >= 2
             if payload_at + 2 * has_code > len(data):
                 break
+
             if has_code:
                 mask = int.from_bytes(data[mask_at:payload_at][:2])
                 self.close_code = int.from_bytes(data[payload_at : payload_at + 2]) ^ mask
@@ -51,8 +52,10 @@ class Frames:
                 self.close_code = _NO_CODE
             elif length in _LENGTH_BYTES:
                 length = int.from_bytes(data[at + 2 : mask_at])
+
             self.has_ping |= opcode == _PING
             at = payload_at + length
+
         self._head = bytes(data[at:]) if self.close_code is None else b""
         self._skipped = max(0, at - len(data))
 

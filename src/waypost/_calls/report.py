@@ -54,10 +54,13 @@ class CallReport(msgspec.Struct):
     def __str__(self) -> str:
         lines = [f"{self.service}, {self.seconds * 1000:.1f} ms: {self.gave_up or 'succeeded'}"]
         lines += [
-            f"  {each.error or 'succeeded'} after {each.seconds * 1000:.1f} ms: {each.choice}"
-            for each in self.attempts
+            f"  {attempt.error or 'succeeded'} after {attempt.seconds * 1000:.1f} ms: {attempt.choice}"
+            for attempt in self.attempts
         ]
-        settings = (f"{k}={v!r} ({self.sources[k]})" for k, v in self.settings.items())
+
+        settings = (
+            f"{name}={value!r} ({self.sources[name]})" for name, value in self.settings.items()
+        )
         return "\n".join([*lines, f"  settings: {', '.join(settings)}"])
 
 

@@ -33,7 +33,11 @@ HeaderItems = Iterable[tuple[str | bytes, str | bytes]]
 def values_in(headers: HeaderItems, name: str) -> list[str]:
     """Return the values of all headers with a lowercase name."""
     size = len(name)  # The length is faster to compare.
-    return [text_of(v) for k, v in headers if len(k) == size and text_of(k).lower() == name]
+    return [
+        text_of(value)
+        for key, value in headers
+        if len(key) == size and text_of(key).lower() == name
+    ]
 
 
 def key_in(headers: HeaderItems, source: str) -> str | None:

@@ -58,6 +58,7 @@ def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[
     now_s = monotonic()
     if now_s - responded_s <= max(FRESH_S, endpoint.keep_alive_s - _MARGIN_S):
         return False
+
     # The server's timer starts at the end of the body. Another call may not have recorded that yet.
     if endpoint.in_flight == 1 and is_open():
         idle_s = now_s - max(responded_s, endpoint.ended_s)
@@ -98,6 +99,7 @@ class Reuse:
         """Yield the pauses that are needed to learn the server's behavior, if it is unknown."""
         if self._is_trusted or not is_event_stream(content_type):
             return
+
         # Count pauses instead of time, so that a stalled event loop still gets to read the socket.
         for _ in range(round(WATCH_S / _POLL_S)):
             if self.is_distrusted:

@@ -64,6 +64,7 @@ class Route:
             client_loop_of(self.service).wait(self.service.ready())
         except WaypostError as error:
             self.error = error
+
         if host and not self.service.records:
             self.is_host = is_machine(host)
         self.looks_again_s = float("inf") if self.is_host else monotonic() + LOOKUP_LASTS_S

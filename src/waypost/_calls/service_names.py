@@ -58,6 +58,7 @@ def candidates_of(host: str, only_site: str = "") -> list[Candidate]:
     labels, _, domain = host.rpartition(".")
     if not labels or domain not in DOMAINS:
         return [Candidate(host.removesuffix(LITERAL))]
+
     candidates, site = parse_service_host(labels)
     suffix = "" if site in ("", only_site) else f".{site}"
     return [Candidate(name + suffix, tag) for name, tag in candidates]
@@ -86,8 +87,9 @@ class ServiceNames(ABC):
         the first after a pause of the process.
         """
         if port is not None or (route := self.routes.get(host)) is None:
-            found = self._find_cached(host, port, scheme)
-            route = found() if callable(found) else found
+            lookup = self._find_cached(host, port, scheme)
+            route = lookup() if callable(lookup) else lookup
+
         if route is not None and route.service.must_catch_up():
             route.service.catch_up_blocking()
         return route
@@ -97,8 +99,9 @@ class ServiceNames(ABC):
     ) -> Route | None:
         """Return the route for a URL like ``find``, but without blocking the event loop."""
         if port is not None or (route := self.routes.get(host)) is None:
-            found = self._find_cached(host, port, scheme)
-            route = await any_loop.to_thread(found) if callable(found) else found
+            lookup = self._find_cached(host, port, scheme)
+            route = await any_loop.to_thread(lookup) if callable(lookup) else lookup
+
         if route is not None and route.service.must_catch_up():
             await route.catch_up()
         return route
@@ -114,6 +117,7 @@ class ServiceNames(ABC):
             if monotonic() < self._ordinary_until_s.get(key := f"{host}:{port}", 0):
                 return None
             return self.routes.get(key) or partial(self._find_by_port, host, port)
+
         if route := self.routes.get(host):
             return route
         if self._is_explicit(host) or (self._services is None and _SHORT_NAME.fullmatch(host)):
@@ -123,6 +127,7 @@ class ServiceNames(ABC):
             if _must_look(route) or (candidates[1:] and not route.service.records):
                 return partial(self._look, host, route, candidates)
             return self._decide(host, route)
+
         return partial(self._find_at_site, host) if self._may_name_site(host) else None
 
     def candidates(self, host: str) -> list[Candidate]:
@@ -140,6 +145,7 @@ class ServiceNames(ABC):
             return self._look(host, self.route_to(*actual[0]), actual)
         if route.service.records or route.has_had_instances or not actual[1:]:
             return self._decide(host, route)
+
         readings = [route]
         for candidate in actual[1:]:
             readings.append(tagged := self.route_to(*candidate))
@@ -147,10 +153,11 @@ class ServiceNames(ABC):
                 tagged.look("")
             if tagged.service.records:
                 break
+
         # Without any instance, the first label is taken for a tag, as in a file's upstreams.
         chosen = max((readings[1], *readings), key=_likelihood)
-        for each in readings:
-            _set_guess(each, is_guess=each is not chosen)
+        for reading in readings:
+            _set_guess(reading, is_guess=reading is not chosen)
         return self._decide(host, chosen)
 
     def _find_by_port(self, host: str, port: int) -> Route | None:
@@ -160,6 +167,7 @@ class ServiceNames(ABC):
         # Query DNS before the registry, so that calls to real hosts never depend on the registry.
         is_host = (route is None or _has_port(route, port)) and is_machine(host)
         assumed = [] if is_host else self.candidates(host)
+
         for candidate in assumed:
             route = self.route_to(*candidate)
             if _must_look(route) and route.error is None:
@@ -168,18 +176,20 @@ class ServiceNames(ABC):
                 return self._find_by_port(host, port)
             if _has_port(route, port):
                 return self._decide(key, route)
+
         if len(self._ordinary_until_s) >= _ORDINARY_MAX:
             self._ordinary_until_s.clear()
         self._ordinary_until_s[key] = inf if is_host else monotonic() + LOOKUP_LASTS_S
         return None
 
     def _may_name_site(self, host: str) -> bool:
-        found = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
-        if found is None:
+        match = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
+        if match is None:
             return False
+
         client = self._client()
         names = client.site_names
-        return names is None or found[1] in names or client.is_only_cached(host)
+        return names is None or match[1] in names or client.is_only_cached(host)
 
     def _find_at_site(self, host: str) -> Route | None:
         """Return the route for a host such as ``orders.west``, whose last label is a site name.
@@ -192,6 +202,7 @@ class ServiceNames(ABC):
             client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
         if not self._may_name_site(host) or is_machine(host):
             return None
+
         route = self.route_to(host)
         if _must_look(route):
             route.look("")
@@ -225,6 +236,6 @@ def _must_look(route: Route) -> bool:
 
 def _has_port(route: Route, port: int) -> bool:
     return any(
-        port in (each.instance.port, *each.instance.ports.values())
-        for each in route.service.records
+        port in (record.instance.port, *record.instance.ports.values())
+        for record in route.service.records
     )

@@ -28,12 +28,18 @@ class EffectiveSettings:
     """
 
     def __init__(self, arguments: Mapping[str, Any], declared: CallSettings) -> None:
-        of_service = {k: v for k, v in _as_arguments(declared).items() if v not in (None, ())}
+        of_service = {
+            name: value
+            for name, value in _as_arguments(declared).items()
+            if value not in (None, ())
+        }
         if "policy" in arguments:  # The service's key belongs to the service's policy.
             of_service.pop("key", None)
+
         self.values = values = {**_as_arguments(_DEFAULTS), **of_service, **arguments}
         self.sources = dict.fromkeys(values, "default")
         self.sources |= dict.fromkeys(of_service, "service") | dict.fromkeys(arguments, "balancer")
+
         self.key: str | KeyFunction | None = values["key"]
         self.max_attempts: int = values["max_attempts"]
         self.attempt_timeout_s: float = values["attempt_timeout"] or inf
@@ -52,5 +58,6 @@ def _as_arguments(settings: CallSettings) -> dict[str, Any]:
         if field.endswith("_ms") and value is not None:
             value /= 1000
         arguments[field.removesuffix("_ms")] = value
+
     del arguments["keep_connections"], arguments["mtls"]  # A caller cannot replace these.
     return arguments

@@ -27,7 +27,9 @@ class TlsPicker:
         endpoints, undeclared = self._cached
         if endpoints is not pool.endpoints:
             endpoints = pool.endpoints
-            undeclared = frozenset(each.id for each in endpoints if not offers_tls(each.instance))
+            undeclared = frozenset(
+                endpoint.id for endpoint in endpoints if not offers_tls(endpoint.instance)
+            )
             self._cached = endpoints, undeclared
         return undeclared if len(undeclared) < len(endpoints) else frozenset()
 

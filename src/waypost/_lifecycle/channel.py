@@ -56,6 +56,7 @@ def connect(owner: ChannelAddress) -> _socket.socket:
         connection.settimeout(None)
         if is_port:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
         if foreign_peer(connection) is not None:
             raise PermissionError("The socket belongs to another user.")
         connection.sendall(f"{reveal(owner.secret)}\n".encode())

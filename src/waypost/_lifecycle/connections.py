@@ -101,18 +101,19 @@ class Connections:
         """
         if (sockets := _sockets_at(listening, 1 << _ESTABLISHED | 1 << _LISTEN)) is None:
             return None
+
         requests = list[InFlight]()
         now_s = monotonic()
-        for each in sockets:
-            if each.is_listener:
-                requests += [InFlight(inf)] * each.unread
-            elif each.is_waiting and each.received_ms < quiet_s * 1000:
-                self._waited_s[each.inode] = now_s
+        for statistics in sockets:
+            if statistics.is_listener:
+                requests += [InFlight(inf)] * statistics.unread
+            elif statistics.is_waiting and statistics.received_ms < quiet_s * 1000:
+                self._waited_s[statistics.inode] = now_s
                 # The time of the last received data would make a long upload look new.
-                requests.append(InFlight(each.sent_ms / 1000))
-            elif each.unsent or (pauses and each.may_be_streaming):
-                stream_s = now_s - self._waited_s.get(each.inode, -inf)
-                requests.append(InFlight(each.received_ms / 1000, stream_s))
+                requests.append(InFlight(statistics.sent_ms / 1000))
+            elif statistics.unsent or (pauses and statistics.may_be_streaming):
+                stream_s = now_s - self._waited_s.get(statistics.inode, -inf)
+                requests.append(InFlight(statistics.received_ms / 1000, stream_s))
         return requests
 
 
@@ -121,7 +122,9 @@ def is_closed(listening: Listening) -> bool:
     if (sockets := _sockets_at(listening, 1 << _LISTEN)) is None:
         return False
     if is_loopback(listening.host):  # An inbound proxy has the same port at another address.
-        return not any(is_loopback(each.host) or each.host in EVERYWHERE for each in sockets)
+        return not any(
+            is_loopback(listener.host) or listener.host in EVERYWHERE for listener in sockets
+        )
     return not sockets
 
 
@@ -130,12 +133,13 @@ def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | N
     port = listening.port
     families = (socket.AF_INET, socket.AF_INET6)
     try:
-        sockets = [each for family in families for each in _read(family, port, states)]
+        sockets = [statistics for family in families for statistics in _read(family, port, states)]
     except (OSError, struct.error):
         return None
+
     # Other programs may listen on the same port at other addresses.
-    if any(each.is_listener and each.host == host for each in sockets):
-        return [each for each in sockets if each.host == host]
+    if any(statistics.is_listener and statistics.host == host for statistics in sockets):
+        return [statistics for statistics in sockets if statistics.host == host]
     return sockets
 
 
@@ -146,6 +150,7 @@ def _read(family: int, port: int, states: int) -> Iterator[SocketStatistics]:
         *(_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, family, socket.IPPROTO_TCP),
         *(1 << _INET_DIAG_INFO - 1, states, port.to_bytes(2)),
     )
+
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
         kernel.send(request)
         while True:

@@ -55,12 +55,13 @@ def hooks_in(app: object) -> list[Hook]:
     """
     objects = [app]
     seen = {id(app)}
-    for each in objects:
-        for other in _referents(each) if len(objects) < _OBJECTS_MAX else ():
+    for value in objects:
+        for other in _referents(value) if len(objects) < _OBJECTS_MAX else ():
             if id(other) not in seen:
                 seen.add(id(other))
                 objects.append(other)
-    return [cast("Hook", each) for each in objects if issubclass(type(each), Hook)]
+
+    return [cast("Hook", value) for value in objects if issubclass(type(value), Hook)]
 
 
 def _referents(value: Any) -> Iterator[object]:
@@ -72,6 +73,7 @@ def _referents(value: Any) -> Iterator[object]:
         others = [*(value.__closure__ or ()), *map(value.__globals__.get, value.__code__.co_names)]
     else:
         others = [*gc.get_referents(value), *getattr(kind, "_waypost_hooks", ())]
+
     for other in others:
         other_kind = cast("type[object]", type(other))
         is_app = callable(other) and not issubclass(other_kind, type)

@@ -139,8 +139,8 @@ def unfinished(requests: list[InFlight], elapsed_s: float, stream_s: float) -> i
     Some callers ignore the drain, so a request that arrives after ``stream_s`` is not counted.
     """
     return sum(
-        elapsed_s - each.age_s < stream_s and min(each.stream_s or 0, elapsed_s) < stream_s
-        for each in requests
+        elapsed_s - request.age_s < stream_s and min(request.stream_s or 0, elapsed_s) < stream_s
+        for request in requests
     )
 
 
@@ -180,14 +180,17 @@ class Lifecycle:
         try:
             await self._stopping.wait()
             stopped_s = monotonic()
+
             # Consumers can see an instance before this process does, so it may need a drain.
             with suppress(TimeoutError):
                 async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._updating:
                     pass
+
             await cancel_and_wait(registering)
             self._stop_check_log()  # A server that stops is expected to fail its checks.
             if self._core is not None:
                 self._core.channel.suspend("")
+
             if self._ending == "drain":
                 self._draining = asyncio.create_task(self._drain(stopped_s))
                 await asyncio.wait([self._draining])
@@ -246,13 +249,16 @@ class Lifecycle:
         server = self._server
         if self._core is not None:
             self._core.channel.suspend("the server is frozen" if server.is_frozen else "")
+
         try:
             await self._apply(server.settings, listening)
         except WaypostError as error:
             self._note_refusal(error)
+
         if self._core is None or (registration := self.registration) is None:
             return
         self._core.session.set_unable(server.why_unable)
+
         if (refusal := refusal_of(registration)) is not None:
             self._note_refusal(refusal)
         elif registration.state == "registered":
@@ -265,7 +271,7 @@ class Lifecycle:
                 follow = partial(self._follow_readiness, self._core, registration)
                 self._following = start_task("readiness", follow)
             if self._check_log is None and (checks := server.settings.get("checks")):
-                interval_s = min(each.interval for each in checks)
+                interval_s = min(check.interval for check in checks)
                 log_changes = partial(log_checks, self._core, registration, interval_s)
                 self._check_log = start_task("check log", log_changes)
 
@@ -277,6 +283,7 @@ class Lifecycle:
         self._wanted = arguments | client
         changed = {key for key in before | self._wanted if before.get(key) != self._wanted.get(key)}
         is_update = self.registration is not None and changed <= _UPDATABLE & arguments.keys()
+
         if before and changed and ("version" in changed or not is_update):
             self._stop_following()
             self.verdict = "unregistered"
@@ -298,6 +305,7 @@ class Lifecycle:
             )
             self.verdict = "ready"
             return
+
         core = self._core = ClientCore(options)
         request = request_of(Registry(core).register(**arguments))
         predecessor = self.predecessor
@@ -305,6 +313,7 @@ class Lifecycle:
         if predecessor is not None:
             request.go_on_from(*predecessor)
         self._is_announced = predecessor is not None and predecessor[1] > 0
+
         try:
             self.registration = await request.start()
         except (Unavailable, Denied):
@@ -356,6 +365,7 @@ class Lifecycle:
             # Only the linger protects requests that cannot be seen.
             is_last = is_last and await server.requests() is not None
             await asyncio.sleep(settings.linger_s(is_last=is_last))
+
         if server.listening is not None:
             await self._wait_for_requests(stopped_s, settings.requests_s, settings.stream_s)
 
@@ -370,6 +380,7 @@ class Lifecycle:
             why = str(error) or "The registry is not responding."
             log.warning("Could not drain %s. %s", self._server.settings.name, why)
             return False
+
         self._events.drained(registration.instance, drained)
         return drained.is_last
 
@@ -379,6 +390,7 @@ class Lifecycle:
         while (requests := await self._server.requests()) is not None:
             elapsed_s = monotonic() - stopped_s
             count = unfinished(requests, elapsed_s, stream_s)
+
             # Look twice, because a server may be between two queued requests.
             if elapsed_s >= drain_s or (was_idle and not count):
                 if requests:
@@ -387,14 +399,17 @@ class Lifecycle:
                         "wait longer, set --drain or drain=."
                     )
                 return
+
             if count and monotonic() >= progress_s:
                 progress_s = monotonic() + _PROGRESS_S
                 log.announce(
                     f"Waiting up to {drain_s - elapsed_s:.0f} s for the requests in flight. Send "
                     "the signal again to stop now."
                 )
+
             was_idle = not count
             await asyncio.sleep(_STOP_LOOK_S)
+
         log.warning(
             "Cannot see the program's requests in flight on this system. Use --linger to give them "
             "time to finish."
@@ -410,6 +425,7 @@ class Lifecycle:
         self._stop_check_log()
         if (core := self._core) is None:
             return
+
         if self._ending == "disconnect":
             await self._events.hand_over()
             await core.disconnect()
@@ -420,5 +436,6 @@ class Lifecycle:
             await registration.leave()
             if registration.state != "leaving":  # Otherwise, leave() has logged a warning.
                 self._events.deregistered(registration.instance, crash)
+
         await core.close()
         self._core = self.registration = None

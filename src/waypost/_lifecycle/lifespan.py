@@ -58,6 +58,7 @@ async def _follow(
             if "lifespan.startup.complete" not in seen:
                 await stopping()
             raise
+
     for step in ("lifespan.startup", "lifespan.shutdown"):
         if f"{step}.failed" in seen:
             return

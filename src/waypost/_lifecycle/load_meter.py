@@ -121,12 +121,14 @@ class LoadMeter:
         """Return the load since the previous report, or None if the process was idle."""
         if not (self.open or self.streams) and self._reported == (self.completed, self.failed):
             return None
+
         now_ns = monotonic_ns()
         with counter_lock:
             as_if_ended = self.open * now_ns
             open_ns, self.open_ns = self.open_ns + as_if_ended, -as_if_ended
             completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
             self._reported = self.completed, self.failed
+
         # A stream may be a subscription that is idle for hours. The logarithm steers calls to
         # instances with fewer streams, but never cuts off an instance that has many.
         load = self.open + log1p(self.streams)
@@ -177,14 +179,17 @@ class MeasuredRequest:
         self.responded_ns: int | None = None
         self.long_poll_until_ns = 0
         self.began_ns = now_ns = monotonic_ns()
+
         self._tally = None if kind == "probe" else meter.tally
         self._prefix = PAGE_PART if kind == "page part" else ""
+
         meter.running.add(self)
         self.phase: _Phase = "open" if is_load else "unweighed"
         if is_load:
             with counter_lock:
                 meter.open += 1
                 meter.open_ns -= now_ns
+
         if (notify := meter.on_request) is not None:
             meter.on_request = None
             notify()
@@ -251,6 +256,7 @@ class MeasuredRequest:
         status = failure or self._status
         meter.running.discard(self)
         meter.websockets.discard(self)
+
         if phase == "open":
             self._stop_clock(status)
         elif phase == "streaming":
@@ -259,6 +265,7 @@ class MeasuredRequest:
                 meter.failed += failure in _FAULTS
         elif phase == "ended":
             return
+
         if self._tally is None:
             return
         try:
@@ -267,12 +274,14 @@ class MeasuredRequest:
                 route = route_of(self._method, self._path) if key[-1] == FAILED else ""
                 self._tally.end_stream(self, key, monotonic_ns(), route)
                 return
+
             latency_ns = self._latency_ns
             if self.long_poll_until_ns and monotonic_ns() < self.long_poll_until_ns:
                 bucket = bucket_for(status, latency_ns)
                 if (long_status := long_poll_status(status, bucket)) != status:
                     meter.count(long_status, bucket)
                     return
+
             if not status and latency_ns is not None and not self._prefix:
                 meter.latencies_ns.append(latency_ns)
                 if len(meter.latencies_ns) >= BATCH_SIZE:

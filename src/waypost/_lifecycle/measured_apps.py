@@ -113,6 +113,7 @@ class MeasuredWsgi(_MeasuredApp):
             target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
         ):
             return _reject_wsgi(target, environ, start_response)
+
         kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)))
         method = environ.get("REQUEST_METHOD", "")
         prefix = environ.get("SCRIPT_NAME", "")
@@ -134,6 +135,7 @@ def _reject_wsgi(
     left = min(left, DISCARDED_BYTES_MAX)
     while left and (chunk := environ["wsgi.input"].read(min(left, _CHUNK_BYTES))):
         left -= len(chunk)
+
     status = HTTPStatus(MISDIRECTED)
     headers, body = rejection_response(target)
     start_response(f"{status.value} {status.phrase}", headers)
@@ -166,6 +168,7 @@ class _MeasuredResponse:
         if is_websocket := self._environ.get("HTTP_UPGRADE", "").lower() == "websocket":
             self._request.respond("", is_timed=False)
             self._request.note_upgrade()
+
         try:
             body: Iterable[bytes] = app(self._environ, self._start)
         except BaseException as error:
@@ -173,6 +176,7 @@ class _MeasuredResponse:
             is_closed = is_websocket and isinstance(error, ConnectionError | StopIteration)
             self._request.end("" if is_closed else EXCEPTION)
             raise
+
         if type(body) in (list, tuple) or _is_file(body, self._environ):
             # Servers recognize these bodies, to set Content-Length or to use sendfile.
             self._note_headers()
@@ -268,6 +272,7 @@ class MeasuredAsgi(_MeasuredApp):
                 kind = "probe" if kind == "probe" else "page part"
             else:
                 kind = "probe"
+
         if targets and (target := _rejected_asgi_target(self._service, targets, scope)):
             return _reject_asgi(target, scope, receive, send)
         if scope["type"] != "http":
@@ -295,6 +300,7 @@ class MeasuredAsgi(_MeasuredApp):
                 request.note_chunk()
             elif message["type"] in _ASGI_BODY_TYPES:
                 request.end()
+
             try:
                 await send(message)
             except OSError:  # The client has disconnected.
@@ -309,6 +315,7 @@ class MeasuredAsgi(_MeasuredApp):
 
             request.end("" if isinstance(error, CancelledError) else EXCEPTION)
             raise
+
         if request.phase != "ended":  # The body is incomplete.
             request.end(RESET)
 
@@ -331,6 +338,7 @@ class MeasuredAsgi(_MeasuredApp):
                 if not request.has_response:
                     request.respond("403")
                 request.end(status_of_close(message.get("code") or 1000))
+
             try:
                 await send(message)
             except OSError:  # The client has disconnected.

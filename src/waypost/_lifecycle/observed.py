@@ -72,7 +72,7 @@ class Worker(asyncio.Protocol):
 
     @property
     def ports(self) -> set[int]:
-        return {each.port for each in self.state.addresses if each.port}
+        return {address.port for address in self.state.addresses if address.port}
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -93,8 +93,10 @@ class Worker(asyncio.Protocol):
                 return
             self._is_authenticated = True
             self._cancel_timer()
+
         if len(self._buffer) > _LINE_BYTES_MAX:
             self.transport.abort()
+
         try:
             for message in map(decode_observation, lines):
                 if isinstance(message, State):
@@ -148,6 +150,7 @@ class Worker(asyncio.Protocol):
                 values["registry"] = registry
         if checks := state.settings.options.get("checks"):
             state.settings.options["checks"] = msgspec.convert(checks, list[Check])
+
         self.state = state
         if self not in self._server.workers:
             self._server.workers.append(self)
@@ -161,6 +164,7 @@ class Worker(asyncio.Protocol):
         self._cpu_time = -1.0
         self.has_websockets = report.has_websockets
         self.has_responded.set()
+
         if self.is_frozen:
             self.is_frozen = False
             self._server.update()
@@ -195,9 +199,11 @@ class ObservedServer(Server):
         self._own_settings = settings
         self._listener = listener
         self._secret = secret
+
         self._stated: Listening | None = None
         """The latest address that a selected worker has stated."""
         self._reports_to: tuple[ClientCore, Registration] | None = None
+
         self._began_s = monotonic()
         self._replacement_s = REPLACEMENT_S
         self._replacement: asyncio.TimerHandle | None = None
@@ -228,15 +234,18 @@ class ObservedServer(Server):
         if self._is_stopping:  # The address and the health no longer matter.
             self.selected = self._workers_of(self.listening) if self.listening else []
             return
+
         stated = self._choose_server()
         if (listening := self._locate(stated)) is not None:
             if self.listening is None:
                 self._replacement_s = max(REPLACEMENT_S, 2 * (monotonic() - self._began_s))
             self.listening = listening
+
         before = self.selected
         self.selected = self._workers_of(listening) if listening else []
         for worker in set(self.selected) - set(before):
             worker.poll()
+
         self.library = self.selected[-1].state.library if self.selected else ""
         self._update_health(listening is not None)
         self.changed.set()
@@ -258,20 +267,24 @@ class ObservedServer(Server):
                 not worker.ports & first_ports,
             )
 
-        first_ports = next((each.ports for each in self.workers if each.ports), set[int]())
+        first_ports = next((worker.ports for worker in self.workers if worker.ports), set[int]())
         if not (serving := self.in_phase("serving")):
             if self._stated is None and (imported := self.in_phase("imported")):
                 self.settings = self._own_settings.with_hook(imported[-1].state.settings)
             return None
+
         best = min(serving, key=rank)
         if not (best.state.is_in_code or port_for(best) in best.ports or self._is_down):
             # Another server must not take the name while the right one starts or is replaced.
             if self._stated is None and best.ports and not best.ports & first_ports:
                 return None
-            if self._stated and not any(self._stated in each.state.addresses for each in serving):
+            if self._stated and not any(
+                self._stated in worker.state.addresses for worker in serving
+            ):
                 return None
+
         self._stated = stated = preferred(best.state.addresses, port_for(best))
-        newest = [each for each in serving if stated in each.state.addresses][-1]
+        newest = [worker for worker in serving if stated in worker.state.addresses][-1]
         self.settings = self._own_settings.with_hook(newest.state.settings)
         return stated
 
@@ -283,7 +296,7 @@ class ObservedServer(Server):
         return stated
 
     def in_phase(self, phase: str) -> list[Worker]:
-        return [each for each in self.workers if each.state.phase == phase]
+        return [worker for worker in self.workers if worker.state.phase == phase]
 
     def _workers_of(self, listening: Listening) -> list[Worker]:
         serving = self.in_phase("serving")
@@ -295,14 +308,15 @@ class ObservedServer(Server):
 
     def _update_health(self, is_listening: bool) -> None:
         workers = self.selected
-        if is_listening and (not workers or any(each.is_settled for each in workers)):
+        if is_listening and (not workers or any(worker.is_settled for worker in workers)):
             if self._replacement is not None:
                 self._replacement.cancel()
             self._replacement = None
             self._is_down = False
         elif self._replacement is None and self.listening is not None:
             self._await_replacement(monotonic() + self._replacement_s)
-        reasons = [each.state.why_unable for each in workers if not each.is_frozen]
+
+        reasons = [worker.state.why_unable for worker in workers if not worker.is_frozen]
         self.is_frozen = bool(workers) and not reasons
         why = "the server does not accept requests" if self._is_down else min(reasons, default="")
         if why and why != self.why_unable:
@@ -340,6 +354,7 @@ class ObservedServer(Server):
         """Send a report to the registry, and poll again at the interval that it requests."""
         if self._reports_to is None or worker not in self.selected:
             return
+
         traffic = self._reports_to[0].traffic
         instance = self._reports_to[1].instance
         if traffic is not None and report.counts:
@@ -368,22 +383,26 @@ class ObservedServer(Server):
     async def requests(self) -> list[InFlight] | None:
         assert self.listening is not None
         await self._poll_all()
-        workers = [each for each in self.selected if self.listening in each.state.addresses]
+        workers = [worker for worker in self.selected if self.listening in worker.state.addresses]
         if not workers:
             return self._sockets.requests(self.listening)
-        if all(each.is_frozen for each in workers):
+        if all(worker.is_frozen for worker in workers):
             return []
+
         requests: list[InFlight] = []
-        for each in workers:
-            if each.has_responded.is_set() and each.requests is not None:
-                requests += each.requests
-            elif not each.is_frozen:
+        for worker in workers:
+            if worker.has_responded.is_set() and worker.requests is not None:
+                requests += worker.requests
+            elif not worker.is_frozen:
                 requests.append(InFlight(inf))
+
         # A hook does not see the requests that a busy server queues, or an upload that the server
         # buffers. The messages of a WebSocket or of gRPC would look like an upload.
-        if any(each.stream_s is None for each in requests):
+        if any(request.stream_s is None for request in requests):
             quiet_s = inf
-        elif self.listening.protocol == "http" and not any(each.has_websockets for each in workers):
+        elif self.listening.protocol == "http" and not any(
+            worker.has_websockets for worker in workers
+        ):
             quiet_s = FIRST_PAUSE_S
         else:
             quiet_s = 0

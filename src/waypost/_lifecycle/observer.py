@@ -87,10 +87,12 @@ class Observer:
         self._state = State(
             os.getpid(), hook.settings, phase, library, tuple(addresses), hook.is_in_code
         )
+
         self._parent = parent_owners.get(hook_key(hook.name))
         self.hold_signal: Callable[[], object] = (
             (lambda: None) if self._parent else stop_signal.hold
         )
+
         self._link: Link | None = None
         self._ownership: Ownership | None = None
         self._lock = OsLock()
@@ -98,6 +100,7 @@ class Observer:
         self._is_leaving = False
         self._call_soon: CallSoon | None = None
         self._pinged_s: float | None = None
+
         self._target.note_start()
         if self._parent is None:
             # An import on our thread could coincide with a fork, and never finish in the child.
@@ -110,6 +113,7 @@ class Observer:
                 "not reported. Run both as one user, and in one network namespace.",
                 hook.name,
             )
+
         observers.append(self)
         atexit.register(self.close)
         start_thread(self._run, f"waypost {hook.name}", keeps_hub=True)
@@ -123,7 +127,7 @@ class Observer:
         """Report that the application has loaded, and that the server accepts requests."""
         self.hold_signal()
         self._call_soon = call_soon
-        self._state.addresses = tuple(each._replace(protocol=protocol) for each in addresses)
+        self._state.addresses = tuple(address._replace(protocol=protocol) for address in addresses)
         self._target.socket = preferred(self._state.addresses, self.hook.settings.get("port"))
         self._state.phase = "serving"
         self._send(self._state)
@@ -165,11 +169,13 @@ class Observer:
         """Send the last report, and end the observation."""
         if self._state.pid != os.getpid() or self not in observers:
             return
+
         atexit.unregister(self.close)
         self._target.note_stop()
         if self._state.phase == "serving":
             self._send(self._take_report())
         self.leave(drain=False)
+
         with suppress(ValueError):  # Another thread may be closing the observer too.
             observers.remove(self)
         if (link := self._link) is not None:
@@ -179,14 +185,17 @@ class Observer:
         if self._parent is not None:
             self._respond()
             return
+
         if not self._started.wait(WARN_S):
             why = STARTING.format(self._state.library)
             log.warning("%s is not registered yet, because %s", self.hook.name, why)
         self._started.wait()
+
         with self._lock:
             if self._is_leaving or self._target.socket is None or stop_signal.is_stopping():
                 return
             ownership = self._ownership = self._join(self, self.hook.settings, self._target.socket)
+
         while not ownership.has_ended.is_set and self in observers:
             if (owner := ownership.find_owner()) is not None and self._connect(owner):
                 self._respond()
@@ -227,6 +236,7 @@ class Observer:
             report = self._take_report()
             if report.load is None:  # The owner's next check finds a request that this misses.
                 meter.on_request = partial(self._send, Active())
+
         if poll.is_stopping:
             report.requests, report.has_websockets = meter.in_flight(), bool(meter.websockets)
         return report
@@ -255,7 +265,7 @@ class Observer:
 
 def leave_all(some: Iterable[Observer], *, drain: bool) -> None:
     """Make observers leave concurrently, and block until all of them have left."""
-    steps = [partial(each.leave, drain=drain) for each in some]
+    steps = [partial(observer.leave, drain=drain) for observer in some]
     for has_ended in [start_thread(step, "waypost drain") for step in steps]:
         has_ended.wait()
 

@@ -44,17 +44,20 @@ class Owner(Events):
         self._client_loop = client_loop
         self._workers = workers
         self._pid = os.getpid()
+
         listener, self.address = listen()
         self.server = ObservedServer(settings, listener, self.address.secret)
         self._lifecycle = Lifecycle(self.server, self)
         self._has_updated = Flag()
         self._has_ended = Flag()
+
         self._shared = workers.read() or SharedInstance()
         self._has_predecessor = bool(self._shared.id)
         if self._has_predecessor:
             self._lifecycle.predecessor = self._shared.id, self._shared.incarnation
             if self._shared.version_checksum == crc32(settings.get("version", "").encode()):
                 self._lifecycle.verdict = self._shared.state
+
         self._shared.channel = self.address.address, reveal(self.address.secret)
         self._shared.supervisor = supervisor_id()
         workers.note(self._shared)
@@ -144,6 +147,7 @@ class Ownership:
                     self._owner = Owner.start(self._settings, self._workers)
                 else:  # The previous owner has ended the instance.
                     self._may_own = False
+
             if self._may_own and (shared := self._workers.read()) is not None:
                 return ChannelAddress(shared.channel[0], conceal(shared.channel[1]))
         return None
@@ -153,6 +157,7 @@ class Ownership:
         with _lock:
             is_last = self._members == {member}
             self._members.discard(member)
+
         if is_last:
             try:
                 self._end(drain=drain)

@@ -16,7 +16,8 @@ def descendants() -> list[int]:
     if sys.platform != "linux":
         import psutil
 
-        return [each.pid for each in psutil.Process().children(recursive=True)]
+        return [child.pid for child in psutil.Process().children(recursive=True)]
+
     parent_of = parents()
     family = [os.getpid()]
     for member in family:

@@ -59,6 +59,7 @@ class ReadyPort:
         self._writers.append(writer)
         for oldest in self._writers[:-_CONNECTIONS_MAX]:
             oldest.close()
+
         try:
             with suppress(OSError, EOFError, asyncio.LimitOverrunError):
                 async with asyncio.timeout(_REQUEST_S):
@@ -78,6 +79,7 @@ class ReadyPort:
         else:
             status = "200 OK"
             text = REASONS["ready"]
+
         head = (
             f"HTTP/1.1 {status}\r\nallow: GET, HEAD, OPTIONS\r\ncache-control: no-store\r\n"
             f"connection: close\r\ncontent-type: text/plain\r\n"

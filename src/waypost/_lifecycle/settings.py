@@ -100,6 +100,7 @@ class InstanceSettings(NamedTuple):
         """Return the readiness port, if any. Raise ``Invalid`` if it cannot work."""
         if (value := self.get("ready_port")) is None:
             return None
+
         is_port = str(value).isdecimal() and 0 < int(value) < 65536
         if not is_port or int(value) == self.get("port"):
             raise Invalid(
@@ -107,7 +108,8 @@ class InstanceSettings(NamedTuple):
                 "not a port of the application.",
                 field="ready_port",
             )
-        if any(f":{value}/" in f"{each.http}/" for each in self.get("checks", ())):
+
+        if any(f":{value}/" in f"{check.http}/" for check in self.get("checks", ())):
             raise Invalid(
                 "A health check requests the readiness port, which waits for that check. Point "
                 "the check at the application's own path, such as /health.",
@@ -150,6 +152,7 @@ class InstanceSettings(NamedTuple):
             meta.setdefault("protocol", listening.protocol)
         if other_ports and len(meta) < META_PAIRS_MAX:
             meta[OTHER_PORTS_KEY] = ",".join(map(str, other_ports))
+
         host, port = self.advertised(listening)
         values = {"version": ""} | self.variables | self.options
         values |= {"service": self.name, "host": host, "port": port, "meta": meta}

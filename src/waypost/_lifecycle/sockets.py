@@ -83,10 +83,11 @@ def listeners_of(pids: Iterable[int]) -> set[Listening]:
 
         for pid in pids:
             with contextlib.suppress(psutil.Error):
-                for each in psutil.Process(pid).net_connections("tcp"):
-                    if each.status == psutil.CONN_LISTEN:
-                        addresses.add(Listening.at(each.laddr))
+                for connection in psutil.Process(pid).net_connections("tcp"):
+                    if connection.status == psutil.CONN_LISTEN:
+                        addresses.add(Listening.at(connection.laddr))
         return addresses
+
     files = {file for pid in pids for file in _open_files(_PROC / str(pid))}
     for fields in _rows(_TCP, _PROC):
         if fields[_STATE] == _LISTEN and f"socket:[{fields[_INODE]}]" in files:
@@ -106,7 +107,7 @@ def loopback_users(port: int) -> set[int]:
 
 def own_listener(port: int) -> Listening | None:
     """Return the address at which this process listens on a port, if it does."""
-    addresses = [each for each in listeners_of([os.getpid()]) if each.port == port]
+    addresses = [address for address in listeners_of([os.getpid()]) if address.port == port]
     return preferred(addresses) if addresses else None
 
 

@@ -73,6 +73,7 @@ class StopSignal:
     def _hold_now(self, *_: object) -> None:
         if self._is_held:
             return
+
         theirs = signal.getsignal(signal.SIGTERM)
         name = getattr(theirs, "__name__", "")
         owner = self._pid = os.getpid()

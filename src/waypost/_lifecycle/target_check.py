@@ -114,6 +114,7 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
     quoted, _, address = target.partition("@")
     if quoted == _full_names.get(name, name):
         return ""
+
     host, _, port_text = unquote(address).rpartition(":")
     try:
         service, own_service = validate_service(unquote(quoted)), validate_service(name)
@@ -122,16 +123,19 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
         return ""
     if not (target.isascii() and target.isprintable()):
         return ""
+
     hooks = tuple(_hooks)
     own = [hook for hook in hooks if hook.service == own_service]
     own = [hook for hook in own if hook.is_running] or own
     own = [hook for hook in own if hook.port == port] or own
     if any(hook.has_name(service) for hook in own):
         return ""
+
     others = [hook for hook in hooks if hook.has_name(service)]
     is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own)
     if not is_own_port or any(hook.may_share_server(o, port) for hook in own for o in others):
         return ""
+
     # Few workers ever get here, and the others do not import the client.
     from waypost._client.provider.desired_state import is_registered_here
 

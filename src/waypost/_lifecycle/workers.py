@@ -93,6 +93,7 @@ class SharingWorker(SoleWorker):
         self._file = _open_private(self._path)
         self._serving = ByteLock(self._file, _NOTE_BYTES)
         self._owner = ByteLock(self._file, _NOTE_BYTES + 1)
+
         # Only a supervisor replaces workers. Any other record is that of a server that was killed.
         before = self.read() if self._serving.try_exclusive() else None
         if before and (before.supervisor is None or before.supervisor != supervisor_id()):
@@ -173,9 +174,11 @@ def join_workers(service: str, address: object, *, is_proxied: bool) -> SoleWork
     supervisor = None if is_proxied else supervisor_id()
     if supervisor is None and not is_proxied:
         return SoleWorker()
+
     user = None if sys.platform == "win32" else os.geteuid()
     server = socket.gethostname(), user, supervisor, service, address
     name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
+
     try:
         # Prefer /dev/shm, which is writable even if a container's root file system is read-only.
         memory = "/dev/shm"

@@ -50,11 +50,13 @@ def cause_of(ending: Ending, limit_s: float = inf) -> Cause:
         if ending.has_response:
             return "caller" if ending.has_message or ending.upload != "complete" else "deadline"
         return "caller" if is_callers_turn else "instance"
+
     if ending.by == "caller":
         if not ending.has_response:
             return "caller" if is_callers_turn else "wait"
         may_pause = ending.may_pause or ending.had_slow_caller or ending.upload != "complete"
         return "caller" if may_pause else "wait"
+
     # An instance may give up on a caller that has closed, reads slowly or has stopped its upload.
     if ending.has_response:
         is_stalled = ending.had_slow_caller and not ending.is_malformed

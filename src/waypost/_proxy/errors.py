@@ -100,6 +100,7 @@ def response_of(error: ProxyError, request: Request | None) -> Part[Response]:
             (b"X-Content-Type-Options", b"nosniff"),
             (b"Content-Length", b"%d" % len(text)),
         )
+
     head = Response(headers, index_of(headers), status, status.phrase.encode(), ends_upload=True)
     return Part(head, text, is_last=True)
 
@@ -126,6 +127,7 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
     # The number of a TLS error is not one of the system's.
     why = str(error) if isinstance(error, ssl.SSLError) else failure_reason(error) or "closed"
     fix = "Check that the instance runs, and that this machine can reach its address."
+
     if isinstance(error, ssl.SSLCertVerificationError):
         kind = "tls_certificate_error"
         why = error.verify_message.rstrip(".")
@@ -154,6 +156,7 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
         fix = "Raise the proxy's limit with 'ulimit -n'."
     else:
         kind = "dns_error" if isinstance(error, socket.gaierror) else "destination_ip_unroutable"
+
     if to.mutual_tls is not None and kind.startswith("tls_"):
         fix = CHECK_CLOCKS
     return ProxyError(kind, f"Cannot connect to {join_host_port(to.host, to.port)} ({why}). {fix}")

@@ -97,6 +97,7 @@ class Forwarder:
             self.request, self.awaits_continue = request, b"expect" in request.by_name
             if TARGET in request.by_name:
                 request.remove((TARGET,))
+
         if part.trailers:
             part = _with_safe_trailers(part)
             self._trailers = part.trailers
@@ -105,9 +106,11 @@ class Forwarder:
             self._body.append(part.data)
             self.size += len(part.data)
             self.awaits_continue = False
+
         if self.attempt is not None:
             self._upload(self.attempt, part)
             return
+
         if not part.is_last:
             self.regulate_upload()
         if request is not None:
@@ -285,6 +288,7 @@ class Attempt:
                 self.regulate_download()
                 return
             self.response, self.status = response, response.status
+
         if part.is_last:
             self.is_complete = True
             if forwarder.is_complete:
@@ -293,6 +297,7 @@ class Attempt:
                 part = _with_safe_trailers(part)
         else:
             self._received_s = monotonic()
+
         if response is None:
             self._download(part)
         else:
@@ -341,6 +346,7 @@ class Attempt:
         self.forwarder.attempt = None
         assert self.open_body is not None
         caller.send(Part(response))
+
         instance = self.instance.take_over()
         instance.input = self._first.data + instance.input
         tunnel = WebSocketTunnel if response.upgrade.lower() == b"websocket" else CallTunnel
@@ -383,6 +389,7 @@ class Attempt:
         """End the record of a response that the caller has begun to receive, but not all of it."""
         if (body := self.open_body) is None:
             return
+
         cause = cause_of(self.ending(by))
         if cause == "wait":
             body.abandon(monotonic() - self._received_s)

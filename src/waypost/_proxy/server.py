@@ -86,9 +86,10 @@ class Proxy:
                 self._ports.append(port)
                 accept = partial(NewCaller if upstream.is_http else TcpCaller, port)
                 servers += [
-                    await port.loop.create_server(accept, sock=each, backlog=BACKLOG)
-                    for each in upstream.sockets
+                    await port.loop.create_server(accept, sock=listener, backlog=BACKLOG)
+                    for listener in upstream.sockets
                 ]
+
             async with asyncio.TaskGroup() as group:  # The failure of a task ends the proxy.
                 tasks = [group.create_task(self._maintain(port)) for port in self._ports]
                 await asyncio.shield(asyncio.wrap_future(self._stopping))
@@ -110,14 +111,15 @@ class Proxy:
         """Give requests and streams as much time as ``waypost run`` gives those of a server."""
         port.connections.is_stopping, began_s = True, monotonic()
         while port.connections and not self._is_urgent:
-            has_requests = any(each.awaits_response for each in port.connections)
+            has_requests = any(connection.awaits_response for connection in port.connections)
             if monotonic() - began_s > (DRAIN_S if has_requests else STREAM_S):
                 break
-            for each in list(port.connections):
-                each.close_if_idle()
+            for connection in list(port.connections):
+                connection.close_if_idle()
             await asyncio.sleep(LOOK_S)
-        for each in list(port.connections):
-            each.reset_now()
+
+        for connection in list(port.connections):
+            connection.reset_now()
         await asyncio.sleep(0)
 
 

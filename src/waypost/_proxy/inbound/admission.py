@@ -78,22 +78,26 @@ class Authorizer:
         self._expects_enforcement = expects_enforcement
         self._logged: bool | None = None
         """The state of the enforcement that was last logged."""
+
         self._cache = CredentialCache(core.options, core.cache, ".admission")
         self._saved: tuple[object, float] = None, -inf
         """The connection and the time of the latest write to the cache."""
         self.admission: Admission | None = None
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
+
         self._is_due = asyncio.Event()
         self._next_poll = asyncio.Event()
         """An event that is set at the end of the next poll that begins."""
         self._refreshed: set[tuple[str, str]] = set()
         """The identities and stamps that were missing from the admission after a poll."""
+
         self._identities: dict[tuple[str, str], _Seen] = {}
         self._addresses: dict[tuple[str, str], _Seen] = {}
         """The callers by their name and stamp, the oldest first."""
         self.instance: tuple[InstanceId, int] = "", 0
         self.bypasses: tuple[int, ...] = ()
+
         with suppress(msgspec.MsgspecError):
             self.admission = decode_admission(self._cache.read(self.full_name))
 
@@ -133,7 +137,7 @@ class Authorizer:
         if seen.pop(key := (peer.identity or peer.address, peer.stamp), None) is None:
             if len(seen) >= (_IDENTITIES_MAX if peer.identity else _ADDRESSES_MAX):
                 # Any other caller matters more than a verified one, which enforcement admits.
-                del seen[min(seen, key=lambda each: not seen[each].was_verified)]
+                del seen[min(seen, key=lambda caller: not seen[caller].was_verified)]
             else:
                 self.poll_now()
         seen[key] = _Seen(monotonic(), self.verdict_on(peer) == "verified")
@@ -153,9 +157,11 @@ class Authorizer:
                     self._core.channel.leave()
             except WaypostError as error:
                 self.error = error
+
             self._log_enforcement()
             ended.set()
             self.is_settled.set()
+
             await asyncio.sleep(_PAUSE_S)
             await wait_for_event(self._is_due, POLL_S - _PAUSE_S)
 
@@ -163,6 +169,7 @@ class Authorizer:
         if self.admission is None or self.admission.is_enforced == self._logged:
             return
         self._logged, about = self.admission.is_enforced, f"Mutual TLS for {self.full_name}"
+
         if self.admission.is_enforced:
             log.announce(f"{about} is enforced.")
         elif self._expects_enforcement:
@@ -197,11 +204,13 @@ class Authorizer:
         connection = await self._core.channel.connected(patient=False)
         report = self._report(certificate_age_s)
         body = await connection.request(wire.ADMISSION, wire.encode(report))
+
         if (admission := decode_admission(body)) is not None:
             self.admission = admission
             self._refreshed.clear()
             self._on_change()
             self.poll_now()  # The next report confirms the admission.
+
         # A new connection may have a new credential, and the cache deletes old files.
         is_saved = self._saved[0] is connection and 0 <= time() - self._saved[1] < RENEW_S
         if admission is not None or not is_saved:

@@ -54,6 +54,7 @@ class InboundCaller(AdmittedEnd):
     def data_received(self, data: bytes) -> None:
         is_first = not self._has_spoken
         self._has_spoken = True
+
         if self._open_requests is not None:
             if is_first and is_tls_hello(data):  # The outbound proxy then connects again.
                 self.reset_now()
@@ -62,6 +63,7 @@ class InboundCaller(AdmittedEnd):
                 peer = self._report()
                 if not is_first:  # The earlier line says that it requests an open path.
                     self._entrance.log_access(peer, "admitted")
+
         super().data_received(data)
 
     def eof_received(self) -> bool:
@@ -108,6 +110,7 @@ class InboundCaller(AdmittedEnd):
         address, *_ = self.transport.get_extra_info("peername") or ("",)
         entrance = self._entrance
         peer = Peer(address)
+
         try:
             await self._wait_until(self._has_enough, SILENCE_S)
             if not (self.input or self.has_eof):
@@ -121,6 +124,7 @@ class InboundCaller(AdmittedEnd):
                         return
                 await self._wait_until(lambda: self.input or self._has_greeting(), LATE_S)
                 await self._wait_until(lambda: not self.input or self._has_enough(), SILENCE_S)
+
             if is_tls_hello(self.input):
                 self._close_end()
                 await serve_tls(entrance, self._program, self, address)
@@ -149,6 +153,7 @@ class InboundCaller(AdmittedEnd):
             else:
                 self.reset()
             return
+
         is_open = get is not None and get[1] in program.open_paths
         if entrance.authorizer.admits(peer):
             await self._join(peer, is_open=is_open)
@@ -164,11 +169,13 @@ class InboundCaller(AdmittedEnd):
         self.peer, self._open_requests = peer, OpenRequests(self._program.open_paths)
         if not (is_greeted or (is_open and self._open_requests.include(self.input))):
             self._report()
+
         verdict = "" if self.is_reported or is_greeted else _OPEN_PATH
         end = self._end or await entrance.connect(self._program)
         self._end = None
         entrance.log_access(peer, "admitted" if end else "failed", verdict)
         entrance.join(self, end, self._program, "")
+
         if is_greeted:  # Some callers only listen.
             await asyncio.sleep(LATE_S)  # The end of the connection cancels this task.
             if not self._has_spoken:
@@ -182,6 +189,7 @@ class InboundCaller(AdmittedEnd):
         if end is None:
             self.reset()
             return
+
         host = self._program.authority.encode()
         end.write(b"GET %s %s\r\nHost: %s\r\nConnection: close\r\n\r\n" % (path, version, host))
         _ResponseTunnel(self, end).start()

@@ -135,6 +135,7 @@ class Entrance:
             case _:
                 fix = how_to_grant(name, service)
                 why = f"The identity {name!r} may not call {service!r}. To allow that, {fix}."
+
         self.warn(f"deny {name}", f"Refused a connection from {peer.address}. {why}")
         self.log_access(peer, "refused")
         refuse(caller, protocol, ProxyError("http_request_denied", why))
@@ -172,6 +173,7 @@ class _LingeringTunnel(Tunnel):
         if sink is self._server or sink.has_eof or monotonic() >= self._ends_s:
             super().pass_end(source, sink)
             return
+
         if not source.is_broken:
             sink.write_eof()
         source.is_full = False

@@ -44,10 +44,12 @@ class LocalRoute(NamedTuple):
             sock.setblocking(False)
             if self.source:
                 _bind_without_port(sock, self.source)
+
             # ``sock_connect`` would look up the address on another thread.
             number = sock.connect_ex((self.host, self.port))
             if number not in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
                 raise OSError(number, os.strerror(number))
+
             try:
                 sock.getpeername()  # A connection within one machine is usually complete by now.
             except OSError:
@@ -81,6 +83,7 @@ async def _until_connected(sock: socket.socket) -> None:
         number = errno.ETIMEDOUT
     finally:
         loop.remove_writer(sock.fileno())
+
     if number:
         raise OSError(number, os.strerror(number))
 

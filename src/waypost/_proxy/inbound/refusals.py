@@ -40,6 +40,7 @@ def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = ""
     """
     if caller.transport.is_closing():
         return
+
     if protocol not in (mutual_tls.HTTP1, mutual_tls.HTTP2):
         status = mutual_tls.UNAVAILABLE if target else mutual_tls.DENIED
         line = b"%s %s\n" % (status, error.text.encode())
@@ -49,11 +50,13 @@ def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = ""
         else:
             send_and_close(caller, line)
         return
+
     (alone := Connections()).is_stopping = True
     server = (_Http1Refusal if protocol == mutual_tls.HTTP1 else _http2_refusal())(alone)
     server.reason = error, target
     caller.set_reading(True)
     server.replace(caller)
+
     server.timers = [caller.loop.call_later(_REFUSED_S_MAX, server.transport.abort)]
     if protocol == mutual_tls.HTTP2:
         server.timers.append(caller.loop.call_later(_HTTP2_S, server.close_if_idle))
@@ -76,8 +79,8 @@ class _Refusing(Connection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        for each in self.timers:  # They would keep the connection in memory.
-            each.cancel()
+        for timer in self.timers:  # They would keep the connection in memory.
+            timer.cancel()
 
     def accept(self, stream: ServerStream) -> None:
         stream.receiver = _Responder(stream, *self.reason)
@@ -108,12 +111,14 @@ class _Responder:
     def on_part(self, part: Part[Request]) -> None:
         if part.head is None:
             return
+
         response = response_of(self._error, part.head)
         if self._target and (head := response.head) is not None:
             head.set(REJECTED_HEADER.encode(), self._target.encode())
             if not grpc.is_grpc(part.head):
                 head.status = MISDIRECTED
                 head.reason = b"Misdirected Request"
+
         self._stream.send(response)
         self._stream.abort()
 

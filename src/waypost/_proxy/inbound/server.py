@@ -82,20 +82,22 @@ class InboundProxy:
     async def close(self) -> None:
         """Let the last responses leave, and reset the connections that remain."""
         await self.stop_listening()
+
         connections = self._entrance.connections
         began_s = monotonic()
         ends_s = began_s + _IDLE_S
         while connections and monotonic() < min(ends_s, began_s + _FLUSH_S_MAX):
-            for each in list(connections):
-                if each.has_undelivered_output():
+            for connection in list(connections):
+                if connection.has_undelivered_output():
                     ends_s = monotonic() + _IDLE_S
-                elif isinstance(each, FromOutboundProxy):
-                    each.close()
-                elif each.has_eof and not isinstance(each, AdmittedEnd):
-                    each.close()  # The tunnel then closes the caller's connection normally.
+                elif isinstance(connection, FromOutboundProxy):
+                    connection.close()
+                elif connection.has_eof and not isinstance(connection, AdmittedEnd):
+                    connection.close()  # The tunnel then closes the caller's connection normally.
             await asyncio.sleep(LOOK_S)
-        for each in list(connections):
-            each.reset_now()
+
+        for connection in list(connections):
+            connection.reset_now()
         for task in self._tasks:
             await cancel_and_wait(task)
         access_log.flush()
@@ -119,15 +121,22 @@ class InboundProxy:
             self._source.request_now()
 
     def _close_unwanted(self, distrusted: Collection[object]) -> None:
-        for each in list(self._entrance.connections):
-            if not isinstance(each, AdmittedEnd | FromOutboundProxy) or (peer := each.peer) is None:
+        for connection in list(self._entrance.connections):
+            if (
+                not isinstance(connection, AdmittedEnd | FromOutboundProxy)
+                or (peer := connection.peer) is None
+            ):
                 continue
             if peer.issuer in distrusted:
-                self._reset(each, peer, "has an old certificate")
+                self._reset(connection, peer, "has an old certificate")
             elif not self.authorizer.admits(peer):
-                self._reset(each, peer, "may no longer call")
-            elif isinstance(each, FromOutboundProxy) and each.is_spare and not each.is_reusable:
-                each.close()
+                self._reset(connection, peer, "may no longer call")
+            elif (
+                isinstance(connection, FromOutboundProxy)
+                and connection.is_spare
+                and not connection.is_reusable
+            ):
+                connection.close()
 
     def _reset(self, connection: Connection, peer: Peer, why: str) -> None:
         who = peer.identity or f"plaintext from {peer.address}"
@@ -140,13 +149,18 @@ class InboundProxy:
             await asyncio.sleep(SWEEP_S)
             admission = self.authorizer.admission
             connections.is_patient = admission is not None and admission.keeps_connections
-            for each in list(connections):
-                each.close_if_unused()
-                if each.is_peer_gone():
-                    each.time_out()
-                elif isinstance(each, AdmittedEnd) and each.is_reported and each.peer is not None:
-                    self.authorizer.note(each.peer)
+
+            for connection in list(connections):
+                connection.close_if_unused()
+                if connection.is_peer_gone():
+                    connection.time_out()
+                elif (
+                    isinstance(connection, AdmittedEnd)
+                    and connection.is_reported
+                    and connection.peer is not None
+                ):
+                    self.authorizer.note(connection.peer)
 
 
 def _issuers_of(context: ssl.SSLContext) -> set[object]:
-    return {each["subject"] for each in context.get_ca_certs()}
+    return {certificate["subject"] for certificate in context.get_ca_certs()}

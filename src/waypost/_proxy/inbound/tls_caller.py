@@ -26,11 +26,13 @@ async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, addres
             await entrance.wait_for_turn()
             if tcp.has_eof or tcp.transport.is_closing():
                 raise ConnectionResetError
+
             tls = TlsTransport(context := entrance.context, None, is_mutual=True)
             tcp.set_reading(True)
             entrance.connections.discard(tcp)
             tls.take_over(tcp.transport, tcp.input)
             await tls.handshake
+
         peer, caller = _peer_of(address, tls.peer_certificate), AdmittedEnd(entrance.connections)
         if context is not entrance.context and peer.issuer not in entrance.issuers:
             raise ConnectionResetError  # Its root was dropped during the handshake.
@@ -56,9 +58,11 @@ async def _admit(
     if not authorizer.admits(peer):
         await authorizer.refresh_for(peer)
     authorizer.note(peer)
+
     if not authorizer.admits(peer):
         entrance.deny(caller, peer, protocol)
         return
+
     caller.peer = peer
     caller.is_reported = True
     end = await entrance.connect(program)

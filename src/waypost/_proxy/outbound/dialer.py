@@ -60,6 +60,7 @@ class Dialer:
             return reused or await self._dial_inbound_proxy(to, new)
         if not to.uses_tls:
             return (await self._loop.create_connection(new, to.host, to.port))[1]
+
         context = self._tls_context()
         context.options |= ssl.OP_NO_RENEGOTIATION
         context.set_alpn_protocols(alpn)  # The transport copies them before another task runs.
@@ -70,9 +71,9 @@ class Dialer:
 
     def close_spares(self, but: Container[tuple[str, int]]) -> None:
         """Close the spares that lead to other hosts and ports than these."""
-        for each in list(self.spares):
-            if (each.to.host, each.to.port) not in but:
-                each.close()
+        for spare in list(self.spares):
+            if (spare.to.host, spare.to.port) not in but:
+                spare.close()
 
     async def _shake_hands(self, tls: TlsTransport, to: Destination) -> TlsTransport:
         with ExitStack() as on_error:
@@ -85,10 +86,11 @@ class Dialer:
 
     async def _reuse(self, to: Destination, new: Callable[[], _C], limit_s: float) -> _C | None:
         """Return a connection over a spare, or None if there is no spare that works."""
-        spare = next((each for each in reversed(self.spares) if each.to == to), None)
+        spare = next((spare for spare in reversed(self.spares) if spare.to == to), None)
         if spare is None:
             return None
         del self.spares[spare]
+
         if not (spare.has_expired or spare.transport.is_closing()):
             spare.reuse(status := _StatusReader(new))
             timer = self._loop.call_later(limit_s, status.connection_lost, TimeoutError())
@@ -103,6 +105,7 @@ class Dialer:
                 raise
             finally:
                 timer.cancel()
+
         # A firewall that has forgotten one connection has probably forgotten the older ones too.
         for each in spare, *(each for each in self.spares if each.to == to):
             each.close()  # An abort could discard the last data of the previous use.
@@ -121,6 +124,7 @@ class Dialer:
             if repeats and self._loop.time() - began_s >= SILENCE_S:
                 return await self._dial_inbound_proxy(to, new, repeats - 1)
             raise
+
         try:
             reusable = _ToInboundProxy(self._connections, tls, to, self.spares)
             reusable.start(status := _StatusReader(new))
@@ -179,6 +183,7 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
         line, has_end, rest = self._input.partition(b"\n")
         if self.accepted.done() or not (has_end or len(line) > _STATUS_BYTES_MAX):
             return
+
         status, _, why = line[:_STATUS_BYTES_MAX].partition(b" ")
         if status == ACCEPTED:
             self._transport.set_protocol(connection := self._new())

@@ -145,6 +145,7 @@ class GrpcCall(HttpCall):
         """Prepare a call, or raise ``ProxyError`` if it has no time for an attempt."""
         request = forwarder.request
         forwarder.kept_bytes_max = KEPT_BYTES_MAX
+
         timeout_s = inf
         if grpc.TIMEOUT in request.by_name:
             timeout_s = grpc.timeout_of(request)
@@ -152,6 +153,7 @@ class GrpcCall(HttpCall):
             timeout_s = connect.timeout_of(request)
         if timeout_s < SHORTEST_S:
             raise _deadline_error()
+
         self._is_web = request.by_name[b"content-type"].startswith(_OVER_HTTP)
         super().__init__(port, pools, route, forwarder, local, names_proxy, timeout_s)
         self._timeout_s = self._expires_s = timeout_s
@@ -159,6 +161,7 @@ class GrpcCall(HttpCall):
             self._expires_s += self.began_s - min(_EARLY_S, timeout_s / 10)
             self.limit_s = min(self.limit_s, timeout_s)
             self.note_deadline(timeout_s)
+
         if not self._is_web:
             self.wanted_port = port.grpc_port
 
@@ -172,6 +175,7 @@ class GrpcCall(HttpCall):
             self.request.set(grpc.TIMEOUT, grpc.encode_timeout(self._timeout_s - used_s))
         if not self.forwarder.is_complete:
             self.timers["stream"] = self.port.loop.call_later(PATIENCE_S, self._note_stream)
+
         attempt = (_WebAttempt if self._is_web else _GrpcAttempt)(self.forwarder, instance)
         attempt.expires_s = self._expires_s
         return attempt
@@ -189,6 +193,7 @@ class GrpcCall(HttpCall):
         assert isinstance(response, _GrpcAttempt)
         if (status := response.grpc_status) is None or status is grpc.OK:
             return super().after_response(started, response)
+
         # A status that arrives with the head has ended the call before any response.
         outcome = _outcome_of(status)
         ending = response.ending("instance")

@@ -41,6 +41,7 @@ class HttpHandler:
         except ProxyError as error:
             forwarder.refuse(error)
             return
+
         if (route := port.known_route()) is None:
             forwarder.run_task(self._look_up(forwarder, names_proxy))
         else:
@@ -60,12 +61,14 @@ class HttpHandler:
         pools = self._pools
         fields = request.by_name
         is_rpc = request.has_body and fields.get(b"content-type", b"").startswith(_RPC_TYPES)
+
         if pools is port.http2_pools:
             if request.target == WATCH and grpc.is_grpc(request) and not grpc.is_web(request):
                 forwarder.run_task(watch_health(port, route, forwarder))
                 return
             if sum(map(len, fields.values())) > _USUAL_HEAD_BYTES:
                 pools = port.large_head_pools
+
         try:
             call = (GrpcCall if is_rpc else HttpCall)(
                 port, pools, route, forwarder, self._local, names_proxy

@@ -41,16 +41,19 @@ async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> N
     """Send each change of the service's health, until the caller leaves."""
     while not forwarder.is_complete:  # noqa: ASYNC110 (The message normally arrives with the head.)
         await asyncio.sleep(RETRY_S / 10)
+
     forwarder.request.remove((b"grpc-accept-encoding", grpc.TIMEOUT))
     headers = [(b"content-type", grpc.CONTENT_TYPE)]
     head: Response | None = Response(headers, dict(headers), 200)
     sent: _Result | None = None
     served_s = monotonic()
+
     while True:
         route = await port.route(port.router) if route.service.is_released else route
         result = await _poll(port, route, forwarder)
         if is_usable := _is_usable(result):
             served_s = monotonic() + POLL_S
+
         # NOT_SERVING fails the caller's calls at once, so it must not shorten their wait.
         wait_s = port.router.settings_for(route.service).wait_s
         if result != sent and (is_usable or not wait_s or monotonic() >= served_s + wait_s):
@@ -60,6 +63,7 @@ async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> N
             forwarder.caller.send(Part(head, result))
             head = None
             sent = result
+
         await asyncio.sleep(POLL_S if result == SERVING else RETRY_S)
 
 
@@ -99,10 +103,12 @@ async def _ask(
     pool = port.http2_pools.of(
         service, endpoint, port.upstream.host, port.grpc_port, port.needs_tls, name
     )
+
     request = replace(original, headers=[*original.headers], by_name={**original.by_name})
     request.set(TARGET, pool.target)
     if pool.needs_name or name:
         request.authority = pool.authority
+
     stream = (await pool.acquire(endpoint, False, CONNECT_S)).open_stream()
     stream.receiver = first = _FirstMessage()
     try:

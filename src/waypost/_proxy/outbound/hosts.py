@@ -44,20 +44,24 @@ class Hosts:
         headers = request.by_name
         if request.target[:1] != b"/" and request.target != b"*":
             _to_origin_form(request)
+
         if (origin := headers.get(b"origin")) is not None:
             name, _ = _split(origin.rpartition(b"://")[2])
             if not (self._is_local(name) or name in self._service_names):
                 self._require_allowed("Origin", name)
         elif headers.get(b"sec-fetch-site") == b"cross-site" and not self._allowed:
             raise _denial("a request that another web site has caused", "NAME")
+
         if (host := request.authority) is None or host == self._own_host:
             return True
+
         name, port = _split(host)
         if not name:
             raise bad_request("The request has no valid Host. Send exactly one Host header.")
         if name in self._service_names or (self._is_local(name) and port in (0, self._local[1])):
             self._own_host = host
             return True
+
         if not self._is_local(name):
             self._require_allowed("Host", name)
         return False
@@ -69,7 +73,7 @@ class Hosts:
         return name == str(address) if address.is_loopback else name == self._local[0]
 
     def _require_allowed(self, header: str, name: str) -> None:
-        if not any(fnmatchcase(name, each) for each in self._allowed):
+        if not any(fnmatchcase(name, pattern) for pattern in self._allowed):
             name = name[:_NAME_CHARS_MAX]
             raise _denial(f"the {header} {name!r}", name or "'*'")
 

@@ -99,6 +99,7 @@ class HttpCall(ProxyCall[Attempt]):
         self.attempt: Attempt | None = None
         self.timers: dict[str, asyncio.TimerHandle] = {}
         self.needs_tls = port.needs_tls
+
         length = request.by_name.get(b"content-length")
         # Unlike ``int``, ``float`` accepts any number of leading zeros.
         can_resend = length is None or float(length) <= forwarder.kept_bytes_max
@@ -171,6 +172,7 @@ class HttpCall(ProxyCall[Attempt]):
             self.needs_tls,
             self.settings.server_name,
         )
+
         # The proxy hides the instance's Keep-Alive header from the caller, so it checks the age of
         # a connection even if the service has only one instance.
         checks_age = self.checks_age or not self.is_idempotent
@@ -199,9 +201,11 @@ class HttpCall(ProxyCall[Attempt]):
         self._connection = connection
         if connection.label is None and self.started is not None:
             connection.label = self.route.service, self.started.instance
+
         if pool.needs_name or self._has_new_host or self.settings.server_name or not self._own_host:
             self._choose_host()
         request.set(TARGET, pool.target)
+
         self.forwarder.send(attempt := self.open_attempt(connection.open_stream()))
         if attempt.error is None:  # Otherwise, the call has already moved on.
             self.attempt = attempt
@@ -247,6 +251,7 @@ class HttpCall(ProxyCall[Attempt]):
         started = self.started
         self.started = None
         assert started is not None
+
         while self.timers:
             self.timers.popitem()[1].cancel()
         if self.forwarder.size and self.attempt and not self.forwarder.has_whole_request:
@@ -320,7 +325,9 @@ class HttpCall(ProxyCall[Attempt]):
     def _after_refusal(self, started: StartedCall, error: ProxyError) -> Step:
         error.outcome = "failed_before_sending"
         if not self.forwarder.has_whole_request:
-            self._is_unseen = all(e.kind in UNSENT_KINDS for e in self.failover.state.failures)
+            self._is_unseen = all(
+                failure.kind in UNSENT_KINDS for failure in self.failover.state.failures
+            )
             if self._connection.is_usable:
                 self.end(started, error.outcome, CONNECT, self.name_of(error))
             else:  # The instance has only retired the connection, and the caller will try again.
@@ -330,6 +337,7 @@ class HttpCall(ProxyCall[Attempt]):
             error.add_note(f"Waypost made no further attempt, because {why}.")
             self._result = error
             return Return(why)
+
         if self._was_refused:
             return self.after_error(started, error)
         # A healthy server refuses streams too, as when it retires an old connection.
@@ -381,11 +389,13 @@ class HttpCall(ProxyCall[Attempt]):
     def _respond(self, attempt: Attempt) -> None:
         if self.needs_finish:
             self.finish()
+
         response = attempt.response
         if self._has_new_host and response and (old := response.by_name.get(b"location")):
             proxy = self._own_host or join_host_port(*self._local).encode()
             if (new := through_proxy(old, self.port.upstream.host, self.pool.to, proxy)) != old:
                 response.set(b"Location", new)
+
         self.forwarder.respond(attempt)
         if attempt.tunnel is not None:
             self.port.open_calls.add(attempt.tunnel)

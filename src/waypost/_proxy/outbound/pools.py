@@ -81,9 +81,9 @@ class Http2Pool(Pool):
         """The latest connection's limit, and how many more calls may wait for ``_opening``."""
 
     def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
-        for each in self._connections:
-            if each.has_room:
-                return each
+        for connection in self._connections:
+            if connection.has_room:
+                return connection
         return None
 
     async def acquire(
@@ -95,6 +95,7 @@ class Http2Pool(Pool):
                 self._room = self._streams_max
                 # All calls may have stopped waiting by the time that the task fails.
                 self._opening.add_done_callback(lambda task: task.cancelled() or task.exception())
+
             opening = self._opening
             self._room = self._room - 1
             await asyncio.wait((opening,))
@@ -104,7 +105,7 @@ class Http2Pool(Pool):
 
     async def _open(self, limit_s: float) -> "Http2Client":
         connection = await self._connect(limit_s)
-        self._connections = [each for each in self._connections if each.is_usable] + [connection]
+        self._connections = [other for other in self._connections if other.is_usable] + [connection]
         self._streams_max = connection.streams_max
         return connection
 
@@ -124,8 +125,8 @@ class Http2Pool(Pool):
         return connection
 
     def close(self) -> None:
-        for each in self._connections:
-            each.close_if_idle()
+        for connection in self._connections:
+            connection.close_if_idle()
 
 
 class Http1Pool(Pool):

@@ -65,15 +65,18 @@ class LocalPort:
         # The usual default would prefer an instance that refuses logins and so looks idle.
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
+
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
         self.grpc_port = GrpcPort(upstream.port)
         self.loop = asyncio.get_running_loop()
         self.connections = Connections()
         self.dialer = Dialer(self.connections, tls_context)
+
         self.http1_pools = InstancePools[Pool](partial(Http1Pool, self.dialer))
         self.http2_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
         self.large_head_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
         """The HTTP/2 connections for requests whose headers an instance may not accept."""
+
         self.has_had_request = False
         self._logged = set[str]()
         self._arrivals: dict[LiveService, Arrivals] = {}
@@ -130,6 +133,7 @@ class LocalPort:
         for pools in self.http1_pools, self.http2_pools, self.large_head_pools:
             for pool in pools.take_unused():
                 pool.close()
+
         host = self.upstream.host
         if route := self.router.routes.get(host) or self.tcp_router.routes.get(host):
             view = route.service.live_view
@@ -137,49 +141,55 @@ class LocalPort:
             if self.dialer.spares:
                 staying = (e.instance for e in view.view.records.values() if e.health != "draining")
                 self.dialer.close_spares(but={(each.host, each.port) for each in staying})
-        for each in list(self.connections):
-            each.close_if_unused()
-            if each.is_peer_gone():
+
+        for connection in list(self.connections):
+            connection.close_if_unused()
+            if connection.is_peer_gone():
                 if self._log_limit.admit("gone", monotonic()):
-                    peer, *_ = each.transport.get_extra_info("peername") or ("its peer",)
+                    peer, *_ = connection.transport.get_extra_info("peername") or ("its peer",)
                     log.warning(_PEER_IS_GONE, host, peer, SILENCE_S)
-                each.time_out()
+                connection.time_out()
+
         if not self.connections.is_patient:
             self._reset_wrong_calls()
             self._reset_dead_connections()
 
     def _reset_dead_connections(self) -> None:
         """Time out the connections to a silent machine, if the registry also suggests a failure."""
-        labeled = [each for each in self.connections if each.label is not None]
-        services = {each.label[0] for each in labeled}
+        labeled = [connection for connection in self.connections if connection.label is not None]
+        services = {connection.label[0] for connection in labeled}
         now_s = monotonic()
-        self._arrivals = {each: self._arrivals.get(each) or Arrivals() for each in services}
+        self._arrivals = {
+            service: self._arrivals.get(service) or Arrivals() for service in services
+        }
         for service, arrivals in self._arrivals.items():
-            arrivals.update((each.record for each in service.pool.serving), now_s)
-        for each in labeled:
-            service, instance = each.label
+            arrivals.update((endpoint.record for endpoint in service.pool.serving), now_s)
+
+        for connection in labeled:
+            service, instance = connection.label
             if not (view := service.live_view).watch_id:  # The registry is down, or there is none.
                 continue
             has_signal = now_s - self._arrivals[service].latest_s < SILENCE_S or is_doubted(
                 instance, view.view.records.get((instance.service, instance.id))
             )
-            is_dead = has_signal and is_unacknowledged(each.transport)
+            is_dead = has_signal and is_unacknowledged(connection.transport)
             if is_dead and self._may_reset(service, instance, _DEAD):
-                each.time_out()
+                connection.time_out()
 
     def _reset_wrong_calls(self) -> None:
         reasons = dict[tuple[LiveService, str, str, int], str]()
         before_ns = monotonic_ns() - LONG_LIVED_S * 1e9
-        for each in list(self.open_calls):
-            started = None if each.open_body is None else each.open_body.started
-            if started is None or (isinstance(each, Attempt) and started.began_ns > before_ns):
+        for call in list(self.open_calls):
+            started = None if call.open_body is None else call.open_body.started
+            if started is None or (isinstance(call, Attempt) and started.began_ns > before_ns):
                 continue
+
             service = started.service
             instance = started.instance
             if (key := (service, instance.id, instance.host, instance.port)) not in reasons:
                 reasons[key] = self._why_reset(service, instance)
             if reasons[key]:
-                each.reset(reasons[key])
+                call.reset(reasons[key])
 
     def _why_reset(self, service: LiveService, instance: Instance) -> str:
         """Return and log the reason to reset the connections to an instance, or return ""."""
@@ -196,6 +206,7 @@ class LocalPort:
         usable = (e.record for e in service.pool.serving if e.ejection.returns_ns <= now_ns)
         if not has_replacement(instance, usable, service.live_view.rule):
             return False
+
         if self._log_limit.admit(f"reset {why}", monotonic()):
             address = join_host_port(instance.host, instance.port)
             log.warning(

@@ -33,12 +33,14 @@ def why_wrong(
         return ""
     if now.site != connected.meta.get(SITE_KEY, ""):  # Two sites can use the same id.
         return ""
+
     if _address_of(now.instance) != _address_of(connected):
         return "it was replaced at another address"
     if not matching([now], query):
         return "it no longer has the upstream's tag"
     if tier_of(rule, now.instance.version) == REJECTED:
         return "its version was rejected"
+
     # Many programs fail their check on purpose while they finish their connections.
     is_stopping = now.health == "draining" and not is_maintenance(now.cause)
     if now.has_failed_check and not is_stopping:
@@ -65,7 +67,7 @@ class Arrivals:
         self._healthy: set[str] | None = None
 
     def update(self, serving: Iterable[Record], now_s: float) -> None:
-        healthy = {each.instance.id for each in serving if is_pickable(each)}
+        healthy = {record.instance.id for record in serving if is_pickable(record)}
         if self._healthy is not None and not healthy <= self._healthy:
             self.latest_s = now_s
         self._healthy = healthy
@@ -76,10 +78,10 @@ def has_replacement(
 ) -> bool:
     """Return True if a new connection would reach a healthy instance at another address."""
     return any(
-        is_pickable(each)
-        and tier_of(rule, each.instance.version) != REJECTED
-        and _address_of(each.instance) != _address_of(connected)
-        for each in serving
+        is_pickable(record)
+        and tier_of(rule, record.instance.version) != REJECTED
+        and _address_of(record.instance) != _address_of(connected)
+        for record in serving
     )
 
 

@@ -74,6 +74,7 @@ class TcpCaller(TunnelEnd):
             if self.may_be_http2 and HTTP2_PREFACE.startswith(received):
                 self.input = received
                 return
+
             self._has_spoken = True
             self.may_be_http2 = False
             if received.startswith(HTTP2_PREFACE) and not self._port.upstream.detects_http2:
@@ -190,6 +191,7 @@ class _TcpTunnel(CallTunnel):
             port.has_tcp_responses = True
         elif self._is_waiting and client.input:
             self._sent_s = port.loop.time()
+
         if self._is_waiting and (client.has_eof or client.is_lost):
             self._is_waiting = False
             if port.has_tcp_responses and port.loop.time() - self._sent_s >= PATIENCE_S:

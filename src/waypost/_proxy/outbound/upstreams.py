@@ -73,15 +73,17 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
             "orders:9000 for HTTP or gRPC, or tcp://redis:6379 for another protocol.",
             field="upstream",
         )
+
     if not (host := match["name"]).endswith(".waypost"):
         validate_service(host)
         host = full_host_of(host)
     validate_host(host)
     refuse_unusable(scheme := match["scheme"] or "http")
+
     port = int(match["port"])
     # Many clients try IPv6 first for "localhost", and some try nothing else.
     addresses = [address, "::1"] if address == LOOPBACK and port and _has_ipv6() else [address]
-    sockets = [_listen(each, port) for each in addresses]
+    sockets = [_listen(local_address, port) for local_address in addresses]
     return Upstream(scheme, host, None, sockets, bypass_warning(scheme, host, port))
 
 
@@ -93,11 +95,12 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
     """
     value = env.get(name, "")
     upstreams = list[Upstream]()
-    addresses = {each.start() for each in _addresses_in(value)}
+    addresses = {match.start() for match in _addresses_in(value)}
 
     def replace(match: re.Match[str]) -> str:
         if match.start() not in addresses:
             return match[0]
+
         scheme = (match["scheme"] or "").lower()
         port = int(match["port"] or 0) or None
         validate_host(host := match["host"].lower())
@@ -131,6 +134,7 @@ def open_in_pair(
             "Set it to a host such as http://orders.waypost or redis.waypost.",
             field="upstream",
         )
+
     validate_host(host := match["host"].lower())
     refuse_unusable(scheme := (match["scheme"] or "").lower())
     port = int(env[port_name]) or None
@@ -146,21 +150,22 @@ def services_in(value: str) -> list[str]:
 
 def _addresses_in(value: str) -> list[re.Match[str]]:
     """Return the addresses in a variable that a local port can replace."""
-    found = list[re.Match[str]]()
+    addresses = list[re.Match[str]]()
     for match in _IN_VARIABLE.finditer(value):
         before = value[: match.start()]
         # For a host that stands alone, the program gets the port from elsewhere.
-        may_have_port = match["scheme"] or match["port"] or (found and before.endswith(","))
+        may_have_port = match["scheme"] or match["port"] or (addresses and before.endswith(","))
         if may_have_port and not _IN_QUERY.search(before):
             refuse_unusable((match["scheme"] or "").lower())
-            found.append(match)
-    return found
+            addresses.append(match)
+    return addresses
 
 
 def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that keep calls to the local ports away from a company's proxy."""
-    if not any(env.get(each) or env.get(each.upper()) for each in _PROXY_VARIABLES):
+    if not any(env.get(name) or env.get(name.upper()) for name in _PROXY_VARIABLES):
         return {}
+
     lower = env.get("no_proxy", "")
     upper = env.get("NO_PROXY", "")
     exempt = {"no_proxy": lower or upper, "NO_PROXY": upper or lower}
