@@ -13,7 +13,9 @@ def fmean(values: Sequence[float]) -> float:
 
 def median(values: Iterable[float]) -> float:
     ordered = sorted(values)
-    return (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]) / 2
+    lower_middle = ordered[(len(ordered) - 1) // 2]
+    upper_middle = ordered[len(ordered) // 2]
+    return (lower_middle + upper_middle) / 2
 
 
 def median_low(values: Iterable[float]) -> float:

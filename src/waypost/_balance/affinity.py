@@ -50,7 +50,8 @@ class CallersInstance:
 
     def __init__(self, endpoint: TrackedEndpoint) -> None:
         self.endpoint = endpoint
-        self._failures = self._began_ns = 0
+        self._failures = 0
+        self._began_ns = 0
 
     def note_served(self) -> None:
         self._failures = 0
@@ -78,7 +79,8 @@ def digest_of(key: AffinityKey) -> bytes:
 def fraction_of(digest: bytes, name: str) -> float:
     """Hash a key's digest and a name to a uniform number in [0, 1)."""
     data = digest + name.encode(errors="surrogatepass")
-    return int.from_bytes(blake2b(data, digest_size=5).digest()) / (1 << 40)
+    bits = int.from_bytes(blake2b(data, digest_size=5).digest())
+    return bits / (1 << 40)  # Five bytes have 40 bits.
 
 
 def distance(fraction: float) -> float:
@@ -98,38 +100,51 @@ class Ranking:
     """
 
     def __init__(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
-        self.weights = weights = {endpoint: endpoint.weight for endpoint in endpoints}
-        self.names = names = {endpoint: lasting_name(endpoint.instance) for endpoint in endpoints}
+        self.weights = {endpoint: endpoint.weight for endpoint in endpoints}
+        self.names = {endpoint: lasting_name(endpoint.instance) for endpoint in endpoints}
         self._endpoints = endpoints
-        self._heaviest = max(weights.values(), default=1.0)
-        self._table = b"".join(
-            shake_128(digest_of(names[endpoint])).digest(_COLUMNS) for endpoint in weights
-        )
+        self._heaviest = max(self.weights.values(), default=1.0)
+
+        rows = [shake_128(digest_of(name)).digest(_COLUMNS) for name in self.names.values()]
+        self._table = b"".join(rows)
+        """One row of pseudorandom bytes for each instance."""
 
     def is_current(self, endpoints: tuple[TrackedEndpoint, ...]) -> bool:
         """Return True if a new ranking of these instances would equal this one."""
-        return endpoints == self._endpoints and all(
-            (endpoint.weight, lasting_name(endpoint.instance))
-            == (self.weights[endpoint], self.names[endpoint])
+        if endpoints != self._endpoints:
+            return False
+        return all(
+            endpoint.weight == self.weights[endpoint]
+            and lasting_name(endpoint.instance) == self.names[endpoint]
             for endpoint in endpoints
         )
 
     def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
         """Yield all instances, beginning with the key's first choice."""
+        # The key selects a column of the table, and adds an offset to its bytes, modulo 256.
         column = int.from_bytes(digest[:4]) % _COLUMNS
         offset = digest[4]
-        levels = self._table[column::_COLUMNS].translate(_LEVELS[offset:] + _LEVELS[:offset])
+        add_offset = _LEVELS[offset:] + _LEVELS[:offset]
+        levels = self._table[column::_COLUMNS].translate(add_offset)
 
-        nearest: list[tuple[float, int]] = []
-        for level in _LEVELS if len(levels) > len(_LEVELS) // 4 else sorted(set(levels)):
-            while nearest and nearest[0][0] <= distance(level / 256) / self._heaviest:
-                yield self._endpoints[heappop(nearest)[1]]
+        # Sorting pays off only if most levels have no instance.
+        is_large = len(levels) > len(_LEVELS) // 4
+        ascending_levels = _LEVELS if is_large else sorted(set(levels))
 
-            index = -1
-            while (index := levels.find(level, index + 1)) >= 0:
+        # The heap has the distance and the index of each instance that waits for its turn.
+        heap: list[tuple[float, int]] = []
+        for level in ascending_levels:
+            # No instance on this level or a higher one can be nearer than these instances.
+            while heap and heap[0][0] <= distance(level / 256) / self._heaviest:
+                _, index = heappop(heap)
+                yield self._endpoints[index]
+
+            index = levels.find(level)
+            while index >= 0:
                 endpoint = self._endpoints[index]
                 fraction = (level + fraction_of(digest, self.names[endpoint])) / 256
-                heappush(nearest, (distance(fraction) / self.weights[endpoint], index))
+                heappush(heap, (distance(fraction) / self.weights[endpoint], index))
+                index = levels.find(level, index + 1)
 
-        for _, index in sorted(nearest):
+        for _, index in sorted(heap):
             yield self._endpoints[index]

@@ -87,7 +87,10 @@ class RetryBudget:
         """The target of the latest retry, whose response returns the spare token."""
 
     def _history_of(self, endpoint: TrackedEndpoint) -> _History:
-        return self._histories.get(endpoint) or self._histories.setdefault(endpoint, _History())
+        history = self._histories.get(endpoint)
+        if history is None:
+            history = self._histories.setdefault(endpoint, _History())
+        return history
 
     def note_response(self, endpoint: TrackedEndpoint, now_s: float) -> None:
         """Record a success or a client error."""
@@ -129,33 +132,37 @@ class RetryBudget:
         Returns:
             The instances that the retry should avoid, or None if it must not be sent.
         """
-        known = [
-            (endpoint, history)
-            for endpoint in endpoints
-            if (history := self._histories.get(endpoint))
-        ]
-        failing = {endpoint for endpoint, history in known if history.is_stalled(now_s)}
+        histories = self._known_histories(endpoints)
+        failing = {endpoint for endpoint, history in histories if history.is_stalled(now_s)}
         # The errors of one broken path must not prevent the retries after a timeout.
         if kind != "attempt_timeout":
-            failing.update(endpoint for endpoint, history in known if history.has_errors(now_s))
+            failing |= {endpoint for endpoint, history in histories if history.has_errors(now_s)}
             began_s = min(began_s, now_s - _CURRENT_S)
 
-        if len(failing) <= min(len(endpoints) / 2, _FEW):
-            return frozenset(endpoint.id for endpoint in failing)
+        are_few_failing = len(failing) <= min(len(endpoints) / 2, _FEW)
+        if are_few_failing:
+            return _ids_of(failing)
 
-        working = {endpoint for endpoint, history in known if history.served_s > began_s} - failing
-        for domain_of in _DOMAINS:
-            affected = set(map(domain_of, failing))
-            working.update(
-                endpoint for endpoint in endpoints if domain_of(endpoint) not in affected
-            )
+        just_served = {endpoint for endpoint, history in histories if history.served_s > began_s}
+        working = (just_served - failing) | _in_unaffected_domains(endpoints, failing)
         if working:
-            return frozenset(endpoint.id for endpoint in endpoints if endpoint not in working)
+            return _ids_of(set(endpoints) - working)
 
+        # The failures are general, so the retry needs a token.
         self._age(now_s)
-        return (
-            frozenset(endpoint.id for endpoint in failing) if self._tokens >= _cost(kind) else None
-        )
+        if self._tokens >= _cost(kind):
+            return _ids_of(failing)
+        return None
+
+    def _known_histories(
+        self, endpoints: Sequence[TrackedEndpoint]
+    ) -> list[tuple[TrackedEndpoint, _History]]:
+        histories: list[tuple[TrackedEndpoint, _History]] = []
+        for endpoint in endpoints:
+            history = self._histories.get(endpoint)
+            if history is not None:
+                histories.append((endpoint, history))
+        return histories
 
     def note_retry(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
         """Record a retry. It uses a token even if it needed none, as it may be the first probe."""
@@ -175,3 +182,18 @@ class RetryBudget:
 
 def _cost(kind: FailureKind) -> float:
     return _RESET_COST if kind == "reset" else 1
+
+
+def _in_unaffected_domains(
+    endpoints: Sequence[TrackedEndpoint], failing: set[TrackedEndpoint]
+) -> set[TrackedEndpoint]:
+    """Return the instances whose version or whose zone has no failing instance."""
+    unaffected: set[TrackedEndpoint] = set()
+    for domain_of in _DOMAINS:
+        affected = {domain_of(endpoint) for endpoint in failing}
+        unaffected.update(endpoint for endpoint in endpoints if domain_of(endpoint) not in affected)
+    return unaffected
+
+
+def _ids_of(endpoints: set[TrackedEndpoint]) -> frozenset[InstanceId]:
+    return frozenset(endpoint.id for endpoint in endpoints)

@@ -80,18 +80,24 @@ class TrackedEndpoint:
         self.in_flight = 0
 
         self.failed_at_ns: int | None = None
-        self.is_out = self.is_unmeasured = self.is_withdrawn = self.is_ejected = False
+        self.is_out = False
+        self.is_unmeasured = False
+        self.is_withdrawn = False
+        self.is_ejected = False
         self.waited_ns = 0
 
         self.sampled_at_ns: int | None = None
-        self.cost = self.cost_unit = 1.0
+        self.cost = 1.0
+        self.cost_unit = 1.0
 
         self.share = 1.0
         self.why = ""
         self.load_weight = 1.0
         self.joined_ns: int | None = None
 
-        self.known_until_s = self.ended_s = self.keep_alive_s = 0.0
+        self.known_until_s = 0.0
+        self.ended_s = 0.0
+        self.keep_alive_s = 0.0
         self.used_ns = -inf
         self.skips = 0
 

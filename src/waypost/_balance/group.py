@@ -38,8 +38,9 @@ class Group:
         self._random = random
         self.next_policy = policy
         """The policy that the next ``share_out`` publishes."""
-        self._ranked: tuple[object, Ranking] = (), Ranking(())
-        """The latest ranking, and the value of ``endpoints`` for which it is valid."""
+        self._cached_ranking: tuple[tuple[TrackedEndpoint, ...], Ranking] = (), Ranking(())
+        """The value of ``endpoints`` that was last ranked, and its ranking."""
+
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         """The healthy instances, or the suspect ones if none is healthy."""
         self.reserves: tuple[TrackedEndpoint, ...] = ()
@@ -51,9 +52,9 @@ class Group:
 
     def share_out(self, zone: str, now_ns: int) -> int:
         """Update the instances' shares and the policy, and return the time of the next update."""
-        self.endpoints = tuple(
-            [endpoint for endpoint in self.endpoints if not endpoint.is_withdrawn]
-        )
+        remaining = [endpoint for endpoint in self.endpoints if not endpoint.is_withdrawn]
+        self.endpoints = tuple(remaining)
+
         uses_weights = not isinstance(self.next_policy, Random | RoundRobin)
         due_ns = assign_shares(
             self.endpoints, self.expected, zone, now_ns, uses_weights=uses_weights
@@ -68,61 +69,85 @@ class Group:
 
     def is_ejected(self, now_ns: int) -> bool:
         """Return True if every instance has qualified for an ejection."""
-        return all(endpoint.ejection.returns_ns > now_ns for endpoint in self.endpoints)
+        return all(_is_ejected_at(endpoint, now_ns) for endpoint in self.endpoints)
 
     def ranking(self) -> Ranking:
         """Return the ranking for keys. It is built on demand, because most services have none."""
-        endpoints, (ranked, ranking) = self.endpoints, self._ranked
-        if ranked is not endpoints:
-            ranking = ranking if ranking.is_current(endpoints) else Ranking(endpoints)
-            self._ranked = endpoints, ranking
+        endpoints = self.endpoints
+        ranked_endpoints, ranking = self._cached_ranking
+        if ranked_endpoints is endpoints:
+            return ranking
+
+        if not ranking.is_current(endpoints):
+            ranking = Ranking(endpoints)
+        self._cached_ranking = endpoints, ranking
         return ranking
 
     def pick(self, digest: bytes) -> TrackedEndpoint:
         """Pick the instance for the first attempt of a call with a key."""
         if isinstance(self.policy, LeastResponseTime):
             self.policy.compared = ()  # An earlier comparison must not explain this pick.
-        usable = (e for e in self.ranking().of(digest) if not (e.is_ejected or e.is_withdrawn))
-        return next(usable, None) or self.policy.pick()
+
+        for endpoint in self.ranking().of(digest):
+            if not endpoint.is_ejected and not endpoint.is_withdrawn:
+                return endpoint
+        return self.policy.pick()
 
     def pick_working(self) -> TrackedEndpoint | None:
         """Pick an instance without recent failures, unless most instances have some.
 
         In an overload, the first instance to recover must not get the calls of all others.
         """
+        candidates = self._retry_candidates()
+        working = [endpoint for endpoint in candidates if _is_working(endpoint)]
 
-        some = self._some()
-        working = [
-            each
-            for each in some
-            if each.error_rate < _WORKING_RATE and not (each.ejection.strikes or each.is_withdrawn)
-        ]
-        return self.policy.choose(working) if working and 2 * len(working) >= len(some) else None
+        are_most_failing = 2 * len(working) < len(candidates)
+        if not working or are_most_failing:
+            return None
+        return self.policy.choose(working)
 
     def pick_except(
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
     ) -> TrackedEndpoint | None:
         """Pick an instance that is neither skipped nor ejected at ``now_ns``, if there is one."""
-        reserves = (
-            e for e in self.reserves if e.id not in skipped and e.ejection.returns_ns <= now_ns
-        )
-        return self._untried(skipped, digest, now_ns) or next(reserves, None)
+        if digest is None:
+            picked = self._pick_by_policy(skipped, now_ns)
+        else:
+            picked = self._pick_by_key(skipped, digest, now_ns)
+        if picked is not None:
+            return picked
 
-    def _untried(
-        self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
-    ) -> TrackedEndpoint | None:
-        if digest is not None:
-            ranked = (e for e in self.ranking().of(digest) if e.ejection.returns_ns <= now_ns)
-            return next((e for e in ranked if e.id not in skipped and not e.is_withdrawn), None)
-        if self.is_ejected(now_ns):
-            return None
-        not_ejected = (each for each in self.endpoints if each.ejection.returns_ns <= now_ns)
-        for some in (self._some(), self.preferred, not_ejected):
-            if untried := [e for e in some if e.id not in skipped and not e.is_withdrawn]:
-                return self.policy.choose(untried)
+        for reserve in self.reserves:
+            if reserve.id not in skipped and not _is_ejected_at(reserve, now_ns):
+                return reserve
         return None
 
-    def _some(self) -> Sequence[TrackedEndpoint]:
+    def _pick_by_key(
+        self, skipped: Container[InstanceId], digest: bytes, now_ns: int
+    ) -> TrackedEndpoint | None:
+        """Return the key's best instance that a retry may use."""
+        for endpoint in self.ranking().of(digest):
+            if _is_available(endpoint, skipped) and not _is_ejected_at(endpoint, now_ns):
+                return endpoint
+        return None
+
+    def _pick_by_policy(
+        self, skipped: Container[InstanceId], now_ns: int
+    ) -> TrackedEndpoint | None:
+        """Let the policy choose for a retry. Widen the search until an instance is available."""
+        if self.is_ejected(now_ns):
+            return None
+
+        available = _available(self._retry_candidates(), skipped)
+        if not available:
+            available = _available(self.preferred, skipped)
+        if not available:
+            others = _available(self.endpoints, skipped)
+            available = [endpoint for endpoint in others if not _is_ejected_at(endpoint, now_ns)]
+
+        return self.policy.choose(available) if available else None
+
+    def _retry_candidates(self) -> Sequence[TrackedEndpoint]:
         """Return the candidate endpoints for a retry. In a large group, return a random sample."""
         endpoints = self.preferred
         n = len(endpoints)
@@ -133,4 +158,24 @@ class Group:
 
 def sample_of(endpoints: Sequence[TrackedEndpoint]) -> Sequence[TrackedEndpoint]:
     """Return an evenly spaced sample of the endpoints, as a baseline for outlier detection."""
-    return endpoints[:: len(endpoints) // SAMPLE_SIZE + 1]
+    stride = len(endpoints) // SAMPLE_SIZE + 1
+    return endpoints[::stride]
+
+
+def _is_working(endpoint: TrackedEndpoint) -> bool:
+    has_failures = endpoint.error_rate >= _WORKING_RATE or endpoint.ejection.strikes > 0
+    return not has_failures and not endpoint.is_withdrawn
+
+
+def _is_ejected_at(endpoint: TrackedEndpoint, now_ns: int) -> bool:
+    return endpoint.ejection.returns_ns > now_ns
+
+
+def _is_available(endpoint: TrackedEndpoint, skipped: Container[InstanceId]) -> bool:
+    return endpoint.id not in skipped and not endpoint.is_withdrawn
+
+
+def _available(
+    endpoints: Sequence[TrackedEndpoint], skipped: Container[InstanceId]
+) -> list[TrackedEndpoint]:
+    return [endpoint for endpoint in endpoints if _is_available(endpoint, skipped)]

@@ -155,12 +155,15 @@ class Latency:
 
     def penalize(self, endpoint: TrackedEndpoint) -> None:
         """Give a broken instance a high estimate, which its next response resets."""
-        endpoint.cost_unit = unit = self.unit()
+        unit = self.unit()
+        endpoint.cost_unit = unit
         endpoint.cost = PENALTY * unit
         endpoint.is_out = True
 
     def _blend(self, endpoint: TrackedEndpoint, ratio: float) -> None:
-        endpoint.cost_unit = unit = self.unit()
+        """Add a sample to an endpoint's moving average, unless it is the first sample."""
+        unit = self.unit()
+        endpoint.cost_unit = unit
         if endpoint.sampled_at_ns is None:
             endpoint.cost = unit
         else:
@@ -177,7 +180,8 @@ class Latency:
         if endpoint.is_out:
             self._forget(endpoint)
             for other in self._endpoints:
-                if other.is_out and (other.failed_at_ns or 0) >= self._last_response_ns:
+                failed_in_same_outage = (other.failed_at_ns or 0) >= self._last_response_ns
+                if other.is_out and failed_in_same_outage:
                     self._forget(other)
 
         self._last_response_ns = self.last_contact_ns
@@ -203,10 +207,12 @@ class Latency:
         return ratio
 
     def _advance(self) -> None:
-        last_contact_ns = self._clock()
+        """Advance the decay clock by the time since the previous call, up to a limit."""
+        clock_ns = self._clock()
         # Test tools such as freezegun move even the monotonic clock backward.
-        self._now_ns += min(max(last_contact_ns - self.last_contact_ns, 0), SILENCE_NS_MAX)
-        self.last_contact_ns = last_contact_ns
+        silence_ns = max(clock_ns - self.last_contact_ns, 0)
+        self._now_ns += min(silence_ns, SILENCE_NS_MAX)
+        self.last_contact_ns = clock_ns
 
         if self._now_ns - self._origin_ns > ORIGIN_AGE_MAX_NS:
             self._move_origin()

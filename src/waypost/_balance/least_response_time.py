@@ -73,11 +73,14 @@ class LeastResponseTime:
         """Apply the current working set and load weights."""
         shares, self._overflow = self._working_set.select()
         measured = [member.load_weight for member in shares if not member.is_unmeasured]
-        usual = sum(measured) / len(measured) if measured else 1.0
-        weights = [
-            share * (min(member.load_weight, usual) if member.is_unmeasured else member.load_weight)
-            for member, share in shares.items()
-        ]
+        usual_load_weight = sum(measured) / len(measured) if measured else 1.0
+
+        weights: list[float] = []
+        for member, share in shares.items():
+            load_weight = member.load_weight
+            if member.is_unmeasured:  # It must not gain from reporting no load.
+                load_weight = min(load_weight, usual_load_weight)
+            weights.append(share * load_weight)
 
         members = tuple(shares)
         is_even = min(weights) == max(weights)
@@ -98,7 +101,7 @@ class LeastResponseTime:
         if self._overflow and working_set.calls > _UNREPORTED_MAX:
             best = self._better(working_set.any_like(best), best)
 
-        if best.in_flight:
+        if best.in_flight:  # Look for a less busy instance outside the working set.
             for other in self._overflow.get(best, ()):
                 if other.in_flight < best.in_flight and not other.is_withdrawn:
                     best = self._better(best, other)
@@ -123,12 +126,14 @@ class LeastResponseTime:
         return self._better(endpoints[i], endpoints[i - 1 - pair // n])
 
     def _better(self, a: TrackedEndpoint, b: TrackedEndpoint) -> TrackedEndpoint:
+        """Return the endpoint that is expected to respond sooner, or ``a`` in a tie."""
         self.compared = a, b
         b_in_flight = b.in_flight
         if b.is_unmeasured and not a.is_unmeasured:
             b_in_flight = max(b_in_flight, a.in_flight)
 
-        if a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost:
+        are_alike = a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost
+        if are_alike:
             # Count the new call for b, or else a light instance would win whenever it is idle.
             is_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
             return b if is_busier else a
@@ -138,4 +143,7 @@ class LeastResponseTime:
         unit = max(a.cost_unit, b.cost_unit)
         a_cost = a.cost / a.cost_unit * unit if a.in_flight else a.cost
         b_cost = b.cost / b.cost_unit * unit if b.in_flight else b.cost
-        return a if a_cost * (a.in_flight + 1) <= b_cost * (b_in_flight + 1) else b
+
+        a_expected = a_cost * (a.in_flight + 1)
+        b_expected = b_cost * (b_in_flight + 1)
+        return a if a_expected <= b_expected else b

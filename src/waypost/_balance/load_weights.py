@@ -30,6 +30,8 @@ LIGHTEST: Final = 0.003
 
 A slow instance must still receive a few calls, so that its recovery can be detected.
 """
+_NEARLY_NORMAL: Final = 0.9
+"""The weight from which an instance is left out of an update, so that it has a weight of 1."""
 _DECAY: Final = 0.95
 """The factor by which the load totals are multiplied at each weight update.
 
@@ -74,10 +76,15 @@ Without a limit, entries would accumulate as a server replaces its workers.
 
 
 class _Sums:
+    """The decaying totals of one instance's load reports."""
+
     __slots__ = ("by_process", "completed", "failed", "open", "open_s", "round", "weight")
 
     def __init__(self) -> None:
-        self.completed = self.failed = self.open_s = self.open = 0.0
+        self.completed = 0.0
+        self.failed = 0.0
+        self.open_s = 0.0
+        self.open = 0.0
         self.round = 0
         self.weight = 1.0
         self.by_process: dict[int, tuple[int, float]] = {}
@@ -86,6 +93,24 @@ class _Sums:
         Each value contains the number of the weight update in which the report arrived, and the
         reported count of open requests.
         """
+
+    def failure_rate(self) -> float:
+        if not self.failed:
+            return 0.0
+        return self.failed / (self.completed + self.failed)
+
+    def count_open(self, current_round: int) -> float:
+        """Return the open requests of the processes that have reported recently."""
+        return sum(
+            open_requests
+            for reported_round, open_requests in self.by_process.values()
+            if current_round - reported_round <= _ROUNDS_OPEN
+        )
+
+    def decay(self) -> None:
+        self.completed *= _DECAY
+        self.failed *= _DECAY
+        self.open_s *= _DECAY
 
 
 class LoadWeights:
@@ -100,7 +125,11 @@ class LoadWeights:
 
     def add(self, load: LoadReport, weight: float = 1.0) -> None:
         """Record a report of an instance that has a positive registered ``weight``."""
-        sums = self._sums.get(load.id) or self._sums.setdefault(load.id, _Sums())
+        sums = self._sums.get(load.id)
+        if sums is None:
+            sums = _Sums()
+            self._sums[load.id] = sums
+
         sums.completed += load.completed
         sums.failed += load.failed
         sums.open_s += load.open_s
@@ -113,35 +142,42 @@ class LoadWeights:
 
     def take(self) -> dict[InstanceId, float]:
         """Compute the weights and decay the totals. Return only weights that are well below 1."""
-        now = self._round = self._round + 1
-        self._sums = {name: s for name, s in self._sums.items() if now - s.round < _ROUNDS_SILENT}
+        self._round += 1
+        self._sums = {
+            instance_id: sums
+            for instance_id, sums in self._sums.items()
+            if self._round - sums.round < _ROUNDS_SILENT
+        }
         if not self._sums:
             return {}
 
         for sums in self._sums.values():
-            sums.open = sum(n for at, n in sums.by_process.values() if now - at <= _ROUNDS_OPEN)
+            sums.open = sums.count_open(self._round)
         usual_s, usual_open = _usual(self._sums.values())
-
         # Failures that all instances have, as from a bad path or a per-user rate limit, say nothing
         # about any of them. Up to twice the median rate is noise.
-        normal_rate = 2 * median_low(
-            s.failed and s.failed / (s.completed + s.failed) for s in self._sums.values()
-        )
+        normal_rate = 2 * median_low(sums.failure_rate() for sums in self._sums.values())
 
         weights: dict[InstanceId, float] = {}
-        for name, sums in self._sums.items():
-            usual_times = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
-            failed = max(sums.failed - normal_rate * (sums.completed + sums.failed), 0)
-            speed = (sums.completed + failed + 1) / (usual_times + _FAILURE * failed + 1)
-            room = (1 + usual_open * sums.weight) / (1 + sums.open)
-            weight = min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT
-            if weight < 0.9:
-                weights[name] = max(round(weight, 3), LIGHTEST)
-
-            sums.completed *= _DECAY
-            sums.failed *= _DECAY
-            sums.open_s *= _DECAY
+        for instance_id, sums in self._sums.items():
+            weight = _weight_of(sums, usual_s, usual_open, normal_rate)
+            if weight < _NEARLY_NORMAL:
+                weights[instance_id] = max(round(weight, 3), LIGHTEST)
+            sums.decay()
         return weights
+
+
+def _weight_of(sums: _Sums, usual_s: float, usual_open: float, normal_rate: float) -> float:
+    """Compare an instance's speed and its queue with the usual ones of its service."""
+    excess_failures = max(sums.failed - normal_rate * (sums.completed + sums.failed), 0)
+
+    # The time is in units of the usual response time. Each 1 is the credit of a usual response.
+    time_open = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
+    responses = sums.completed + excess_failures + 1
+    speed = responses / (time_open + _FAILURE * excess_failures + 1)
+
+    room = (1 + usual_open * sums.weight) / (1 + sums.open)
+    return float(min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT)
 
 
 def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
@@ -150,13 +186,17 @@ def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
     Both statistics weight each instance by its number of completed requests. Without this
     weighting, slow instances would be treated as normal as soon as half of the instances were slow.
     """
-    responding = sorted(
-        (sums.open_s / sums.completed, sums.completed) for sums in everybody if sums.completed
-    )
+    responding = [sums for sums in everybody if sums.completed]
     if not responding:
-        return 1.0, sum(sums.open for sums in everybody) / sum(sums.weight for sums in everybody)
+        total_open = sum(sums.open for sums in everybody)
+        total_weight = sum(sums.weight for sums in everybody)
+        return 1.0, total_open / total_weight
 
-    upto = list(accumulate(completed for _, completed in responding))
-    median_s, _ = responding[bisect_left(upto, upto[-1] / 2)]
-    capacity = sum(sums.weight * (sums.completed / upto[-1]) for sums in everybody) or 1.0
-    return median_s, sum(sums.open * sums.completed for sums in everybody) / upto[-1] / capacity
+    by_response_time = sorted((sums.open_s / sums.completed, sums.completed) for sums in responding)
+    running_totals = list(accumulate(completed for _, completed in by_response_time))
+    total_completed = running_totals[-1]
+    median_s, _ = by_response_time[bisect_left(running_totals, total_completed / 2)]
+
+    mean_open = sum(sums.open * sums.completed for sums in everybody) / total_completed
+    mean_weight = sum(sums.weight * (sums.completed / total_completed) for sums in everybody)
+    return median_s, mean_open / (mean_weight or 1.0)

@@ -160,8 +160,10 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
     def note_failure(self, failure: Failure, began_ns: int, now_ns: int, served_ns: int) -> None:
         """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
         others_work = served_ns >= min(self.last_failure_ns, began_ns)
-        if self.strikes and began_ns < self.last_failure_ns:
-            self.strikes += _STRIKE_OVERLAPPING if others_work else 0
+        overlaps_previous = self.strikes > 0 and began_ns < self.last_failure_ns
+        if overlaps_previous:
+            if others_work:
+                self.strikes += _STRIKE_OVERLAPPING
         elif failure == "unsent":
             self.strikes += _STRIKE_UNSENT
         elif failure == "timeout" or others_work or not self.strikes:
@@ -185,6 +187,8 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
 
         are_others_failing = median_low(peer.strikes for peer in others) > 0
         rates = [max(peer.failure_rate, peer.lasting_failure_rate) for peer in working]
+
+        # Estimate the chance that a call to a working instance fails in this way.
         chance = fmean(rates)
         if failure == "error":  # A few calls without an error do not show that errors are rare.
             chance = max(chance, FAILING / (1 + sum(peer.calls for peer in working)))
@@ -216,13 +220,16 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
 
         # An instance whose calls time out still has the fast sample from before a stall. That
         # sample would eject the first instance to recover.
-        measured = (peer for peer in peers if peer.typical_ns and not peer.strikes)
-        others = [peer for peer in measured if peer is not self] or [self]
+        measured = [peer for peer in peers if peer.typical_ns and not peer.strikes]
+        others = [peer for peer in measured if peer is not self]
+        if not others:
+            others = [self]
+
         usual_ns = median_low(max(peer.typical_ns, peer.last_ns) for peer in others)
         usual_spread = median_low(peer.spread for peer in others)
-
-        noise = exp(max(_OWN_SPREADS * self.spread, _USUAL_SPREADS * usual_spread))
-        self.is_slow = own_ns > max(max(_TIMES_WORSE, noise) * usual_ns, usual_ns + _SLOWER_NS)
+        noise_factor = exp(max(_OWN_SPREADS * self.spread, _USUAL_SPREADS * usual_spread))
+        slow_factor = max(_TIMES_WORSE, noise_factor)
+        self.is_slow = own_ns > max(slow_factor * usual_ns, usual_ns + _SLOWER_NS)
 
         if was_slow and self.is_slow:
             return (
@@ -237,9 +244,9 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         ``jitter`` is a random number from 0 to 1 that lengthens the ejection slightly, so that
         consumers do not all resume calling the instance at the same time.
         """
-        if now_ns - self.returns_ns > _FORGIVEN_NS:
-            self.ejected_ns = 0
-        self.ejected_ns = min(2 * self.ejected_ns or EJECTED_NS, EJECTED_NS_MAX)
+        is_repeated = self.ejected_ns > 0 and now_ns - self.returns_ns <= _FORGIVEN_NS
+        duration_ns = 2 * self.ejected_ns if is_repeated else EJECTED_NS
+        self.ejected_ns = min(duration_ns, EJECTED_NS_MAX)
         self.returns_ns = now_ns + int(self.ejected_ns * (1 + jitter / 4))
         self.why = why
 

@@ -90,13 +90,19 @@ class Overload(msgspec.Struct, gc=False, eq=False):
 
 def reductions(instances: Sequence[Overload], now_ns: int) -> dict[Overload, float]:
     """Return the factor by which to multiply the share of each overloaded instance."""
+    rejecting = [instance for instance in instances if instance.until_ns > now_ns]
+    if not rejecting:
+        return {}
+
+    # Compare with the lower quartile, so that calls find spare capacity even if most instances are
+    # full. Up to twice that rate is noise.
+    rates = sorted(instance.rate for instance in instances)
+    lower_quartile = rates[(len(rates) - 1) // 4]
+    normal_rate = 2 * lower_quartile
+
     factors: dict[Overload, float] = {}
-    if rejecting := [instance for instance in instances if instance.until_ns > now_ns]:
-        # Compare with the lower quartile, so that calls find spare capacity even if most instances
-        # are full. Up to twice that rate is noise.
-        normal = 2 * sorted(instance.rate for instance in instances)[(len(instances) - 1) // 4]
-        for instance in rejecting:
-            halvings = int((instance.rate - normal) / _HALVING_RATE)
-            if halvings > 0:
-                factors[instance] = 0.5 ** min(halvings, _HALVINGS_MAX)
+    for instance in rejecting:
+        halvings = int((instance.rate - normal_rate) / _HALVING_RATE)
+        if halvings > 0:
+            factors[instance] = 0.5 ** min(halvings, _HALVINGS_MAX)
     return factors

@@ -28,14 +28,20 @@ def create_policy(policy: PolicyName | PolicyFunction, random: Rng) -> Policy:
 
 def name_of(policy: PolicyName | PolicyFunction) -> str:
     """Return the name of a policy for messages."""
-    return policy if isinstance(policy, str) else getattr(policy, "__name__", type(policy).__name__)
+    if isinstance(policy, str):
+        return policy
+    return getattr(policy, "__name__", type(policy).__name__)
 
 
 def validate_policy(policy: object) -> None:
     """Raise ``Invalid`` unless ``policy`` is the name of a load-balancing policy or a function."""
-    # A client finds its view of a service by the policy, so the policy must be hashable.
-    is_function = callable(policy) and getattr(policy, "__hash__", None) is not None
-    if not (policy in POLICIES if isinstance(policy, str) else is_function):
+    if isinstance(policy, str):
+        is_valid = policy in POLICIES
+    else:
+        # A client finds its view of a service by the policy, so the policy must be hashable.
+        is_valid = callable(policy) and getattr(policy, "__hash__", None) is not None
+
+    if not is_valid:
         raise Invalid(
             f"The policy option must be one of {', '.join(POLICIES)}, or a hashable function, not "
             f"{policy!r}." + did_you_mean(str(policy), POLICIES),

@@ -9,7 +9,7 @@ then chooses within that version's group of instances (``group``).
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import product
 from math import ceil
 from typing import NoReturn
@@ -47,6 +47,8 @@ After a fast, successful call, further fast calls to the same instance are not r
 long. Such calls would barely change the latency estimates, and skipping them reduces the overhead
 per call.
 """
+_SOUND_RATE = 0.001
+"""The error rate from which every call is recorded, so that successes lower the rate again."""
 _SPILL_WEIGHT = 0.3
 """The minimum load weight after an instance with a higher weight has rejected a call.
 
@@ -124,7 +126,9 @@ class ServicePool:
         self._spills_until_ns = -NEVER
         self._shared_ns = 0
         """The time at which the shares were last updated."""
-        self._due_ns = self._weights_end_ns = NEVER
+        self._due_ns = NEVER
+        """The time at which the shares need their next update."""
+        self._weights_end_ns = NEVER
 
         self._routing = Routing(policy, zone, random)
         self.on_ejected: Callable[[TrackedEndpoint], None] = lambda _: None
@@ -173,6 +177,24 @@ class ServicePool:
                 empty pool.
         """
         records = sorted(records, key=lambda record: record.instance.id)
+        self._track(records)
+
+        before = set(self.endpoints)
+        expected = [endpoint for endpoint in self._known.values() if _should_serve(endpoint.record)]
+        self.endpoints = self._usable_endpoints(records, expected, rule)
+
+        now_ns = self._clock()
+        self._begin_slow_start(set(self.endpoints) - before, now_ns)
+        if not self.endpoints:
+            self._why_none = why_fewer or why_none(self.service, records, excluded)
+            if before:
+                self.emptied_ns = now_ns
+
+        self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
+        self._share_out(now_ns)
+
+    def _track(self, records: list[Record]) -> None:
+        """Give each record an endpoint, and forget the endpoints of all other instances."""
         known = {record.instance.id: self._endpoint_of(record) for record in records}
         assert len(known) == len(records), "Instance ids must be unique within a pool."
         self._known = known
@@ -181,39 +203,37 @@ class ServicePool:
                 endpoint.is_withdrawn = False
 
         self._peers.clear()
-        if len(records) >= _POSTPONES_FROM and self.policy == DEFAULT_POLICY and not self._panics:
-            self._peers.update(map(self._kind_of, filter(is_pickable, records)))
+        is_large = len(records) >= _POSTPONES_FROM
+        if is_large and self.policy == DEFAULT_POLICY and not self._panics:
+            self._peers.update(self._kind_of(record) for record in records if is_pickable(record))
 
-        expected = [endpoint for endpoint in known.values() if _should_serve(endpoint.record)]
-        before = set(self.endpoints)
+    def _usable_endpoints(
+        self, records: list[Record], expected: list[TrackedEndpoint], rule: RoutingRule | None
+    ) -> tuple[TrackedEndpoint, ...]:
+        """Return the endpoints that may get calls, which in a panic include critical ones."""
+        critical = [endpoint for endpoint in expected if endpoint.record.health == "critical"]
+        if self._panics and 2 * len(critical) > len(expected):
+            # The address of a suspect that has failed may belong to another program.
+            gone = {endpoint for endpoint in critical if endpoint.record.suspect}
+            return tuple(endpoint for endpoint in expected if endpoint not in gone)
+
         usable = serving(records, rule)
         if rule is not None:  # A retry can reach the healthy spares.
             ids = {record.instance.id for record in usable}
             usable = [
                 record for record in records if record.instance.id in ids or is_pickable(record)
             ]
-        self.endpoints = tuple(known[record.instance.id] for record in usable)
-        critical = [endpoint for endpoint in expected if endpoint.record.health == "critical"]
-        if self._panics and 2 * len(critical) > len(expected):
-            # The address of a suspect that has failed may belong to another program.
-            gone = {endpoint for endpoint in critical if endpoint.record.suspect}
-            self.endpoints = tuple(endpoint for endpoint in expected if endpoint not in gone)
+        return tuple(self._known[record.instance.id] for record in usable)
 
-        now_ns = self._clock()
+    def _begin_slow_start(self, arrivals: set[TrackedEndpoint], now_ns: int) -> None:
         # Apply slow start only if this consumer has been making calls for a while. A new or idle
         # consumer cannot distinguish instances that just started from established instances.
-        began_ns = NEVER if self._began_ns is None else self._began_ns
-        if began_ns < now_ns - SLOW_START_NS < self._latency.last_contact_ns:
-            for endpoint in set(self.endpoints) - before:
+        recent_ns = now_ns - SLOW_START_NS
+        is_established = self._began_ns is not None and self._began_ns < recent_ns
+        is_active = self._latency.last_contact_ns > recent_ns
+        if is_established and is_active:
+            for endpoint in arrivals:
                 endpoint.joined_ns = max(now_ns, endpoint.ejection.returns_ns)
-
-        if not self.endpoints:
-            self._why_none = why_fewer or why_none(self.service, records, excluded)
-            if before:
-                self.emptied_ns = now_ns
-
-        self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
-        self._share_out(now_ns)
 
     def postpone(self, record: Record, *, is_gone: bool) -> bool:
         """Accept a change that barely affects the picks, so that one ``replace`` can apply many.
@@ -229,14 +249,17 @@ class ServicePool:
             False if the change needs a ``replace`` now.
         """
         old = self._known.get(record.instance.id)
-        if not self._peers or record.suspect or (old and old.record.suspect):
+        involves_suspect = record.suspect or (old is not None and old.record.suspect)
+        if not self._peers or involves_suspect:
             return False
 
         arrives = not is_gone and is_pickable(record)
         if old and is_pickable(old.record):  # The instance changes or leaves.
             policy = self._routing.group_of(old).policy
             assert isinstance(policy, LeastResponseTime)
-            if arrives or not (self._take_peers(old.record) and policy.withdraw(old)):
+            if arrives or not self._take_peers(old.record):
+                return False
+            if not policy.withdraw(old):
                 return False
         elif arrives and not self._take_peers(record):
             return False
@@ -248,9 +271,12 @@ class ServicePool:
         return True
 
     def _kind_of(self, record: Record) -> tuple[str, str, bool]:
-        return record.site, record.instance.version, record.instance.zone == self._zone
+        """Return the properties that instances must share to stand in for each other."""
+        is_in_own_zone = record.instance.zone == self._zone
+        return record.site, record.instance.version, is_in_own_zone
 
     def _take_peers(self, record: Record) -> bool:
+        """Use up the peers for one postponed change. Return False if too few were left."""
         kind = self._kind_of(record)
         self._peers[kind] -= _PEERS_PER_CHANGE
         return self._peers[kind] >= 0
@@ -278,12 +304,18 @@ class ServicePool:
 
         routing = self._routing
         due_ns = routing.share_out(now_ns)
-        self._latency.replace(tuple(e for group in routing.groups_in_use for e in group.preferred))
+        preferred: list[TrackedEndpoint] = []
+        for group in routing.groups_in_use:
+            preferred += group.preferred
+        self._latency.replace(tuple(preferred))
+
         self.pick_now = routing.pick or self._refuse
         self.serving = routing.serving
         versions = routing.called_versions()
         self.shared_versions = versions if len(versions) > 1 else frozenset[str]()
-        self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
+
+        self._shared_ns = now_ns
+        self._due_ns = min(due_ns, self._weights_end_ns)
 
     def pick(self, key: AffinityKey | None = None) -> TrackedEndpoint:
         """Pick the instance for a new call.
@@ -299,10 +331,13 @@ class ServicePool:
         """
         if isinstance(key, CallerKey) and (endpoint := self.callers_instance):
             return endpoint
-        if (digest := _digest(key)) is None:
+
+        digest = _digest(key)
+        if digest is None:
             return self.pick_now()
 
-        self._has_keys, endpoint = True, self._first_group(digest).pick(digest)
+        endpoint = self._first_group(digest).pick(digest)
+        self._has_keys = True
         if isinstance(key, CallerKey):
             self._callers_instance = CallersInstance(endpoint)
         return endpoint
@@ -369,9 +404,10 @@ class ServicePool:
         else:
             tiers = [[self._first_group(digest)]]
 
-        skips = (avoided.union(tried), tried) if avoided else (tried,)
-        # At ``NEVER``, every ejection has ended.
-        for groups, skipped, at_ns in product(tiers, skips, (now_ns, NEVER)):
+        # Relax the conditions one by one: first the ejections, which have all ended at ``NEVER``,
+        # then the avoided instances, and finally the tier.
+        skipped_sets = (avoided.union(tried), tried) if avoided else (tried,)
+        for groups, skipped, at_ns in product(tiers, skipped_sets, (now_ns, NEVER)):
             for group in groups:
                 if endpoint := group.pick_except(skipped, digest, at_ns):
                     return endpoint
@@ -382,7 +418,10 @@ class ServicePool:
         )
 
     def _first_group(self, digest: bytes | None) -> Group:
-        return self._routing.first(digest) or self._refuse()
+        group = self._routing.first(digest)
+        if group is None:
+            self._refuse()
+        return group
 
     def start(self, endpoint: TrackedEndpoint) -> None:
         """Record the start of a call, which must later end with ``finish`` or ``abandon``."""
@@ -427,57 +466,67 @@ class ServicePool:
         if self._began_ns is None:
             self._began_ns = now_ns
         endpoint.is_unmeasured = not ok
-        if isinstance(policy := self._routing.group_of(endpoint).policy, LeastResponseTime):
+        policy = self._routing.group_of(endpoint).policy
+        if isinstance(policy, LeastResponseTime):
             policy.note_call(endpoint, elapsed_ns, self._latency.usual_ns, now_ns)
 
-        why = self._judge(endpoint, elapsed_ns, outcome, now_ns)
-        if (own := self._callers_instance) and own.endpoint is endpoint:
-            if outcome in ("success", "client_error"):
+        # Look for a reason to eject the instance.
+        is_served = outcome in ("success", "client_error")
+        if is_served:
+            why = self._judge_response(endpoint, elapsed_ns, outcome, now_ns)
+        else:
+            why = self._judge_failure(endpoint, elapsed_ns, outcome, now_ns)
+
+        own = self._callers_instance
+        if own is not None and own.endpoint is endpoint:
+            if is_served:
                 own.note_served()
             elif not (why and outcome == "failed_before_sending"):  # A refusal needs no comparison.
-                why = own.note_failure(sample_of(self._routing.rivals(endpoint)[0]), now_ns)
+                why = own.note_failure(self._sample_rivals(endpoint), now_ns)
 
+        # Decide how the next calls treat the instance.
         if outcome != "failed_before_sending":
             failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
             endpoint.skips = min(failures * _SKIPS_PER_FAILURE, _SKIPS_MAX)
-        if not ok and outcome != "client_error" and self._routing.note_failure(endpoint, now_ns):
-            self._due_ns = now_ns
-        is_sound = ok and endpoint.error_rate < 0.001
-        is_known = is_sound and elapsed_ns < KNOWN_S * 1e9
+        is_known = ok and endpoint.error_rate < _SOUND_RATE and elapsed_ns < KNOWN_S * 1e9
         endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_known else 0.0
 
+        # Bring the next update of the shares forward, if this call affects them.
+        if not is_served and self._routing.note_failure(endpoint, now_ns):
+            self._due_ns = now_ns
         if endpoint.overload.until_ns > now_ns:
             pause_ns = len(self.endpoints) * _SHARING_PAUSE_NS
             self._due_ns = min(self._due_ns, self._shared_ns + pause_ns)
+
         if why and endpoint.ejection.returns_ns <= now_ns:
-            endpoint.joined_ns = endpoint.ejection.eject(why, now_ns, self._random())
-            self._share_out(now_ns)
-            self.on_ejected(endpoint)
-        elif endpoint.is_out and self._have_all_left_failed(endpoint, now_ns):
-            for each in self._routing.rivals(endpoint)[0]:
-                if each.ejection.returns_ns > now_ns:
-                    each.ejection.cancel()
-                    each.joined_ns = None
-            self._share_out(now_ns)
+            self._eject(endpoint, why, now_ns)
+        elif endpoint.is_out and self._needs_ejected_rivals(endpoint, now_ns):
+            self._cancel_ejections(endpoint, now_ns)
         elif now_ns >= self._due_ns:
             self._share_out(now_ns)
 
-    def _judge(
+    def _judge_response(
         self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None, now_ns: int
     ) -> str:
-        """Update an endpoint's statistics, and return the reason to eject it, or ""."""
-        ejection = endpoint.ejection
-        if outcome in ("success", "client_error"):
-            self._served_ns = now_ns
-            endpoint.overload.note_acceptance(now_ns)
-            ejection.note_served()
-            # With keys, the instances serve different users, so their speeds are not comparable.
-            if outcome == "success" and ejection.note_latency(elapsed_ns) and not self._has_keys:
-                peers = sample_of(self._routing.group_of(endpoint).endpoints)
-                return ejection.why_slow([peer.ejection for peer in peers])
+        """Record a success or a client error, and return a reason to eject the instance, or ""."""
+        self._served_ns = now_ns
+        endpoint.overload.note_acceptance(now_ns)
+        endpoint.ejection.note_served()
+
+        has_new_sample = outcome == "success" and endpoint.ejection.note_latency(elapsed_ns)
+        # With keys, the instances serve different users, so their speeds are not comparable.
+        if not has_new_sample or self._has_keys:
             return ""
 
-        peers = sample_of(self._routing.rivals(endpoint)[0])
+        peers = sample_of(self._routing.group_of(endpoint).endpoints)
+        return endpoint.ejection.why_slow([peer.ejection for peer in peers])
+
+    def _judge_failure(
+        self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None, now_ns: int
+    ) -> str:
+        """Record a failure or a rejection, and return a reason to eject the instance, or ""."""
+        slow_ns = SLOW_FACTOR * self._latency.usual_ns
+        peers = self._sample_rivals(endpoint)
         for peer in peers:  # The next success of a peer is evidence, so it must be recorded.
             peer.known_until_s = 0.0
 
@@ -485,24 +534,43 @@ class ServicePool:
             endpoint.overload.note_rejection(now_ns)
             if endpoint.load_weight > _SPILL_WEIGHT:
                 self._spills_until_ns = now_ns + _SPILL_NS
-            if now_ns - endpoint.overload.began_ns < SLOW_FACTOR * self._latency.usual_ns:
+            if now_ns - endpoint.overload.began_ns < slow_ns:
                 return ""  # The instance may be full of calls that it has accepted.
             return endpoint.overload.why_broken([peer.overload for peer in peers], now_ns)
 
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
-            failure = outliers.kind_of_sent_failure(
-                elapsed_ns, SLOW_FACTOR * self._latency.usual_ns
-            )
-        ejection.note_failure(failure, now_ns - elapsed_ns, now_ns, self._served_ns)
-        if why := ejection.why_failing(failure, [peer.ejection for peer in peers]):
+            failure = outliers.kind_of_sent_failure(elapsed_ns, slow_ns)
+        endpoint.ejection.note_failure(failure, now_ns - elapsed_ns, now_ns, self._served_ns)
+
+        why = endpoint.ejection.why_failing(failure, [peer.ejection for peer in peers])
+        if why:
             self._latency.penalize(endpoint)
         return why
 
-    def _have_all_left_failed(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
-        rivals, left = self._routing.rivals(endpoint)
-        have_failed = all(each.is_out for each in left)
-        return have_failed and any(each.ejection.returns_ns > now_ns for each in rivals)
+    def _sample_rivals(self, endpoint: TrackedEndpoint) -> Sequence[TrackedEndpoint]:
+        rivals, _ = self._routing.rivals(endpoint)
+        return sample_of(rivals)
+
+    def _eject(self, endpoint: TrackedEndpoint, why: str, now_ns: int) -> None:
+        endpoint.joined_ns = endpoint.ejection.eject(why, now_ns, self._random())
+        self._share_out(now_ns)
+        self.on_ejected(endpoint)
+
+    def _needs_ejected_rivals(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
+        """Return True if all instances in use are failing, while others are ejected."""
+        rivals, in_use = self._routing.rivals(endpoint)
+        have_all_failed = all(rival.is_out for rival in in_use)
+        return have_all_failed and any(rival.ejection.returns_ns > now_ns for rival in rivals)
+
+    def _cancel_ejections(self, endpoint: TrackedEndpoint, now_ns: int) -> None:
+        """Let the ejected rivals of an instance return at once, without a slow start."""
+        rivals, _ = self._routing.rivals(endpoint)
+        for rival in rivals:
+            if rival.ejection.returns_ns > now_ns:
+                rival.ejection.cancel()
+                rival.joined_ns = None
+        self._share_out(now_ns)
 
     def find(self, instance_id: InstanceId) -> TrackedEndpoint | None:
         """Look up an instance, whether or not it can be picked.
@@ -524,38 +592,53 @@ class ServicePool:
         Returns:
             The state of every instance, and the instances that the policy compared.
         """
-        pickable = {each for each in self.endpoints if not each.is_withdrawn}
+        pickable = {endpoint for endpoint in self.endpoints if not endpoint.is_withdrawn}
         unit = self._latency.unit()
         routing = self._routing
-        # Another thread may change the dict. A postponed arrival is not a candidate yet.
-        known = [
-            e for e in list(self._known.values()) if e in pickable or not is_pickable(e.record)
+        known = list(self._known.values())  # Another thread may change the dict.
+        # A postponed arrival is not a candidate yet.
+        listed = [
+            endpoint
+            for endpoint in known
+            if endpoint in pickable or not is_pickable(endpoint.record)
         ]
 
-        def candidate(each: TrackedEndpoint) -> Candidate:
-            why = routing.why_unused(each) if each in pickable else why_unfit(each.record)
-            share, why = (0.0, why) if why else (each.share, each.why)
-            address = join_host_port(each.instance.host, each.instance.port)
-            slowness = each.cost / unit
+        def describe(endpoint: TrackedEndpoint) -> Candidate:
+            if endpoint in pickable:
+                why_excluded = routing.why_unused(endpoint)
+            else:
+                why_excluded = why_unfit(endpoint.record)
             return Candidate(
-                each.id, address, share, why, each.in_flight, slowness, each.load_weight
+                id=endpoint.id,
+                address=join_host_port(endpoint.instance.host, endpoint.instance.port),
+                share=0.0 if why_excluded else endpoint.share,
+                why=why_excluded or endpoint.why,
+                in_flight=endpoint.in_flight,
+                slowness=endpoint.cost / unit,
+                load_weight=endpoint.load_weight,
             )
 
         policy = routing.group_of(chosen).policy if chosen else None
         compared = policy.compared if isinstance(policy, LeastResponseTime) else ()
         if chosen not in compared:  # Another thread's pick has overwritten the comparison.
             compared = ()
+
         versions = routing.versions
+        version_share = None
+        if versions and chosen:
+            version_share = versions.split.shares.get(chosen.instance.version, 0)
+
         return Choice(
-            name_of(self.policy),
-            None if chosen is None else candidate(chosen),
-            tuple(map(candidate, dict.fromkeys(compared))),
-            tuple(map(candidate, known)),
-            self._latency.usual_ns / 1e6,
-            versions.split.shares.get(chosen.instance.version, 0) if versions and chosen else None,
+            policy=name_of(self.policy),
+            chosen=None if chosen is None else describe(chosen),
+            compared=tuple(map(describe, dict.fromkeys(compared))),
+            candidates=tuple(map(describe, listed)),
+            usual_ms=self._latency.usual_ns / 1e6,
+            version_share=version_share,
         )
 
     def _endpoint_of(self, record: Record) -> TrackedEndpoint:
+        """Return an instance's endpoint, or a new one if another process now has its id."""
         endpoint = self._known.get(record.instance.id)
         if endpoint is None:
             return TrackedEndpoint(record)
@@ -578,7 +661,10 @@ class ServicePool:
 
 
 def _digest(key: AffinityKey | None) -> bytes | None:
-    return digest_of(key) if key or isinstance(key, int) else None
+    """Hash a key. An empty key counts as none, but the number 0 is a key."""
+    if key or isinstance(key, int):
+        return digest_of(key)
+    return None
 
 
 def _should_serve(record: Record) -> bool:

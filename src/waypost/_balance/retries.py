@@ -123,7 +123,9 @@ def decide(call: CallState, service: ServiceState, now_s: float) -> Return | Ret
         return Return("most instances are failing")
     if last.retry_at_s is not None and last.retry_at_s > now_s:
         return Wait(last.retry_at_s - now_s, "pushback")
-    return Retry(is_same_instance=may_stay and (call.has_key or not service.has_untried))
+
+    prefers_to_stay = call.has_key or not service.has_untried
+    return Retry(is_same_instance=may_stay and prefers_to_stay)
 
 
 def _may_use_same_instance(call: CallState) -> bool:
@@ -163,8 +165,11 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
     if not call.is_view_current:
         return Wait(call.ends_s - now_s, "registry")
 
-    latest = {failure.instance_id: failure.kind for failure in call.failures}
-    if any(latest.get(instance_id) != "refused" for instance_id in service.instance_ids):
+    latest_kinds = {failure.instance_id: failure.kind for failure in call.failures}
+    do_all_refuse = all(
+        latest_kinds.get(instance_id) == "refused" for instance_id in service.instance_ids
+    )
+    if not do_all_refuse:
         return NO_OTHER_INSTANCE
 
     if not call.waited_s:

@@ -47,6 +47,11 @@ def _may_be_reserve(record: Record) -> bool:
     return is_resolvable(record) and not is_unconfirmed(record)
 
 
+def _is_suspect(group: Group) -> bool:
+    """Return True if a group uses suspect instances, because it has no healthy one."""
+    return group.endpoints[0].record.suspect
+
+
 def _sizes(groups: Mapping[str, Group]) -> dict[str, int]:
     return {version: len(group.endpoints) for version, group in groups.items()}
 
@@ -69,9 +74,13 @@ class Versions:
         """Whether a rollout compares the versions, and can be relied on to roll back."""
         sizes = _sizes(groups)
         shares = shares_among(rule, sizes)
-        ejected = [] if self.is_rollout else [v for v in shares if groups[v].is_ejected(now_ns)]
+
+        ejected: list[str] = []
+        if not is_rollout:
+            ejected = [version for version in shares if groups[version].is_ejected(now_ns)]
         self.ejected = ejected if len(ejected) < len(shares) else []
         """The versions that have lost their share because all of their instances are ejected."""
+
         sizes = {version: size for version, size in sizes.items() if version not in self.ejected}
         self.split = Split(shares_among(rule, sizes), points)
 
@@ -81,8 +90,11 @@ class Versions:
 
     def first(self, digest: bytes | None) -> Group:
         """Return the group for a first attempt."""
-        split = self.split
-        return self._groups[split.versions_for(digest)[0] if digest else split.next_version()]
+        if digest:
+            version = self.split.versions_for(digest)[0]
+        else:
+            version = self.split.next_version()
+        return self._groups[version]
 
     def for_retry(
         self, tried: Iterable[TrackedEndpoint], digest: bytes | None, random: Rng
@@ -105,8 +117,10 @@ class Routing:
         self._rule: RoutingRule | None = None
         self._canary: str | None = None
         """The new version of the active rollout, if there is one."""
-        self._patience = self._next_second_ns = 0
-        """The remaining seconds of ``FAILING_SECONDS_MAX``, and the start of the next one."""
+        self._patience = 0
+        """The remaining seconds of ``FAILING_SECONDS_MAX``."""
+        self._next_second_ns = 0
+        """The time from which a failure of the canary uses up another second."""
         self._can_report = True
         self._points: Iterator[int] | None = None
 
@@ -151,29 +165,41 @@ class Routing:
         self._can_report = can_report
 
         if rule is not None and usable:
-            members: dict[str, list[TrackedEndpoint]] = {}
-            for endpoint in expected:
-                members.setdefault(endpoint.instance.version, []).append(endpoint)
-            used = set(usable)
-            for version, some in members.items():
-                endpoints = tuple(each for each in some if each in used)
-                reserves = tuple(e for e in some if e not in used and _may_be_reserve(e.record))
-                # Retries can still reach such a version, unless its group would get a share.
-                if not (endpoints or (rule.canary and version not in rule.rejected)):
-                    endpoints = reserves
-                    reserves = ()
-                if endpoints:
-                    group = self.groups.get(version) or self._new_group()
-                    group.endpoints = endpoints
-                    group.reserves = reserves
-                    group.expected = some
-                    self._next_groups[version] = group
+            self._next_groups = self._group_by_version(set(usable), expected, rule)
             best = set(tiers_of(rule, self._next_groups)[0])
             usable = tuple(endpoint for endpoint in usable if endpoint.instance.version in best)
             expected = [endpoint for endpoint in expected if endpoint.instance.version in best]
 
         self._whole.endpoints = usable
         self._whole.expected = expected
+
+    def _group_by_version(
+        self, usable: set[TrackedEndpoint], expected: Sequence[TrackedEndpoint], rule: RoutingRule
+    ) -> dict[str, Group]:
+        """Return a group for each version that calls can reach. Existing groups are reused."""
+        by_version: dict[str, list[TrackedEndpoint]] = {}
+        for endpoint in expected:
+            by_version.setdefault(endpoint.instance.version, []).append(endpoint)
+
+        groups: dict[str, Group] = {}
+        for version, members in by_version.items():
+            endpoints = tuple(member for member in members if member in usable)
+            unusable = [member for member in members if member not in usable]
+            reserves = tuple(member for member in unusable if _may_be_reserve(member.record))
+
+            # Retries can still reach a version that has only reserves, unless it would get a share.
+            would_get_share = bool(rule.canary) and version not in rule.rejected
+            if not endpoints and not would_get_share:
+                endpoints = reserves
+                reserves = ()
+
+            if endpoints:
+                group = self.groups.get(version) or self._new_group()
+                group.endpoints = endpoints
+                group.reserves = reserves
+                group.expected = members
+                groups[version] = group
+        return groups
 
     def share_out(self, now_ns: int) -> int:
         """Update the shares, publish the groups, and return the time of the next update."""
@@ -183,45 +209,59 @@ class Routing:
         dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
 
         serving = whole.endpoints
-        if rule and (shares := shares_among(rule, _sizes(groups))):
-            self._points = self._points or golden_sequence(self._random)
-            is_rollout = self._canary is not None and self._can_report and self._patience > 0
-            versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
-            self.versions = versions
-            for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
-                endpoint.why = f"ejected because {endpoint.ejection.why}"
-            serving += tuple(each for version in shares for each in groups[version].reserves)
-            self._preferred = tuple(e for v in versions.split.shares for e in groups[v].preferred)
+        shares = shares_among(rule, _sizes(groups)) if rule else {}
+        if rule and shares:
+            self._publish_split(rule, groups, now_ns)
+            for version in shares:
+                serving += groups[version].reserves
         else:
             dues_ns.append(whole.share_out(self._zone, now_ns))
-            self.versions, self._preferred = None, whole.preferred
+            self.versions = None
+            self._preferred = whole.preferred
 
+        # A retry can reach a lower tier only while all instances above that tier are suspect.
         lower_tiers: list[list[Group]] = []
         for tier in tiers_of(rule, groups)[1:]:
-            if not all(each.record.suspect for each in serving):
+            if not all(endpoint.record.suspect for endpoint in serving):
                 break
-            lower = sorted((groups[v] for v in tier), key=lambda g: g.endpoints[0].record.suspect)
-            lower_tiers.append(lower)
-            serving += tuple(each for group in lower for each in group.endpoints + group.reserves)
+            tier_groups = sorted((groups[version] for version in tier), key=_is_suspect)
+            lower_tiers.append(tier_groups)
+            for group in tier_groups:
+                serving += group.endpoints + group.reserves
 
         self.groups = groups
         self._lower_tiers = lower_tiers
         self.serving = serving
         return min(dues_ns)
 
+    def _publish_split(self, rule: RoutingRule, groups: dict[str, Group], now_ns: int) -> None:
+        """Divide the calls between the versions, at least one of which has a share."""
+        if self._points is None:
+            self._points = golden_sequence(self._random)
+        is_rollout = self._canary is not None and self._can_report and self._patience > 0
+        versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
+        self.versions = versions
+
+        for version in versions.ejected:
+            for endpoint in groups[version].endpoints:
+                endpoint.why = f"ejected because {endpoint.ejection.why}"
+
+        preferred: list[TrackedEndpoint] = []
+        for version in versions.split.shares:
+            preferred += groups[version].preferred
+        self._preferred = tuple(preferred)
+
     def note_failure(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
         """Record a failed or rejected call. Return True if ``share_out`` must follow."""
         is_canary = endpoint.instance.version == self._canary
-        if (
-            is_canary
-            and self._patience
-            and now_ns >= self._next_second_ns
-            and endpoint.error_rate > FAILING
-        ):
-            self._patience -= 1
-            self._next_second_ns = now_ns + 1_000_000_000
-            return not self._patience
-        return False
+        is_failing_canary = is_canary and endpoint.error_rate > FAILING
+        is_new_second = now_ns >= self._next_second_ns
+        if not (is_failing_canary and is_new_second and self._patience > 0):
+            return False
+
+        self._patience -= 1
+        self._next_second_ns = now_ns + 1_000_000_000
+        return self._patience == 0
 
     def for_retry(
         self, tried: Iterable[TrackedEndpoint], digest: bytes | None
@@ -286,7 +326,11 @@ class Routing:
 
         if versions and version in versions.ejected:
             return endpoint.why
-        if rule is None or version in tiers_of(rule, [version, *self.groups])[0]:
+        if rule is None:
+            return ""
+
+        best_tier = tiers_of(rule, [version, *self.groups])[0]
+        if version in best_tier:
             return ""
         is_rejected = version in rule.rejected
         return f"version {version!r} {'was rejected' if is_rejected else 'has no share'}"

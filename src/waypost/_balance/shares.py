@@ -29,6 +29,9 @@ _OVERPROVISIONING: Final = 1.5
 
 Envoy's default is 1.4. With 1.5, a zone of two instances keeps its calls beside zones of three.
 """
+_TICKETS_MIN: Final = 256
+_TICKETS_PER_INSTANCE: Final = 4
+"""The size of the table that ``lottery`` builds, which limits the error from rounding."""
 _TICKETS_MAX: Final = 16_384
 """The maximum size of the table that ``lottery`` builds. Larger tables cause more cache misses."""
 NEVER: Final = 1 << 63
@@ -48,33 +51,11 @@ def assign_shares(
     ``expected`` lists all instances that should be serving, whether or not they are healthy.
     ``uses_weights`` states whether the policy multiplies the shares by the registered weights.
     """
-    due_ns = NEVER
-    # At least half of the candidates keep receiving calls, as with Envoy's panic threshold.
-    # Unhealthy instances do not count, or each of them would keep a broken candidate in use.
-    room = len(candidates) // 2
-    for endpoint in candidates:
-        endpoint.share = 1.0
-        endpoint.why = ""
-        if endpoint.joined_ns is None:
-            continue
-        if endpoint.ejection.returns_ns > now_ns:
-            due_ns = min(due_ns, endpoint.ejection.returns_ns)
-            endpoint.why = (
-                f"not ejected because too few instances remain, although {endpoint.ejection.why}"
-            )
-            if (room := room - 1) >= 0:
-                endpoint.share, endpoint.why = 0.0, f"ejected because {endpoint.ejection.why}"
-            continue
-        step = 1 + (now_ns - endpoint.joined_ns) * _SLOW_START_STEPS // SLOW_START_NS
-        if step < _SLOW_START_STEPS:
-            endpoint.share = step / _SLOW_START_STEPS
-            endpoint.why = "slow start"
-            due_ns = min(due_ns, now_ns + SLOW_START_NS // _SLOW_START_STEPS)
-        else:
-            endpoint.joined_ns = None
+    due_ns = _apply_ejections_and_slow_start(candidates, now_ns)
 
     usable = [endpoint for endpoint in candidates if endpoint.share]
-    if 2 * sum(endpoint.share < 1 for endpoint in usable) > len(usable):
+    starting = [endpoint for endpoint in usable if endpoint.share < 1]
+    if 2 * len(starting) > len(usable):
         # Most instances are still in slow start, and the few others could not handle all of the
         # traffic. Give every instance its full share.
         for endpoint in usable:
@@ -85,12 +66,48 @@ def assign_shares(
     for endpoint in candidates:
         endpoint.is_ejected = not endpoint.share
         if factor := reductions.get(endpoint.overload):
-            endpoint.share = endpoint.share * factor
+            endpoint.share *= factor
             endpoint.why = "overloaded"
             due_ns = min(due_ns, endpoint.overload.until_ns)
 
     if zone:
         _prefer_zone(usable, reductions, expected, zone, uses_weights=uses_weights)
+    return due_ns
+
+
+def _apply_ejections_and_slow_start(candidates: Sequence[TrackedEndpoint], now_ns: int) -> int:
+    """Give each candidate its initial share, and return the time at which one of them changes."""
+    due_ns = NEVER
+    # At least half of the candidates keep receiving calls, as with Envoy's panic threshold.
+    # Unhealthy instances do not count, or each of them would keep a broken candidate in use.
+    ejections_left = len(candidates) // 2
+
+    for endpoint in candidates:
+        endpoint.share = 1.0
+        endpoint.why = ""
+        if endpoint.joined_ns is None:
+            continue
+
+        ejection = endpoint.ejection
+        if ejection.returns_ns > now_ns:
+            due_ns = min(due_ns, ejection.returns_ns)
+            if ejections_left > 0:
+                ejections_left -= 1
+                endpoint.share = 0.0
+                endpoint.why = f"ejected because {ejection.why}"
+            else:
+                endpoint.why = (
+                    f"not ejected because too few instances remain, although {ejection.why}"
+                )
+            continue
+
+        step = 1 + (now_ns - endpoint.joined_ns) * _SLOW_START_STEPS // SLOW_START_NS
+        if step < _SLOW_START_STEPS:
+            endpoint.share = step / _SLOW_START_STEPS
+            endpoint.why = "slow start"
+            due_ns = min(due_ns, now_ns + SLOW_START_NS // _SLOW_START_STEPS)
+        else:
+            endpoint.joined_ns = None
     return due_ns
 
 
@@ -119,12 +136,14 @@ def _prefer_zone(
     # Crashed instances leave the list, so only the other zones show how large this one should be.
     registered = sum(weight_of(endpoint) for endpoint in expected if endpoint.instance.zone == zone)
     needed = max(registered, elsewhere / len(capacities)) / _OVERPROVISIONING
+    lacking = max(0.0, needed - here)
     # A rounding error must not become a share, because schedules give every share some calls.
-    spilled = round(min(1.0, max(0.0, needed - here) / elsewhere), 9)
+    spilled = round(min(1.0, lacking / elsewhere), 9)
 
-    for endpoint in (each for each in usable if each.instance.zone != zone):
-        endpoint.share *= spilled
-        endpoint.why = f"not in zone {zone}"
+    for endpoint in usable:
+        if endpoint.instance.zone != zone:
+            endpoint.share *= spilled
+            endpoint.why = f"not in zone {zone}"
 
 
 def lottery(
@@ -134,10 +153,13 @@ def lottery(
 
     ``offset`` is a random number from 0 to 1 that determines how the counts are rounded.
     """
-    count = max(256, min(4 * len(endpoints), _TICKETS_MAX), len(endpoints))
-    scale = count / sum(weights)
+    wanted = min(_TICKETS_PER_INSTANCE * len(endpoints), _TICKETS_MAX)
+    count = max(_TICKETS_MIN, wanted, len(endpoints))
+    tickets_per_weight = count / sum(weights)
+
     tickets: list[TrackedEndpoint] = []
+    end = offset
     for endpoint, weight in zip(endpoints, weights, strict=True):
-        offset += weight * scale
-        tickets += [endpoint] * (int(offset) - len(tickets))
+        end += weight * tickets_per_weight
+        tickets += [endpoint] * (int(end) - len(tickets))
     return tickets

@@ -40,19 +40,20 @@ class Split:
         self._points = points
         self._versions = sorted(shares)
         self._ends = list(accumulate(shares[version] * _TURN for version in self._versions[:-1]))
+        """The point at which each version's part of the circle ends. The last one has the rest."""
 
     def next_version(self) -> str:
         """Return the version for the first attempt of a call without a key."""
-        return self._versions[bisect_right(self._ends, next(self._points) % _TURN)]
+        point = next(self._points) % _TURN
+        return self._versions[bisect_right(self._ends, point)]
 
     def versions_for(self, key: bytes) -> list[str]:
         """Return the versions in the order in which a key prefers them."""
-        return sorted(
-            self._versions,
-            key=lambda version: (
-                distance(fraction_of(key, f"version {version}")) / self.shares[version]
-            ),
-        )
+
+        def distance_to(version: str) -> float:
+            return distance(fraction_of(key, f"version {version}")) / self.shares[version]
+
+        return sorted(self._versions, key=distance_to)
 
     def shuffled(self, random: Rng) -> list[str]:
         """Return the versions in a random order, in which larger shares tend to come first."""

@@ -63,11 +63,14 @@ class Weighted:
         """Compute a new schedule, unless instances and weights are unchanged."""
         slots = slots_of([endpoint.instance.weight for endpoint in endpoints])
         if any(endpoint.share < 1 for endpoint in endpoints):
-            slots = slots_of([n * e.share for n, e in zip(slots, endpoints, strict=True)])
+            pairs = zip(endpoints, slots, strict=True)
+            slots = slots_of([slot_count * endpoint.share for endpoint, slot_count in pairs])
 
         shares = dict(zip(endpoints, slots, strict=True))
         if shares != self._shares:
-            self._shares, self._next = shares, rotation(endpoints, slots, self._random())
+            next_endpoint = rotation(endpoints, slots, self._random())
+            self._shares = shares
+            self._next = next_endpoint
 
     def pick(self) -> TrackedEndpoint:
         """Pick the next endpoint in the schedule."""
@@ -75,8 +78,9 @@ class Weighted:
 
     def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick a random endpoint, with a probability proportional to its weight."""
-        upto = list(accumulate(self._shares.get(endpoint, 1) for endpoint in endpoints))
-        return endpoints[bisect_right(upto, self._random() * upto[-1])]
+        totals = list(accumulate(self._shares.get(endpoint, 1) for endpoint in endpoints))
+        point = self._random() * totals[-1]
+        return endpoints[bisect_right(totals, point)]
 
 
 def rotation(
@@ -93,7 +97,9 @@ def rotation(
 def cycle_from(endpoints: Sequence[TrackedEndpoint], start: int) -> Callable[[], TrackedEndpoint]:
     """Return a function that cycles through the endpoints, and that threads can share."""
     # Unlike ``count``, ``itertools.cycle`` is not thread-safe on a free-threaded CPython 3.14.
-    return map(list(endpoints).__getitem__, map(mod, count(start), repeat(len(endpoints)))).__next__
+    indexes = map(mod, count(start), repeat(len(endpoints)))
+    rotating = map(list(endpoints).__getitem__, indexes)
+    return rotating.__next__
 
 
 def slots_of(weights: Sequence[float | None]) -> list[int]:
@@ -110,7 +116,8 @@ def slots_of(weights: Sequence[float | None]) -> list[int]:
     # Use the largest remainder method: round down, and give the leftover slots to the largest
     # fractions.
     floors = [weight * slots // total for weight in exact]
-    by_remainder = sorted(range(len(exact)), key=lambda i: -(exact[i] * slots % total))
+    remainders = [weight * slots % total for weight in exact]
+    by_remainder = sorted(range(len(exact)), key=lambda i: -remainders[i])
     for i in by_remainder[: slots - sum(floors)]:
         floors[i] += 1
     return [max(floor, 1) for floor in floors]
@@ -123,17 +130,18 @@ def lay_out(shares: Sequence[int]) -> list[int]:
 
     # Encode each pick's deadline and instance index as one integer. Integers compare faster than
     # tuples, and the lower index wins if two deadlines are equal.
-    opening: list[list[int]] = [[] for _ in range(period)]
+    opening: list[list[int]] = [[] for _ in range(period)]  # The picks whose window opens, by step
     for owner, share in enumerate(shares):
         for j in range(share):
-            deadline = -(-(j + 1) * period // share)
-            opening[j * period // share].append(deadline * owners + owner)
+            opens = j * period // share
+            deadline = ((j + 1) * period + share - 1) // share  # This division rounds up.
+            opening[opens].append(deadline * owners + owner)
 
     ready: list[int] = []
     order: list[int] = []
-    for step, jobs in enumerate(opening, start=1):
-        for job in jobs:
-            heappush(ready, job)
+    for step, picks in enumerate(opening, start=1):
+        for pick in picks:
+            heappush(ready, pick)
         deadline, owner = divmod(heappop(ready), owners)
         assert deadline >= step, "Every pick must be scheduled within its window."
         order.append(owner)
@@ -143,7 +151,7 @@ def lay_out(shares: Sequence[int]) -> list[int]:
 def _whole(weights: Sequence[float | None]) -> list[int]:
     """Convert the weights to the smallest integers that have the same ratios."""
     ratios = [(weight or 1).as_integer_ratio() for weight in weights]
-    denominator = lcm(*(below for _, below in ratios))
-    whole = [above * (denominator // below) for above, below in ratios]
+    common = lcm(*(denominator for _, denominator in ratios))
+    whole = [numerator * (common // denominator) for numerator, denominator in ratios]
     divisor = gcd(*whole)
     return [weight // divisor for weight in whole]

@@ -61,10 +61,13 @@ class WorkingSet:
         """The instances in their order, by the product of share and weight, and by being new."""
         self._new_until_ns: dict[TrackedEndpoint, int] = {}
         self._size = inf
+
         self.calls = 0
         """The number of calls since the last review. The policy counts them."""
         self._reviewed_ns: int | None = None
-        self._rotated_ns = self._calls_since_rotation = 0
+        self._rotated_ns = 0
+        self._calls_since_rotation = 0
+
         self._interval_ns = 0.0
         """The average time from one call to the next."""
         self._connected_ns = 0.0
@@ -76,11 +79,12 @@ class WorkingSet:
         """Set the instances. Known ones keep their order, and new ones get a random place."""
         known = set(self._order)
         current = set(endpoints)
-        self._order = order = [endpoint for endpoint in self._order if endpoint in current]
+        self._order = [endpoint for endpoint in self._order if endpoint in current]
 
         for endpoint in endpoints:
             if endpoint not in known:
-                order.insert(int(self._random() * (len(order) + 1)), endpoint)
+                place = int(self._random() * (len(self._order) + 1))
+                self._order.insert(place, endpoint)
                 if self._reviewed_ns is not None:
                     self._new_until_ns[endpoint] = self._reviewed_ns + _NEW_NS
 
@@ -88,26 +92,30 @@ class WorkingSet:
 
     def discard(self, endpoint: TrackedEndpoint) -> None:
         """Keep an instance from becoming a member."""
-        classes = {share: some.copy() for share, some in self._classes.items()}  # Picks read them.
+        # Copy the classes, because picks read them without a lock.
+        classes = {key: endpoints.copy() for key, endpoints in self._classes.items()}
         for endpoints in (self._order, *classes.values()):
             with suppress(ValueError):
                 endpoints.remove(endpoint)
-        self._classes = {key: some for key, some in classes.items() if some}
+        self._classes = {key: endpoints for key, endpoints in classes.items() if endpoints}
 
     def any_like(self, member: TrackedEndpoint) -> TrackedEndpoint:
         """Return a random instance of a member's class. This method needs no lock."""
-        alike = self._classes.get((member.share * member.weight, member in self._new_until_ns)) or [
-            member
-        ]
+        is_new = member in self._new_until_ns
+        key = member.share * member.weight, is_new
+        alike = self._classes.get(key) or [member]
+
         other = alike[int(self._random() * len(alike))]
         return other if self._random() < other.load_weight else member
 
     def _classify(self) -> None:
+        """Sort the instances into classes, and forget the times of those that are no longer new."""
         new_until_ns = self._new_until_ns
         self._new_until_ns = {}
         self._classes = {}
         for endpoint in self._order:
-            if is_new := endpoint in new_until_ns and new_until_ns[endpoint] > self._rotated_ns:
+            is_new = endpoint in new_until_ns and new_until_ns[endpoint] > self._rotated_ns
+            if is_new:
                 self._new_until_ns[endpoint] = new_until_ns[endpoint]
             key = endpoint.share * endpoint.weight, is_new
             self._classes.setdefault(key, []).append(endpoint)
@@ -118,14 +126,20 @@ class WorkingSet:
         """Return each member's relative share, and the instances to use if that member is busy."""
         shares: dict[TrackedEndpoint, float] = {}
         overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
-        # All shares can be 0 in a group that is no longer in use.
-        total = sum(share * len(endpoints) for (share, _), endpoints in self._classes.items()) or 1
+        total = sum(share * len(endpoints) for (share, _), endpoints in self._classes.items())
+        if not total:  # All shares can be 0 in a group that is no longer in use.
+            total = 1
+
         for (share, _), endpoints in self._classes.items():
-            count = _count_members(endpoints, self._size * (share * len(endpoints) / total))
+            class_share = share * len(endpoints)
+            count = _count_members(endpoints, self._size * (class_share / total))
             members = endpoints[:count]
-            shares |= dict.fromkeys(members, share * len(endpoints) / count)
-            if others := [e for e in endpoints[count : count + _IDLE_MAX] if e.load_weight >= 1]:
-                overflow |= dict.fromkeys(members, others)
+            shares |= dict.fromkeys(members, class_share / count)
+
+            next_in_order = endpoints[count : count + _IDLE_MAX]
+            unloaded = [endpoint for endpoint in next_in_order if endpoint.load_weight >= 1]
+            if unloaded:
+                overflow |= dict.fromkeys(members, unloaded)
         return shares, overflow
 
     def note_call(
@@ -143,18 +157,24 @@ class WorkingSet:
             if idle_ns < _KEEP_ALIVE_NS:
                 self._connected_ns = _blend(self._connected_ns or elapsed_ns, elapsed_ns)
             elif self._connected_ns:
-                self._delayed = _blend(self._delayed, elapsed_ns > _DELAYED * self._connected_ns)
+                was_delayed = elapsed_ns > _DELAYED * self._connected_ns
+                self._delayed = _blend(self._delayed, 1 if was_delayed else 0)
 
         if self._reviewed_ns is None:
-            self._order.sort(key=lambda endpoint: endpoint is not called)  # Its connection is open.
-            self._classify()
-            self._reviewed_ns = now_ns
-            self._rotated_ns = now_ns
-            self.calls = 0
-            self._size = SIZE_MIN
+            self._begin_with(called, now_ns)
             return True
+        if self.calls < _REVIEW_CALLS:
+            return False
+        return self._review(self._reviewed_ns, usual_ns, now_ns)
 
-        return self.calls >= _REVIEW_CALLS and self._review(self._reviewed_ns, usual_ns, now_ns)
+    def _begin_with(self, called: TrackedEndpoint, now_ns: int) -> None:
+        """Form the first set. The called instance comes first, because its connection is open."""
+        self._order.sort(key=lambda endpoint: endpoint is not called)
+        self._classify()
+        self._reviewed_ns = now_ns
+        self._rotated_ns = now_ns
+        self.calls = 0
+        self._size = SIZE_MIN
 
     def _review(self, since_ns: int, usual_ns: float, now_ns: int) -> bool:
         """Resize the set, and rotate it if that is due. Return True if it may have changed."""
@@ -189,10 +209,14 @@ class WorkingSet:
 def _count_members(endpoints: Sequence[TrackedEndpoint], size: float) -> int:
     """Return how many instances fill a set. Those that are overloaded do not count."""
     missing = max(size, SIZE_MIN)
-    if missing < len(endpoints):
-        for count, endpoint in enumerate(endpoints, start=1):
-            if (missing := missing - (endpoint.load_weight > _OVERLOADED)) < 0.5:
-                return count
+    if missing >= len(endpoints):
+        return len(endpoints)
+
+    for count, endpoint in enumerate(endpoints, start=1):
+        if endpoint.load_weight > _OVERLOADED:
+            missing -= 1
+        if missing < 0.5:  # The size is rounded to the nearest whole number.
+            return count
     return len(endpoints)
 
 
