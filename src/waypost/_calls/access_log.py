@@ -148,7 +148,7 @@ class AccessEntry:
     def finish(self, *, prefers_response: bool) -> None:
         """End the call. It may have returned an earlier response after a failed connection."""
         with counter_lock:
-            self._holders = self._holders - 1
+            self._holders -= 1
             self._prefers_response = prefers_response
             if not self._holders:
                 _writer.put(partial(self._log, monotonic() - self._began_s))
@@ -163,7 +163,7 @@ class AccessEntry:
             time=_time_text(self._time_s),
             service=self._service,
             method=_quoted(self._method[:_PATH_CHARS_MAX]),
-            path=self._target and _quoted(path_of(self._target)),
+            path=_quoted(path_of(self._target)) if self._target else "",
             status=self.own_status or outcome,
             duration_ms=round(duration_s * 1000, 3),
             attempts=self._attempts,
@@ -187,7 +187,8 @@ class _Writer:
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        self._pid = self._dropped = 0
+        self._pid = 0
+        self._dropped = 0
 
     def start(self) -> None:
         """Start the thread of this process, unless it runs. A fork has ended that of the parent."""
@@ -212,7 +213,8 @@ class _Writer:
 
     def flush(self) -> None:
         if self._pid == os.getpid():
-            self._queue.put((is_done := Flag()).set)
+            is_done = Flag()
+            self._queue.put(is_done.set)
             is_done.wait(_EXIT_S)
 
     def _run(self) -> None:
@@ -246,7 +248,8 @@ def _emit(level: int, line: LoggedCall | LoggedConnection | str) -> None:
 def read_variable() -> None:
     """Switch the log on if the environment requests that."""
     global form  # noqa: PLW0603
-    if is_on(ACCESS_LOG_VARIABLE) and (text := os.environ.get(ACCESS_LOG_VARIABLE, "").strip()):
+    text = os.environ.get(ACCESS_LOG_VARIABLE, "").strip()
+    if is_on(ACCESS_LOG_VARIABLE) and text:
         form = text.lower()
         logger.setLevel(logging.INFO)
         logger.propagate = False

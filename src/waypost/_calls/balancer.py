@@ -103,7 +103,8 @@ class Balancer:
                 out of range, or a single string was passed instead of a list.
         """
         registry = conceal(registry)
-        policy = policy if policy is not None or key is None else "affinity"
+        if policy is None and key is not None:
+            policy = "affinity"
         if policy is not None:
             validate_policy(policy)
         if server_name:
@@ -150,7 +151,9 @@ class Balancer:
 def _validate_number(field: str, number: object) -> None:
     if number is None or (field == "wait" and number == 0):
         return
-    if isinstance(number, bool) or not (isinstance(number, int | float) and number > 0):
+
+    is_positive = isinstance(number, int | float) and number > 0
+    if isinstance(number, bool) or not is_positive:
         wanted = "0 or more" if field == "wait" else "a number greater than 0"
         raise Invalid(
             f"The {field} option must be {wanted}, not {number!r}. Omit it to use the default.",
@@ -163,7 +166,9 @@ def _checked_key(policy: PolicyName | PolicyFunction | None, key: object) -> obj
     if key is not None:
         validate_keyed(policy)
     if isinstance(key, str):
-        key = key if key == CALLER_KEY or ":" in key else f"header:{key}"
+        is_bare_name = key != CALLER_KEY and ":" not in key
+        if is_bare_name:
+            key = f"header:{key}"
         validate_key(key)
     elif policy == "affinity" and not callable(key):
         raise Invalid(
@@ -222,10 +227,12 @@ class CallRouter(ServiceNames):
     def settings_for(self, service: LiveService) -> EffectiveSettings:
         """Return the current settings for a call to a service."""
         declared = service.live_view.calls
-        if (settings := self._settings.get(declared)) is None:
+        settings = self._settings.get(declared)
+        if settings is None:
             if len(self._settings) >= _SETTINGS_MAX:
                 self._settings.clear()
-            settings = self._settings[declared] = EffectiveSettings(self._arguments, declared)
+            settings = EffectiveSettings(self._arguments, declared)
+            self._settings[declared] = settings
         return settings
 
     def route_to(self, name: str, tag: str = "") -> Route:
@@ -240,7 +247,8 @@ class CallRouter(ServiceNames):
     def _client(self) -> ConsumerCore:
         registry = self._registry
         if registry is None or isinstance(registry, str):
-            return _shared.client(registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))).get()
+            address = registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))
+            return _shared.client(address).get()
 
         # Only a program that has opened its own client loads the modules for providers.
         from waypost._client.blocking import current_core

@@ -126,9 +126,10 @@ class BalancedCall(ABC, Generic[_R]):
         self.method = method
         self.can_resend = can_resend
 
-        self.settings = settings = router.settings_for(service)
-        self.began_s = now_s = monotonic()
-        self.ends_s = now_s + min(timeout_s, settings.deadline_s)
+        settings = router.settings_for(service)
+        self.settings = settings
+        self.began_s = monotonic()
+        self.ends_s = self.began_s + min(timeout_s, settings.deadline_s)
         self.limit_s = settings.first_limit_s
 
         self.is_idempotent = can_resend and (method in IDEMPOTENT_METHODS or self.may_repeat())
@@ -141,11 +142,13 @@ class BalancedCall(ABC, Generic[_R]):
         if route.ended:
             route.record_ended()
 
-        if observers or collected.get() or log.logger.isEnabledFor(DEBUG):
+        is_observed = observers or collected.get() or log.logger.isEnabledFor(DEBUG)
+        if is_observed:
             self._report = CallReport(
                 service.name, settings=dict(settings.values), sources=dict(settings.sources)
             )
-        if access_log.form or 0 < access_log.logger.level <= INFO:
+        is_logged = access_log.form or 0 < access_log.logger.level <= INFO
+        if is_logged:
             self._entry = access_log.AccessEntry(service.name, *self.method_and_target())
 
     # The methods with which an adapter describes its library
@@ -160,7 +163,8 @@ class BalancedCall(ABC, Generic[_R]):
 
     def method_and_target(self) -> tuple[str, str]:
         """Return the arguments of ``route_of``."""
-        return GRPC if self.is_grpc else self.method, self.target()
+        method = GRPC if self.is_grpc else self.method
+        return method, self.target()
 
     def body(self) -> Any:
         """Return the value of ``CallRequest.body``."""
@@ -170,10 +174,12 @@ class BalancedCall(ABC, Generic[_R]):
         """Return True if the request is idempotent, although its method is not."""
         if values_in(self.headers(), "idempotency-key"):
             return True
+
         globs = self.settings.idempotent
-        return bool(
-            globs and globs.match(f"{self.method} {self.target().partition('?')[0] or '/'}")
-        )
+        if globs is None:
+            return False
+        path = self.target().partition("?")[0] or "/"
+        return globs.match(f"{self.method} {path}") is not None
 
     @abstractmethod
     def classify(self, error: Exception) -> Outcome:
@@ -233,17 +239,28 @@ class BalancedCall(ABC, Generic[_R]):
             if self.key is not None:
                 return pool.pick(self.key)
             picked = pool.pick_now()
-        except NoInstance as none:
-            service = self.route.service
-            cause = none if service.is_ready else self.route.error or none
-            if self._report is not None:
-                self._report.attempts.append(AttemptReport(pool.explain(None), self.name_of(cause)))
-            problem = "" if cause is none else f"Cannot resolve {service.name!r}. "
-            self._result = self.no_instance(f"{problem}{cause}")
-            self._result.__cause__ = cause
-            return self.next_step()
+        except NoInstance as error:
+            return self._after_no_instance(error)
 
-        return pool.safer_than(picked) if picked.skips and not self._has_retries else picked
+        if picked.skips and not self._has_retries:
+            return pool.safer_than(picked)
+        return picked
+
+    def _after_no_instance(self, error: NoInstance) -> Step:
+        """Prepare the error for a call whose first pick has failed, and return the next step."""
+        service = self.route.service
+        cause: Exception = error
+        if not service.is_ready and self.route.error is not None:
+            cause = self.route.error
+
+        if self._report is not None:
+            attempt = AttemptReport(service.pool.explain(None), self.name_of(cause))
+            self._report.attempts.append(attempt)
+
+        problem = "" if cause is error else f"Cannot resolve {service.name!r}. "
+        self._result = self.no_instance(f"{problem}{cause}")
+        self._result.__cause__ = cause
+        return self.next_step()
 
     def pick_of(self, version: str) -> TrackedEndpoint | None:
         """Pick an instance of one version, or return None if it has none that gets calls."""
@@ -285,15 +302,19 @@ class BalancedCall(ABC, Generic[_R]):
         settings = self.settings
         state = self.failover.state
         service = self.route.service
-        has_timed_out = monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s
-        for name, has_applied in {
-            "attempt_timeout": any(failure.kind == "attempt_timeout" for failure in state.failures),
-            "deadline": has_timed_out,
-            "wait": state.waited_s > 0 or step is EARLIER_WAIT,
-        }.items():
-            if has_applied:
-                yield f"The setting {name} is {settings.values[name]:g} s."
-        if service.pool.emptied_ns == -NEVER and not (self.tried or state.waited_s):
+
+        applied: list[str] = []
+        if any(failure.kind == "attempt_timeout" for failure in state.failures):
+            applied.append("attempt_timeout")
+        if monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s:
+            applied.append("deadline")
+        if state.waited_s > 0 or step is EARLIER_WAIT:
+            applied.append("wait")
+        for name in applied:
+            yield f"The setting {name} is {settings.values[name]:g} s."
+
+        was_never_emptied = service.pool.emptied_ns == -NEVER
+        if was_never_emptied and not self.tried and not state.waited_s:
             yield "To wait for a service's first instance, set wait in its call settings."
 
     def limit_to_time_left(self) -> None:
@@ -332,7 +353,10 @@ class BalancedCall(ABC, Generic[_R]):
         if (report := self._report) is not None:
             report.seconds = monotonic() - self.began_s
             has_failed = all(attempt.error for attempt in report.attempts)
-            report.gave_up = (report.gave_up or _ENDED_BY_CALLER.why) if has_failed else ""
+            if not has_failed:
+                report.gave_up = ""
+            elif not report.gave_up:
+                report.gave_up = _ENDED_BY_CALLER.why
             publish(report)
         if self._entry is not None:
             self._entry.finish(prefers_response=self._is_result_a_response)
@@ -358,7 +382,9 @@ class BalancedCall(ABC, Generic[_R]):
 
     def forbid_resend(self) -> None:
         """Record that the body has become too large to keep for another attempt."""
-        self.can_resend = self.is_idempotent = self.failover.state.is_idempotent = False
+        self.can_resend = False
+        self.is_idempotent = False
+        self.failover.state.is_idempotent = False
 
     def is_overdue(self, waited_s: float) -> bool:
         """Return True if a caller that stops waiting after this time has probably timed out."""
@@ -425,14 +451,16 @@ class BalancedCall(ABC, Generic[_R]):
         if self._report is None:
             return None
         attempt = self._report.attempts[-1]
-        attempt.error, attempt.seconds = error, monotonic() - started.began_ns / 1e9
+        attempt.error = error
+        attempt.seconds = monotonic() - started.began_ns / 1e9
         return attempt
 
     def after_response(self, started: StartedCall, response: _R) -> Step | None:
         """Record a response. Return the next step, or None if the caller gets this response."""
         endpoint = started.endpoint
         status = getattr(response, self.status_field, 200)
-        endpoint.ended_s = now_s = monotonic()
+        now_s = monotonic()
+        endpoint.ended_s = now_s
 
         outcome: Outcome = "success"
         label = ""
@@ -456,25 +484,17 @@ class BalancedCall(ABC, Generic[_R]):
         self.needs_finish = self._report is not None or self._failover is not None
         if self._entry is not None:
             self.needs_finish = True
-            self._entry.success = str(status) if self.status_field and not self.is_grpc else "OK"
+            is_http = self.status_field and not self.is_grpc
+            self._entry.success = str(status) if is_http else "OK"
 
         is_known = now_s <= endpoint.known_until_s and not self.needs_finish
         if self.has_open_body(response):
             if not is_known:
                 self._note_served(started)
             report = self._report_attempt(started, "")
-            self.follow(
-                response,
-                OpenBody(
-                    self.route,
-                    started,
-                    outcome,
-                    label,
-                    report,
-                    self.method_and_target(),
-                    self._entry,
-                ),
-            )
+            request = self.method_and_target()
+            body = OpenBody(self.route, started, outcome, label, report, request, self._entry)
+            self.follow(response, body)
         elif is_known and not label and now_s - self.began_s <= KNOWN_S:
             started.stop()  # The pool would learn nothing from this call. See ``KNOWN_S``.
             started.service.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
@@ -501,12 +521,7 @@ class BalancedCall(ABC, Generic[_R]):
         if not isinstance(error, Exception):
             self.abandon(started)
         elif has_mutual_tls(started.instance) and _has_cause(error, _is_refused_certificate):
-            error.add_note(f"A certificate for mutual TLS was refused. {CHECK_CLOCKS}")
-            # TLS 1.3 shows that refusal only after the request was written, but nobody has read it.
-            if self.can_resend:
-                return self.after_failure(started, error, "failed_before_sending", "unsent")
-            outcome = self.classify(error)
-            return self.after_failure(started, error, outcome, self.kind_of(error, outcome, 0))
+            return self._after_refused_certificate(started, error)
         elif (outcome := self.classify(error)) != "client_error":
             kind = self.kind_of(error, outcome, monotonic() - started.began_ns / 1e9)
             return self.after_failure(started, error, outcome, kind)
@@ -520,6 +535,15 @@ class BalancedCall(ABC, Generic[_R]):
         self._result = error
         return _ENDED_BY_CALLER
 
+    def _after_refused_certificate(self, started: StartedCall, error: Exception) -> Step:
+        error.add_note(f"A certificate for mutual TLS was refused. {CHECK_CLOCKS}")
+        # TLS 1.3 shows that refusal only after the request was written, but nobody has read it.
+        if self.can_resend:
+            return self.after_failure(started, error, "failed_before_sending", "unsent")
+
+        outcome = self.classify(error)
+        return self.after_failure(started, error, outcome, self.kind_of(error, outcome, 0))
+
     def abandon(self, started: StartedCall, outcome: Outcome | None = None) -> None:
         """End the call, because the caller has stopped waiting. The pool learns the ``outcome``."""
         self.end(started, outcome, CANCELED, "abandoned")
@@ -530,8 +554,9 @@ class BalancedCall(ABC, Generic[_R]):
             return "refused" if self.is_refusal(error) else "unsent"
         if self.is_timeout(error):
             expired_s = elapsed_s / _TIMER_ACCURACY
-            is_ours = self.settings.attempt_timeout_s <= expired_s < (self.read_timeout_s or inf)
-            return "attempt_timeout" if is_ours else "timeout"
+            read_timeout_s = self.read_timeout_s or inf
+            is_attempt_timeout = self.settings.attempt_timeout_s <= expired_s < read_timeout_s
+            return "attempt_timeout" if is_attempt_timeout else "timeout"
         return "status" if self.is_response(error) else "reset"
 
     def after_failure(
@@ -541,26 +566,26 @@ class BalancedCall(ABC, Generic[_R]):
         endpoint = started.endpoint
         instance = started.instance
         is_status = kind == "status"
-        status = name = self.name_of(error)
+        name = self.name_of(error)
         retry_at_s = self.retry_at_s(error) if is_status else None
         failure = Failure(kind, endpoint.id, retry_at_s, name in RATE_LIMITS)
 
         if kind == "refused" and failure in self.failover.state.failures:
             self.forget(started)  # A waiting call connects many times, which is only one failure.
         else:
-            if kind in UNSENT_KINDS:
-                status = CONNECT
-            elif not self.is_response(error):
-                status = RESET if kind == "reset" else TIMEOUT
+            status = self._status_of_failure(error, kind, name)
             self.end(started, outcome, status, name, has_response=is_status)
 
-        if kind == "reset":
+        is_reset = kind == "reset"
+        if is_reset:
             endpoint.keep_alive_s = 0.0
-        if kind == "reset" or (kind in UNSENT_KINDS and not self.is_pool_full(error)):
-            started.service.note_failed_connection(endpoint, is_reset=kind == "reset")
+        could_not_connect = kind in UNSENT_KINDS and not self.is_pool_full(error)
+        if is_reset or could_not_connect:
+            started.service.note_failed_connection(endpoint, is_reset=is_reset)
 
         # A 429 with its ``Retry-After`` is more useful than the refused connection of its retry.
-        if not (self._is_result_a_response and kind in UNSENT_KINDS):
+        keeps_response = self._is_result_a_response and kind in UNSENT_KINDS
+        if not keeps_response:
             self._result = error
             self._is_result_a_response = is_status
             error.add_note(
@@ -571,6 +596,14 @@ class BalancedCall(ABC, Generic[_R]):
 
         self.failover.add(started, failure)
         return self.next_step()
+
+    def _status_of_failure(self, error: Exception, kind: FailureKind, name: str) -> str:
+        """Return the status under which the traffic report counts an exception with a name."""
+        if kind in UNSENT_KINDS:
+            return CONNECT
+        if self.is_response(error):
+            return name
+        return RESET if kind == "reset" else TIMEOUT
 
     def forget(self, started: StartedCall) -> None:
         """End an attempt that says nothing new about its instance, without counting it."""
@@ -611,7 +644,9 @@ def _why_rejected(instance: Instance) -> str:
 
 def shorter(timeout_s: float | None, limit_s: float) -> float | None:
     """Return the smaller of a library timeout and ``limit_s``. None means no timeout."""
-    return limit_s if limit_s < (inf if timeout_s is None else timeout_s) else timeout_s
+    if timeout_s is None:
+        return limit_s if limit_s < inf else None
+    return min(timeout_s, limit_s)
 
 
 def timeout_of_call(connect_s: float | None, read_s: float | None) -> float:

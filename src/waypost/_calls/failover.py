@@ -62,11 +62,7 @@ class Failover:
         route = self._route
         now_s = monotonic()
         serving = route.service.pool.serving
-        untried = [
-            endpoint
-            for endpoint in serving
-            if self._tried_ports.get(endpoint) != endpoint.instance.port
-        ]
+        untried = [endpoint for endpoint in serving if self._is_untried(endpoint)]
         failing = self._to_avoid(untried, now_s)
 
         is_starting = self._waits_for_first and route.service.pool.emptied_ns == -NEVER
@@ -80,13 +76,16 @@ class Failover:
 
         decision = decide(self.state, service, now_s)
         if isinstance(decision, Retry):
-            tried = {endpoint.id for endpoint in self._tried_ports} - {
-                endpoint.id for endpoint in untried
-            }
-            return self._retry(decision, tried, last_resorts | (failing or _NONE), now_s)
+            tried = {endpoint.id for endpoint in self._tried_ports}
+            tried -= {endpoint.id for endpoint in untried}
+            avoided = last_resorts | (failing or _NONE)
+            return self._retry(decision, tried, avoided, now_s)
         if isinstance(decision, Wait):
             self._note_wait(decision, now_s)
         return decision
+
+    def _is_untried(self, endpoint: TrackedEndpoint) -> bool:
+        return self._tried_ports.get(endpoint) != endpoint.instance.port
 
     def _to_avoid(
         self, untried: list[TrackedEndpoint], now_s: float
@@ -105,9 +104,11 @@ class Failover:
         ]
 
         failing = route.budget.to_avoid(endpoints, kind, self._sent.began_ns / 1e9, now_s)
-        if failing is None:
-            return _NONE if self._has_paid and kind != "attempt_timeout" else None
-        return failing | reserves
+        if failing is not None:
+            return failing | reserves
+
+        is_covered = self._has_paid and kind != "attempt_timeout"
+        return _NONE if is_covered else None
 
     def _retry(
         self, retry: Retry, tried: set[InstanceId], avoided: frozenset[InstanceId], now_s: float
@@ -121,8 +122,10 @@ class Failover:
             return NO_OTHER_INSTANCE
 
         if self._sent is not None:
-            self._has_paid |= failures[-1].kind == "status"
-            self._route.budget.note_retry(endpoint, failures[-1].kind, now_s)
+            kind = failures[-1].kind
+            if kind == "status":
+                self._has_paid = True
+            self._route.budget.note_retry(endpoint, kind, now_s)
         return endpoint
 
     def _note_wait(self, wait: Wait, now_s: float) -> None:
@@ -131,7 +134,8 @@ class Failover:
         if wait.subject == "registry":
             state.is_view_current = True
         elif wait.subject == "instance":
-            self._wait_began_s = self._wait_began_s or now_s
+            if not self._wait_began_s:
+                self._wait_began_s = now_s
             # The sum grows even if an application's test has stopped the clock.
             state.waited_s = max(state.waited_s, now_s - self._wait_began_s) + wait.seconds
             route.first_wait_s = min(route.first_wait_s, now_s)

@@ -22,7 +22,7 @@ def outcome_of_grpc_status(code: str, details: str, pushback: object) -> Outcome
     """Classify a status by the name of its code. ``pushback`` is that trailer's value, or None."""
     if code == "OK":
         return "success"
-    if any(map(details.__contains__, _MESSAGE_ERRORS)):
+    if any(message in details for message in _MESSAGE_ERRORS):
         return "client_error"
     if code == "CANCELLED":  # A server that is shutting down cancels its calls.
         return "failed_after_sending"
@@ -35,4 +35,8 @@ def retry_time_s(pushback: object, now_s: float) -> float | None:
     """Return the time from which a server allows a retry. It is infinite to forbid a retry."""
     if pushback is None:
         return None
-    return now_s + int(text) / 1_000 if re.fullmatch(r"[0-9]{1,15}", text := str(pushback)) else inf
+
+    delay_ms = str(pushback)
+    if not re.fullmatch(r"[0-9]{1,15}", delay_ms):
+        return inf
+    return now_s + int(delay_ms) / 1_000

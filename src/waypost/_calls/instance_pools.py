@@ -44,12 +44,22 @@ _counts: Final[dict[int, int]] = {}
 """The connections that count toward the process's limit, by the id of their ``InstancePools``."""
 _P = TypeVar("_P")
 _Call = tuple[TrackedEndpoint, str, WantedPort, bool, str]
+"""The arguments of ``InstancePools.of`` after the service."""
 
 
 def connections_max() -> int:
     """Return the limit for all clients of the process, which is half of its open-file limit."""
     files = -1 if sys.platform == "win32" else os.sysconf("SC_OPEN_MAX")
     return files // 2 if files > 0 else sys.maxsize
+
+
+def _connections_allowed(own_count: int) -> float:
+    """Return the part of the process's limit for a client that has ``own_count`` connections."""
+    limit = connections_max()
+    counts = _counts.copy().values()
+    used_by_others = sum(counts) - own_count
+    reserved = _RESERVED * limit / len(counts)
+    return max(limit - used_by_others, reserved)
 
 
 class _Entry(Generic[_P]):
@@ -68,12 +78,27 @@ class _Group(Generic[_P]):
 
     def __init__(self) -> None:
         self.entries: dict[tuple[_Call, Destination], _Entry[_P]] = {}
-        self.peak, self.peak_s = 0, 0.0
-        """The most calls in flight recently, and when. Pools thus last from burst to burst."""
+        self.peak = 0
+        """The most calls in flight recently, so that pools last from burst to burst."""
+        self.peak_s = 0.0
+        """The latest time at which more than half as many calls were in flight."""
 
     def count(self) -> int:
         """Return the number of connections that count toward the process's limit."""
-        return sum([entry.connections for entry in self.entries.values()][POOLS_MIN:])
+        connections = [entry.connections for entry in self.entries.values()]
+        return sum(connections[POOLS_MIN:])
+
+
+class _Latest(Generic[_P]):
+    """The pool that a call has used, which is valid for one registration and one certificate."""
+
+    def __init__(
+        self, instance: Instance, certificate: object, entry: _Entry[_P], group: _Group[_P]
+    ) -> None:
+        self.instance = instance
+        self.certificate = certificate
+        self.entry = entry
+        self.group = group
 
 
 class InstancePools(Generic[_P]):
@@ -88,7 +113,7 @@ class InstancePools(Generic[_P]):
         self._make = make
         self._is_busy = is_busy
         self._groups: dict[LiveService, _Group[_P]] = {}
-        self._latest: dict[_Call, tuple[Instance, _Entry[_P], _Group[_P], object]] = {}
+        self._latest: dict[_Call, _Latest[_P]] = {}
         """The pool for each endpoint's current registration, which is read without the lock."""
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
@@ -105,10 +130,16 @@ class InstancePools(Generic[_P]):
         server_name: str = "",
     ) -> _P:
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
+        call = endpoint, name, port, needs_tls, server_name
         instance = endpoint.record.instance
-        latest = self._latest.get(call := (endpoint, name, port, needs_tls, server_name))
         certificate = service.certificate
-        if latest is None or latest[0] is not instance or latest[3] is not certificate:
+
+        latest = self._latest.get(call)
+        if (
+            latest is None
+            or latest.instance is not instance
+            or latest.certificate is not certificate
+        ):
             to = destination_of(instance, name, port, needs_tls, server_name)
             to = secured(to, instance, service)
             with self._lock:
@@ -116,9 +147,14 @@ class InstancePools(Generic[_P]):
                 if (call, to) not in group.entries:
                     group.entries[call, to] = _Entry(self._make(instance, to), call, to)
                     self._has_grown = True
-                latest = self._latest[call] = instance, group.entries[call, to], group, certificate
-        _, entry, group, _ = latest
-        entry.used_s = now_s = monotonic()
+                latest = _Latest(instance, certificate, group.entries[call, to], group)
+                self._latest[call] = latest
+
+        # Record the use, on which the limits depend.
+        entry = latest.entry
+        group = latest.group
+        now_s = monotonic()
+        entry.used_s = now_s
         if endpoint.in_flight > entry.connections:
             entry.connections = min(endpoint.in_flight, _CONNECTIONS_MAX)
         if 2 * service.in_flight > group.peak:
@@ -153,13 +189,12 @@ class InstancePools(Generic[_P]):
     def _take_expired(self, before_s: float, taken: list[_P]) -> None:
         for service, group in list(self._groups.items()):
             for entry in sorted(group.entries.values(), key=lambda entry: entry.used_s):
-                if (
-                    service.is_released
-                    or service.pool.find(entry.endpoint.id) is not entry.endpoint
-                    # To a server that is stopping, an open connection can look like a request.
-                    or entry.endpoint.record.health == "draining"
-                    or (entry.used_s < before_s and len(group.entries) > POOLS_MIN)
-                ):
+                endpoint = entry.endpoint
+                is_gone = service.is_released or service.pool.find(endpoint.id) is not endpoint
+                # To a server that is stopping, an open connection can look like a request.
+                is_draining = endpoint.record.health == "draining"
+                is_unused = entry.used_s < before_s and len(group.entries) > POOLS_MIN
+                if is_gone or is_draining or is_unused:
                     self._take(group, entry, taken)
 
             if group.peak_s < before_s:
@@ -174,27 +209,34 @@ class InstancePools(Generic[_P]):
             _counts.pop(id(self), None)
             return
 
-        _counts[id(self)] = own = sum(group.count() for group in groups)
-        limit = connections_max()
-        counts = _counts.copy().values()
-        allowed = max(limit - (sum(counts) - own), _RESERVED * limit / len(counts))
+        own_count = sum(group.count() for group in groups)
+        _counts[id(self)] = own_count
+        allowed = _connections_allowed(own_count)
 
         for group in sorted(groups, key=lambda group: -len(group.entries)):
             candidates = list(group.entries.values())
-            most = POOLS_MAX + 2 * group.peak
-            while candidates and len(group.entries) > (POOLS_MIN if own > allowed else most):
+            service_limit = POOLS_MAX + 2 * group.peak
+            while candidates:
+                pools_max = POOLS_MIN if own_count > allowed else service_limit
+                if len(group.entries) <= pools_max:
+                    break
+
                 # Under round robin, the least recently used pool is the next one to be needed.
                 entry = candidates.pop(int(random() * len(candidates)))
                 if self._take(group, entry, taken):
-                    own -= entry.connections
-        _counts[id(self)] = max(own, 0)
+                    own_count -= entry.connections
+
+        _counts[id(self)] = max(own_count, 0)
 
     def _take(self, group: _Group[_P], entry: _Entry[_P], taken: list[_P]) -> bool:
         """Move a pool to ``taken`` and return True, unless it is busy."""
         # An attempt is in flight before it calls ``of``. In this order, an attempt that the check
         # misses has to wait for the lock.
         self._latest.pop(entry.call, None)
-        if self._is_busy(entry.pool) if self._is_busy else entry.endpoint.in_flight:
+        is_busy = self._is_busy(entry.pool) if self._is_busy else entry.endpoint.in_flight > 0
+        if is_busy:
             return False
-        taken.append(group.entries.pop((entry.call, entry.destination)).pool)
+
+        del group.entries[entry.call, entry.destination]
+        taken.append(entry.pool)
         return True

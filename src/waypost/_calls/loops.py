@@ -37,7 +37,8 @@ class SyncCall(BalancedCall[_R]):
                     step = self.after_error(started, error)
                     continue
 
-                if (following := self.after_response(started, response)) is None:
+                following = self.after_response(started, response)
+                if following is None:
                     return response
                 if self.has_open_body(response):
                     self.discard(response)
@@ -81,7 +82,8 @@ class AsyncCall(BalancedCall[_R]):
                     step = self.after_error(started, error)
                     continue
 
-                if (following := self.after_response(started, response)) is None:
+                following = self.after_response(started, response)
+                if following is None:
                     return response
                 if self.has_open_body(response):
                     await self.discard(response)

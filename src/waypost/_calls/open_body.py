@@ -67,7 +67,8 @@ class OpenBody:
             entry.hold()
 
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
-        self._waited_ns = self._headers_ns = monotonic_ns() - started.began_ns
+        self._headers_ns = monotonic_ns() - started.began_ns
+        self._waited_ns = self._headers_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
         if outcome == "success":
             started.service.open_stream(started, self._headers_ns)
@@ -120,7 +121,8 @@ class OpenBody:
         A cancellation counts against the instance only if the body had stalled for most of the
         wait. Otherwise, the caller has merely stopped a stream that was still flowing.
         """
-        if isinstance(error, Exception) or silent_ns > max(self._waited_ns, _STALLED_NS):
+        has_stalled = silent_ns > max(self._waited_ns, _STALLED_NS)
+        if isinstance(error, Exception) or has_stalled:
             self.fail(error)
         else:
             self._waited_ns += silent_ns
@@ -198,6 +200,7 @@ class OpenBody:
             self._route.ended.append((started, outcome, waited_ns))
 
         if self._entry is not None:
-            self._entry.close_body(status or ("" if outcome else TIMEOUT))
+            has_timed_out = not status and outcome is None
+            self._entry.close_body(TIMEOUT if has_timed_out else status)
 
     __del__ = close

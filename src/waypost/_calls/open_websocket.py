@@ -16,6 +16,14 @@ _CLOSE = 8
 _PING = 9
 _NO_CODE: Final = 1005
 _LENGTH_BYTES: Final = {126: 2, 127: 8}
+"""The lengths that announce a longer length field, and the size of that field."""
+
+_HEADER_BYTES: Final = 2
+_MASK_BYTES: Final = 4
+_CODE_BYTES: Final = 2
+_OPCODE_BITS: Final = 0x0F
+_MASK_BIT: Final = 0x80
+_LENGTH_BITS: Final = 0x7F
 
 
 def is_websocket(status: int, headers: Mapping[str, str]) -> bool:
@@ -30,34 +38,45 @@ class Frames:
         self.close_code: int | None = None
         self.has_ping = False
         self._head = b""
+        """The start of a frame whose header is incomplete."""
         self._skipped = 0
+        """The number of bytes of the current payload that have yet to arrive."""
 
     def feed(self, data: bytes) -> None:
         """Read the next bytes, up to the first close frame."""
-        data = self._head + data if self._head else data
-        at = self._skipped
-        while self.close_code is None and at + 2 <= len(data):
-            opcode = data[at] & 0x0F
-            length = data[at + 1] & 0x7F
-            mask_at = at + 2 + _LENGTH_BYTES.get(length, 0)
-            payload_at = mask_at + (4 if data[at + 1] & 0x80 else 0)
-            has_code = opcode == _CLOSE and length >= 2
-            if payload_at + 2 * has_code > len(data):
+        if self._head:
+            data = self._head + data
+
+        frame_at = self._skipped
+        while self.close_code is None and frame_at + _HEADER_BYTES <= len(data):
+            opcode = data[frame_at] & _OPCODE_BITS
+            is_masked = data[frame_at + 1] & _MASK_BIT
+            length = data[frame_at + 1] & _LENGTH_BITS
+
+            # The header continues with an optional longer length, and then an optional mask.
+            length_at = frame_at + _HEADER_BYTES
+            mask_at = length_at + _LENGTH_BYTES.get(length, 0)
+            payload_at = mask_at + (_MASK_BYTES if is_masked else 0)
+            has_code = opcode == _CLOSE and length >= _CODE_BYTES
+            needed_bytes = payload_at + (_CODE_BYTES if has_code else 0)
+            if needed_bytes > len(data):
                 break
 
             if has_code:
-                mask = int.from_bytes(data[mask_at:payload_at][:2])
-                self.close_code = int.from_bytes(data[payload_at : payload_at + 2]) ^ mask
+                mask = data[mask_at:payload_at]
+                masked_code = int.from_bytes(data[payload_at : payload_at + _CODE_BYTES])
+                self.close_code = masked_code ^ int.from_bytes(mask[:_CODE_BYTES])
             elif opcode == _CLOSE:
                 self.close_code = _NO_CODE
             elif length in _LENGTH_BYTES:
-                length = int.from_bytes(data[at + 2 : mask_at])
+                length = int.from_bytes(data[length_at:mask_at])
 
-            self.has_ping |= opcode == _PING
-            at = payload_at + length
+            if opcode == _PING:
+                self.has_ping = True
+            frame_at = payload_at + length
 
-        self._head = bytes(data[at:]) if self.close_code is None else b""
-        self._skipped = max(0, at - len(data))
+        self._head = bytes(data[frame_at:]) if self.close_code is None else b""
+        self._skipped = max(0, frame_at - len(data))
 
 
 class OpenWebSocket:

@@ -53,10 +53,9 @@ class CallReport(msgspec.Struct):
 
     def __str__(self) -> str:
         lines = [f"{self.service}, {self.seconds * 1000:.1f} ms: {self.gave_up or 'succeeded'}"]
-        lines += [
-            f"  {attempt.error or 'succeeded'} after {attempt.seconds * 1000:.1f} ms: {attempt.choice}"
-            for attempt in self.attempts
-        ]
+        for attempt in self.attempts:
+            result = attempt.error or "succeeded"
+            lines.append(f"  {result} after {attempt.seconds * 1000:.1f} ms: {attempt.choice}")
 
         settings = (
             f"{name}={value!r} ({self.sources[name]})" for name, value in self.settings.items()

@@ -44,10 +44,15 @@ def key_in(headers: HeaderItems, source: str) -> str | None:
     """Return the value of "header:NAME" or "cookie:NAME", or None if the request lacks it."""
     kind, _, name = source.partition(":")
     if kind == "header":
-        return next(iter(values_in(headers, name.lower())), None)
-    cookies = (each.partition("=") for each in ";".join(values_in(headers, "cookie")).split(";"))
-    # Only some libraries put quotes around a value.
-    return next((value.strip(' "') for key, _, value in cookies if key.strip() == name), None)
+        values = values_in(headers, name.lower())
+        return values[0] if values else None
+
+    cookies = ";".join(values_in(headers, "cookie"))
+    for cookie in cookies.split(";"):
+        cookie_name, _, value = cookie.partition("=")
+        if cookie_name.strip() == name:
+            return value.strip(' "')  # Only some libraries put quotes around a value.
+    return None
 
 
 def text_of(value: object) -> str:
@@ -59,4 +64,6 @@ def bytes_of(body: object) -> bytes | None:
     """Return the bytes of an HTTP body, or None if reading the body would consume it."""
     if isinstance(body, str):
         return body.encode()
-    return bytes(body or b"") if isinstance(body, bytes | bytearray | None) else None
+    if isinstance(body, bytes | bytearray):
+        return bytes(body)
+    return b"" if body is None else None

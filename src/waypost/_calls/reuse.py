@@ -81,7 +81,8 @@ class Reuse:
 
     def note_closed(self) -> None:
         """Record that the server closed a connection after a chunked response."""
-        self._is_trusted, self._closes_until_s = False, monotonic() + _DISTRUST_S
+        self._is_trusted = False
+        self._closes_until_s = monotonic() + _DISTRUST_S
 
     def allows(self, content_type: str, is_closed: Callable[[], object]) -> bool:
         """Return True if a connection may be reused after a chunked response. This may block."""

@@ -78,7 +78,10 @@ class Route:
 
     async def pause(self, wait: Wait) -> None:
         """Carry out a call's decision to wait, on asyncio or on Trio."""
-        await (self.catch_up if wait.subject == "registry" else any_loop.sleep)(wait.seconds)
+        if wait.subject == "registry":
+            await self.catch_up(wait.seconds)
+        else:
+            await any_loop.sleep(wait.seconds)
 
     def record_ended(self) -> None:
         """Pass the outcomes in ``ended`` to the pool."""

@@ -44,6 +44,9 @@ The wait is short because the call may be for an external host that does not nee
 _ORDINARY_MAX: Final = 1_024
 """The number of cached ordinary hosts at which the cache is cleared, to bound memory use."""
 
+_Lookup = Route | Callable[[], Route | None] | None
+"""The result of ``ServiceNames.find``, or a blocking function that returns it."""
+
 
 def host_header(host: str, port: int | None, scheme: str) -> str:
     """Return the ``Host`` header that a client library would send for a URL."""
@@ -86,7 +89,8 @@ class ServiceNames(ABC):
         This method blocks until the registry has responded if it is the first call for a host, or
         the first after a pause of the process.
         """
-        if port is not None or (route := self.routes.get(host)) is None:
+        route = self.routes.get(host) if port is None else None
+        if route is None:
             lookup = self._find_cached(host, port, scheme)
             route = lookup() if callable(lookup) else lookup
 
@@ -98,7 +102,8 @@ class ServiceNames(ABC):
         self, host: str, port: int | None = None, scheme: str = "http"
     ) -> Route | None:
         """Return the route for a URL like ``find``, but without blocking the event loop."""
-        if port is not None or (route := self.routes.get(host)) is None:
+        route = self.routes.get(host) if port is None else None
+        if route is None:
             lookup = self._find_cached(host, port, scheme)
             route = await any_loop.to_thread(lookup) if callable(lookup) else lookup
 
@@ -106,29 +111,44 @@ class ServiceNames(ABC):
             await route.catch_up()
         return route
 
-    def _find_cached(
-        self, host: str, port: int | None, scheme: str
-    ) -> Route | Callable[[], Route | None] | None:
+    def _find_cached(self, host: str, port: int | None, scheme: str) -> _Lookup:
         """Return the result of ``find`` if it is known, or else a blocking function to get it."""
         host = host.lower().removesuffix(".")
-        if port is not None and port != DEFAULT_PORTS.get(scheme) and not self._is_explicit(host):
-            if self._services is not None or not _SHORT_NAME.fullmatch(host):
-                return None
-            if monotonic() < self._ordinary_until_s.get(key := f"{host}:{port}", 0):
-                return None
-            return self.routes.get(key) or partial(self._find_by_port, host, port)
+        has_other_port = port != DEFAULT_PORTS.get(scheme)
+        if port is not None and has_other_port and not self._is_explicit(host):
+            return self._find_cached_with_port(host, port)
 
         if route := self.routes.get(host):
             return route
-        if self._is_explicit(host) or (self._services is None and _SHORT_NAME.fullmatch(host)):
-            if not (candidates := self.candidates(host)):
-                return None
-            route = self.route_to(*candidates[0])
-            if _must_look(route) or (candidates[1:] and not route.service.records):
-                return partial(self._look, host, route, candidates)
-            return self._decide(host, route)
+        if self._is_explicit(host) or self._is_short_name(host):
+            return self._find_by_name(host)
+        if self._may_name_site(host):
+            return partial(self._find_at_site, host)
+        return None
 
-        return partial(self._find_at_site, host) if self._may_name_site(host) else None
+    def _find_cached_with_port(self, host: str, port: int) -> _Lookup:
+        if not self._is_short_name(host):
+            return None
+
+        key = f"{host}:{port}"
+        if monotonic() < self._ordinary_until_s.get(key, 0):
+            return None
+        return self.routes.get(key) or partial(self._find_by_port, host, port)
+
+    def _find_by_name(self, host: str) -> _Lookup:
+        candidates = self.candidates(host)
+        if not candidates:
+            return None
+
+        route = self.route_to(*candidates[0])
+        may_be_other_candidate = len(candidates) > 1 and not route.service.records
+        if _must_look(route) or may_be_other_candidate:
+            return partial(self._look, host, route, candidates)
+        return self._decide(host, route)
+
+    def _is_short_name(self, host: str) -> bool:
+        """Return True if the host may be a service, although the user has not listed it."""
+        return self._services is None and _SHORT_NAME.fullmatch(host) is not None
 
     def candidates(self, host: str) -> list[Candidate]:
         """Return ``candidates_of`` a host. The first connection can change the result."""
@@ -139,26 +159,36 @@ class ServiceNames(ABC):
         return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
     def _look(self, host: str, route: Route, assumed: list[Candidate]) -> Route | None:
+        """Load a host's first candidate, and the others if it has no instance. This blocks."""
         if _must_look(route):
             route.look("" if self._is_explicit(host) else host)
-        if (actual := self.candidates(host)) != assumed:
-            return self._look(host, self.route_to(*actual[0]), actual)
-        if route.service.records or route.has_had_instances or not actual[1:]:
-            return self._decide(host, route)
 
-        readings = [route]
-        for candidate in actual[1:]:
-            readings.append(tagged := self.route_to(*candidate))
-            if _must_look(tagged):
-                tagged.look("")
-            if tagged.service.records:
+        candidates = self.candidates(host)
+        if candidates != assumed:  # The first connection has changed them.
+            return self._look(host, self.route_to(*candidates[0]), candidates)
+
+        if route.service.records or route.has_had_instances or len(candidates) <= 1:
+            return self._decide(host, route)
+        return self._decide(host, self._likeliest_route(route, candidates[1:]))
+
+    def _likeliest_route(self, first: Route, other_candidates: list[Candidate]) -> Route:
+        """Choose among the services that a host may refer to, and mark the others as guesses."""
+        routes = [first]
+        for candidate in other_candidates:
+            route = self.route_to(*candidate)
+            routes.append(route)
+            if _must_look(route):
+                route.look("")
+            if route.service.records:
                 break
 
-        # Without any instance, the first label is taken for a tag, as in a file's upstreams.
-        chosen = max((readings[1], *readings), key=_likelihood)
-        for reading in readings:
-            _set_guess(reading, is_guess=reading is not chosen)
-        return self._decide(host, chosen)
+        # Without any instance, the first label is taken for a tag, as in a file's upstreams. That
+        # route comes first here, so that it wins a tie.
+        with_tag = routes[1]
+        chosen = max((with_tag, *routes), key=_likelihood)
+        for route in routes:
+            _set_guess(route, is_guess=route is not chosen)
+        return chosen
 
     def _find_by_port(self, host: str, port: int) -> Route | None:
         """Return the route for a short name with a port, such as ``search:9200``. This blocks."""
@@ -188,8 +218,9 @@ class ServiceNames(ABC):
             return False
 
         client = self._client()
-        names = client.site_names
-        return names is None or match[1] in names or client.is_only_cached(host)
+        site = match[1]
+        known_sites = client.site_names
+        return known_sites is None or site in known_sites or client.is_only_cached(host)
 
     def _find_at_site(self, host: str) -> Route | None:
         """Return the route for a host such as ``orders.west``, whose last label is a site name.
@@ -209,6 +240,7 @@ class ServiceNames(ABC):
         return self._decide(host, route)
 
     def _decide(self, host: str, route: Route) -> Route | None:
+        """Return the route unless the host is a real machine. Cache it once it has instances."""
         if route.service.records or route.has_had_instances:
             route.has_had_instances = True
             _set_guess(route, is_guess=False)
@@ -220,12 +252,13 @@ class ServiceNames(ABC):
 
 
 def _likelihood(route: Route) -> tuple[bool, bool]:
-    """Prefer a reading that has instances, and then one whose instances only lack the tag."""
+    """Prefer a route that has instances, and then one whose instances only lack the tag."""
     return bool(route.service.records), bool(route.service.live_view.view.records)
 
 
 def _set_guess(route: Route, *, is_guess: bool) -> None:
-    if (view := route.service.live_view).is_guess != is_guess:
+    view = route.service.live_view
+    if view.is_guess != is_guess:
         with suppress(Unavailable):  # The client may be closed.
             client_loop_of(route.service).soon(partial(view.set_guess, is_guess))
 

@@ -36,9 +36,11 @@ class EffectiveSettings:
         if "policy" in arguments:  # The service's key belongs to the service's policy.
             of_service.pop("key", None)
 
-        self.values = values = {**_as_arguments(_DEFAULTS), **of_service, **arguments}
+        values = _as_arguments(_DEFAULTS) | of_service | dict(arguments)
+        self.values = values
         self.sources = dict.fromkeys(values, "default")
-        self.sources |= dict.fromkeys(of_service, "service") | dict.fromkeys(arguments, "balancer")
+        self.sources |= dict.fromkeys(of_service, "service")
+        self.sources |= dict.fromkeys(arguments, "balancer")
 
         self.key: str | KeyFunction | None = values["key"]
         self.max_attempts: int = values["max_attempts"]

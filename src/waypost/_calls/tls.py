@@ -40,8 +40,10 @@ def as_called(location: str, destination: Destination, called_url: str) -> str:
     A server builds redirects from ``Host``. The client would drop its credentials for another host.
     """
     with suppress(ValueError):  # The client library reports a malformed URL.
-        url, called = urlsplit(location), urlsplit(called_url)
-        if url.netloc == destination.authority and (destination.uses_tls or url.scheme != "https"):
+        url = urlsplit(location)
+        called = urlsplit(called_url)
+        requests_tls = url.scheme == "https" and not destination.uses_tls
+        if url.netloc == destination.authority and not requests_tls:
             return url._replace(scheme=called.scheme, netloc=called.netloc).geturl()
     return location
 
@@ -51,10 +53,11 @@ def with_scheme(location: str, host: str, scheme: str) -> str:
 
     An instance may not know which scheme its caller used, so it can write the wrong one.
     """
-    other, default_port = ("http", 80) if scheme == "https" else ("https", 443)
+    other_scheme = "http" if scheme == "https" else "https"
+    default_port = 80 if other_scheme == "http" else 443
     with suppress(ValueError):  # The client library reports a malformed URL.
         url = urlsplit(location)
-        if url.scheme == other and url.hostname == host:
+        if url.scheme == other_scheme and url.hostname == host:
             netloc = url.netloc.removesuffix(f":{default_port}")
             return url._replace(scheme=scheme, netloc=netloc).geturl()
     return location
