@@ -44,22 +44,38 @@ class Ending(NamedTuple):
 
 def cause_of(ending: Ending, limit_s: float = inf) -> Cause:
     """Return the cause of an ending. ``limit_s`` is the attempt's time limit for a response."""
-    is_callers_turn = ending.upload == "waits_for_caller"
     if ending.has_expired:
-        # A deadline is the usual way to limit a stream, but a call without a message may be hung.
-        if ending.has_response:
-            return "caller" if ending.has_message or ending.upload != "complete" else "deadline"
-        return "caller" if is_callers_turn else "instance"
-
+        return _cause_of_expiry(ending)
     if ending.by == "caller":
-        if not ending.has_response:
-            return "caller" if is_callers_turn else "wait"
-        may_pause = ending.may_pause or ending.had_slow_caller or ending.upload != "complete"
-        return "caller" if may_pause else "wait"
+        return _cause_of_callers_ending(ending)
+    return _cause_of_instances_ending(ending, limit_s)
 
-    # An instance may give up on a caller that has closed, reads slowly or has stopped its upload.
+
+def _cause_of_expiry(ending: Ending) -> Cause:
+    if not ending.has_response:
+        return "caller" if ending.upload == "waits_for_caller" else "instance"
+
+    # A deadline is the usual way to limit a stream, but a call without a message may be hung.
+    is_stream = ending.has_message or ending.upload != "complete"
+    return "caller" if is_stream else "deadline"
+
+
+def _cause_of_callers_ending(ending: Ending) -> Cause:
+    if not ending.has_response:
+        return "caller" if ending.upload == "waits_for_caller" else "wait"
+
+    may_pause = ending.may_pause or ending.had_slow_caller or ending.upload != "complete"
+    return "caller" if may_pause else "wait"
+
+
+def _cause_of_instances_ending(ending: Ending, limit_s: float) -> Cause:
+    """An instance may give up on a caller that has closed, reads slowly or has stopped sending."""
+    if ending.is_half_closed:
+        return "caller"
+
     if ending.has_response:
         is_stalled = ending.had_slow_caller and not ending.is_malformed
     else:
-        is_stalled = is_callers_turn and ending.upload_idle_s >= min(PATIENCE_S, limit_s / 2)
-    return "caller" if is_stalled or ending.is_half_closed else "instance"
+        is_idle = ending.upload_idle_s >= min(PATIENCE_S, limit_s / 2)
+        is_stalled = ending.upload == "waits_for_caller" and is_idle
+    return "caller" if is_stalled else "instance"

@@ -64,8 +64,9 @@ class ProxyError(Exception):
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(message)
         self.kind = kind
-        self.status = _TYPES[kind][0]
-        self.outcome: Outcome = _TYPES[kind][1]
+        status, outcome = _TYPES[kind]
+        self.status = status
+        self.outcome: Outcome = outcome
         self.grpc_code = _GRPC_CODES.get(kind, "UNAVAILABLE")
 
     @property
@@ -107,9 +108,13 @@ def response_of(error: ProxyError, request: Request | None) -> Part[Response]:
 
 def stream_error(error: StreamError) -> ProxyError:
     """Describe a stream to an instance that has ended before its response was complete."""
-    kind = "http_protocol_error" if error.kind in ("invalid", "broken") else "connection_terminated"
-    if error.kind == "too large":
+    if error.kind in ("invalid", "broken"):
+        kind = "http_protocol_error"
+    elif error.kind == "too large":
         kind = "http_request_error"
+    else:
+        kind = "connection_terminated"
+
     described = ProxyError(kind, _STREAM_ERRORS[error.kind].format(error.detail))
     described.grpc_code = grpc.code_of(error)
     return described
@@ -124,8 +129,10 @@ def timeout_error(seconds: float, limit: str) -> ProxyError:
 
 def connect_error(error: OSError, to: Destination) -> ProxyError:
     """Describe a connection to an instance that could not be opened."""
-    # The number of a TLS error is not one of the system's.
-    why = str(error) if isinstance(error, ssl.SSLError) else failure_reason(error) or "closed"
+    if isinstance(error, ssl.SSLError):  # The number of a TLS error is not one of the system's.
+        why = str(error)
+    else:
+        why = failure_reason(error) or "closed"
     fix = "Check that the instance runs, and that this machine can reach its address."
 
     if isinstance(error, ssl.SSLCertVerificationError):

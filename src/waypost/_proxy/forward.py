@@ -86,15 +86,22 @@ class Forwarder:
         self.call: Call | None = None
         self.attempt: Attempt | None = None
         self.size = 0
-        self.is_complete = self.is_half_closed = self.awaits_continue = False
+
+        self.is_complete = False
+        self.is_half_closed = False
+        self.awaits_continue = False
         self._body: list[bytes] = []
         self._trailers: Sequence[Header] = ()
+
         self._task: asyncio.Task[None] | None = None
-        self._has_response = self._has_continued = False
+        self._has_response = False
+        self._has_continued = False
 
     def on_part(self, part: Part[Request]) -> None:
-        if (request := part.head) is not None:
-            self.request, self.awaits_continue = request, b"expect" in request.by_name
+        request = part.head
+        if request is not None:
+            self.request = request
+            self.awaits_continue = b"expect" in request.by_name
             if TARGET in request.by_name:
                 request.remove((TARGET,))
 
@@ -145,7 +152,9 @@ class Forwarder:
     def send(self, attempt: "Attempt") -> None:
         """Start an attempt with all of the request that has arrived."""
         instance = attempt.instance
-        instance.receiver = self.attempt = attempt
+        self.attempt = attempt
+        instance.receiver = attempt
+
         body = b"".join(self._body)
         self._upload(attempt, Part(self.request, body, self.is_complete, self._trailers))
         if self.is_half_closed:
@@ -183,7 +192,8 @@ class Forwarder:
 
     def let_caller_repeat(self) -> bool:
         """Show the caller that no instance has seen its request. Return False for HTTP/1.1."""
-        if is_refused := self.caller.refuse():
+        is_refused = self.caller.refuse()
+        if is_refused:
             self.call = None
         return is_refused
 
@@ -250,8 +260,10 @@ class Attempt:
         self.status = 0
         self.error: StreamError | None = None
         self.open_body: OpenBody | None = None
-        self.sent_s = self._received_s = 0.0
-        self.is_complete = self._had_slow_caller = False
+        self.sent_s = 0.0
+        self._received_s = 0.0
+        self.is_complete = False
+        self._had_slow_caller = False
 
     @property
     def headers(self) -> dict[str, str]:
@@ -280,14 +292,16 @@ class Attempt:
 
     def on_part(self, part: Part[Response]) -> None:
         forwarder = self.forwarder
-        if (response := part.head) is not None:
+        response = part.head
+        if response is not None:
             if TARGET in response.by_name:
                 response.remove((TARGET,))
             if response.status < 200 and response.is_interim:
                 forwarder.send_interim(part, response.status)
                 self.regulate_download()
                 return
-            self.response, self.status = response, response.status
+            self.response = response
+            self.status = response.status
 
         if part.is_last:
             self.is_complete = True
@@ -335,7 +349,10 @@ class Attempt:
     def end_record(self, body: OpenBody) -> None:
         """End the record of a response whose last part has been sent."""
         # The time until the end is a latency only if the caller has not prolonged it.
-        (body.close if self._had_slow_caller else body.arrive)()
+        if self._had_slow_caller:
+            body.close()
+        else:
+            body.arrive()
 
     def regulate_download(self) -> None:
         """Read the response only as fast as the caller does."""
@@ -349,8 +366,10 @@ class Attempt:
 
         instance = self.instance.take_over()
         instance.input = self._first.data + instance.input
-        tunnel = WebSocketTunnel if response.upgrade.lower() == b"websocket" else CallTunnel
-        self.tunnel = tunnel(caller.take_over(), instance, self.open_body)
+
+        is_websocket = response.upgrade.lower() == b"websocket"
+        tunnel_class = WebSocketTunnel if is_websocket else CallTunnel
+        self.tunnel = tunnel_class(caller.take_over(), instance, self.open_body)
         self.tunnel.start()
 
     def on_error(self, error: StreamError) -> None:

@@ -25,7 +25,8 @@ class LoopErrors:
         self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if getattr(context.get("exception"), "errno", None) not in (errno.EMFILE, errno.ENFILE):
+        error_number = getattr(context.get("exception"), "errno", None)
+        if error_number not in (errno.EMFILE, errno.ENFILE):
             loop.default_exception_handler(context)
         elif self._log_limit.admit("files", monotonic()):
             log.warning(_NO_FILES)

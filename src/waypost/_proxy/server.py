@@ -109,7 +109,8 @@ class Proxy:
 
     async def _drain(self, port: LocalPort) -> None:
         """Give requests and streams as much time as ``waypost run`` gives those of a server."""
-        port.connections.is_stopping, began_s = True, monotonic()
+        port.connections.is_stopping = True
+        began_s = monotonic()
         while port.connections and not self._is_urgent:
             has_requests = any(connection.awaits_response for connection in port.connections)
             if monotonic() - began_s > (DRAIN_S if has_requests else STREAM_S):

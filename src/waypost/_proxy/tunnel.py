@@ -21,7 +21,8 @@ class CallTunnel(Tunnel):
 
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
         if client.is_lost or server.is_lost:
-            self.open_body.end_with(RESET if server.is_broken and not client.has_eof else "")
+            has_failed = server.is_broken and not client.has_eof
+            self.open_body.end_with(RESET if has_failed else "")
 
 
 class WebSocketTunnel(CallTunnel):

@@ -36,7 +36,8 @@ _PAUSE_S: Final = 0.1
 """The minimum time between polls, so that callers cannot flood the registry."""
 _REFRESH_S: Final = 0.4
 """How long an unknown caller waits for a poll, which is less than any caller's connect timeout."""
-_IDENTITIES_MAX, _ADDRESSES_MAX = 200, 20
+_IDENTITIES_MAX = 200
+_ADDRESSES_MAX = 20
 """The number of callers that are remembered, which keeps a report small."""
 
 
@@ -80,8 +81,9 @@ class Authorizer:
         """The state of the enforcement that was last logged."""
 
         self._cache = CredentialCache(core.options, core.cache, ".admission")
-        self._saved: tuple[object, float] = None, -inf
-        """The connection and the time of the latest write to the cache."""
+        self._saved_connection: object = None
+        """The connection at the time of the latest write to the cache."""
+        self._saved_s = -inf
         self.admission: Admission | None = None
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
@@ -134,12 +136,15 @@ class Authorizer:
     def note(self, peer: Peer) -> None:
         """Record that a caller has a connection now."""
         seen = self._identities if peer.identity else self._addresses
-        if seen.pop(key := (peer.identity or peer.address, peer.stamp), None) is None:
-            if len(seen) >= (_IDENTITIES_MAX if peer.identity else _ADDRESSES_MAX):
-                # Any other caller matters more than a verified one, which enforcement admits.
-                del seen[min(seen, key=lambda caller: not seen[caller].was_verified)]
-            else:
-                self.poll_now()
+        seen_max = _IDENTITIES_MAX if peer.identity else _ADDRESSES_MAX
+        key = peer.identity or peer.address, peer.stamp
+
+        if key in seen:
+            del seen[key]  # The caller moves to the end, as the newest.
+        elif len(seen) >= seen_max:
+            del seen[_least_important(seen)]
+        else:
+            self.poll_now()
         seen[key] = _Seen(monotonic(), self.verdict_on(peer) == "verified")
 
     async def run(self, certificate_age_s: Callable[[], float]) -> None:
@@ -168,7 +173,9 @@ class Authorizer:
     def _log_enforcement(self) -> None:
         if self.admission is None or self.admission.is_enforced == self._logged:
             return
-        self._logged, about = self.admission.is_enforced, f"Mutual TLS for {self.full_name}"
+
+        self._logged = self.admission.is_enforced
+        about = f"Mutual TLS for {self.full_name}"
 
         if self.admission.is_enforced:
             log.announce(f"{about} is enforced.")
@@ -184,18 +191,19 @@ class Authorizer:
     def _report(self, certificate_age_s: int) -> InboundReport:
         admission = self.admission
         now_s = monotonic()
-        callers = tuple(
-            ReportedCaller(name, stamp, was_verified, _ago(now_s - at_s))
-            for (name, stamp), (at_s, was_verified) in (self._identities | self._addresses).items()
-            if now_s - at_s < REMEMBERED_S
-        )
+        callers: list[ReportedCaller] = []
+        for (name, stamp), seen in (self._identities | self._addresses).items():
+            age_s = now_s - seen.at_s
+            if age_s < REMEMBERED_S:
+                callers.append(ReportedCaller(name, stamp, seen.was_verified, _ago(age_s)))
+
         return InboundReport(
             self.full_name,
             admission.digest if admission else b"",
             *self.instance,
             admission.enforced_at if admission else 0,
             self._expects_enforcement,
-            callers,
+            tuple(callers),
             self.bypasses,
             certificate_age_s,
         )
@@ -212,10 +220,20 @@ class Authorizer:
             self.poll_now()  # The next report confirms the admission.
 
         # A new connection may have a new credential, and the cache deletes old files.
-        is_saved = self._saved[0] is connection and 0 <= time() - self._saved[1] < RENEW_S
+        is_recent = 0 <= time() - self._saved_s < RENEW_S
+        is_saved = self._saved_connection is connection and is_recent
         if admission is not None or not is_saved:
-            self._saved = connection, time()
+            self._saved_connection = connection
+            self._saved_s = time()
             self._cache.write(self.full_name, wire.encode(self.admission))
+
+
+def _least_important(seen: dict[tuple[str, str], _Seen]) -> tuple[str, str]:
+    """Return the oldest verified caller, which enforcement admits anyway, or else the oldest."""
+    for key, caller in seen.items():
+        if caller.was_verified:
+            return key
+    return next(iter(seen))
 
 
 def _ago(seconds: float) -> int:

@@ -104,7 +104,9 @@ class InboundCaller(AdmittedEnd):
         end = self._end
         if end is None:
             return False
-        return end.has_eof or end.is_lost or bool(end.input and not HTTP2_SETTINGS.match(end.input))
+        if end.has_eof or end.is_lost:
+            return True
+        return bool(end.input) and not HTTP2_SETTINGS.match(end.input)
 
     async def _serve(self) -> None:
         address, *_ = self.transport.get_extra_info("peername") or ("",)
@@ -113,17 +115,13 @@ class InboundCaller(AdmittedEnd):
 
         try:
             await self._wait_until(self._has_enough, SILENCE_S)
-            if not (self.input or self.has_eof):
-                if entrance.authorizer.admits(peer):
-                    self._end = await entrance.connect(self._program)
-                    if self._end is not None:
-                        self._end.on_input = self._has_news.set
-                    elif not self.input:
-                        entrance.log_access(peer, "failed")
-                        self.reset()
-                        return
-                await self._wait_until(lambda: self.input or self._has_greeting(), LATE_S)
-                await self._wait_until(lambda: not self.input or self._has_enough(), SILENCE_S)
+            is_silent = not self.input and not self.has_eof
+            if is_silent:
+                if entrance.authorizer.admits(peer) and not await self._connect_early():
+                    entrance.log_access(peer, "failed")
+                    self.reset()
+                    return
+                await self._wait_for_either_side()
 
             if is_tls_hello(self.input):
                 self._close_end()
@@ -135,6 +133,20 @@ class InboundCaller(AdmittedEnd):
         finally:
             self._close_end()
 
+    async def _connect_early(self) -> bool:
+        """Let the program speak first. Return False if it is down and the caller stays silent."""
+        self._end = await self._entrance.connect(self._program)
+        if self._end is None:
+            return bool(self.input)
+
+        self._end.on_input = self._has_news.set
+        return True
+
+    async def _wait_for_either_side(self) -> None:
+        await self._wait_until(lambda: self.input or self._has_greeting(), LATE_S)
+        # If the caller has spoken, its first bytes may be incomplete.
+        await self._wait_until(lambda: not self.input or self._has_enough(), SILENCE_S)
+
     def _close_end(self) -> None:
         end = self._end
         self._end = None
@@ -143,31 +155,40 @@ class InboundCaller(AdmittedEnd):
 
     async def _serve_plaintext(self, peer: Peer) -> None:
         entrance = self._entrance
-        program = self._program
         get = GET.match(self.input)
+        path = get["path"] if get else b""
+
         # After a restart, the nodes briefly request the paths of the previous process.
-        if get and get[1].startswith(CHECKS_PATH.encode()):
-            self._close_end()
-            if (probe := program.probes.get(get[1])) and (response := await probe()):
-                send_and_close(self, response)
-            else:
-                self.reset()
+        if path.startswith(CHECKS_PATH.encode()):
+            await self._run_probe(path)
             return
 
-        is_open = get is not None and get[1] in program.open_paths
+        is_open = get is not None and path in self._program.open_paths
         if entrance.authorizer.admits(peer):
             await self._join(peer, is_open=is_open)
         elif get and is_open:
-            await self._fetch(peer, get[1], get[2])
+            await self._fetch(peer, path, get["version"])
         else:
             entrance.authorizer.note(peer)
             entrance.deny(self, peer, protocol_of(self.input))
 
+    async def _run_probe(self, path: bytes) -> None:
+        """Respond to a node's health check, or reset the connection if there is no result."""
+        self._close_end()
+        probe = self._program.probes.get(path)
+        response = await probe() if probe else b""
+        if response:
+            send_and_close(self, response)
+        else:
+            self.reset()
+
     async def _join(self, peer: Peer, *, is_open: bool) -> None:
         entrance = self._entrance
         is_greeted = not self.input and self._has_greeting()
-        self.peer, self._open_requests = peer, OpenRequests(self._program.open_paths)
-        if not (is_greeted or (is_open and self._open_requests.include(self.input))):
+        self.peer = peer
+        self._open_requests = OpenRequests(self._program.open_paths)
+        requests_open_path = is_open and self._open_requests.include(self.input)
+        if not is_greeted and not requests_open_path:
             self._report()
 
         verdict = "" if self.is_reported or is_greeted else _OPEN_PATH

@@ -74,12 +74,14 @@ class Entrance:
         """Wait until another handshake may begin."""
         if not self._turns:
             self._loop.call_soon(self._give_turns)
-        self._turns.append(turn := self._loop.create_future())
+        turn = self._loop.create_future()
+        self._turns.append(turn)
         await turn
 
     def _give_turns(self) -> None:
         for _ in range(min(len(self._turns), _HANDSHAKES_PER_TURN)):
-            if not (turn := self._turns.popleft()).done():
+            turn = self._turns.popleft()
+            if not turn.done():
                 turn.set_result(None)
         if self._turns:
             self._loop.call_soon(self._give_turns)

@@ -6,7 +6,7 @@ from typing import Final
 
 from waypost._net.tls_hello import may_become_tls_hello
 
-GET: Final = re.compile(rb"GET (\S+) (HTTP/1\.[01])\r\n")
+GET: Final = re.compile(rb"GET (?P<path>\S+) (?P<version>HTTP/1\.[01])\r\n")
 _LINE_BYTES_MAX: Final = 2_048
 """The length at which a request line can no longer be that of an open path."""
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
@@ -33,9 +33,23 @@ class OpenRequests:
     def include(self, data: bytes) -> bool:
         """Read more input. Return False if it has anything but GET requests for open paths."""
         *heads, rest = _HEAD_END.split(self._rest + data)
-        line, has_line, headers = rest.partition(b"\n")
-        # Only the last bytes of the headers can be a part of their end.
-        self._rest = rest if len(headers) < 3 else line + has_line + b"-" + headers[-2:]
+        self._rest = _shortened(rest)
+
+        # An incomplete head can be judged once its request line is complete, or cannot be a GET.
         if not _may_become_get(rest):
             heads.append(rest)
-        return all((get := GET.match(e + b"\n")) and get[1] in self._open_paths for e in heads)
+        return all(self._is_open(head) for head in heads)
+
+    def _is_open(self, head: bytes) -> bool:
+        get = GET.match(head + b"\n")
+        return get is not None and get["path"] in self._open_paths
+
+
+def _shortened(head: bytes) -> bytes:
+    """Reduce an incomplete head to its request line and the bytes that may begin its end."""
+    request_line, newline, headers = head.partition(b"\n")
+    if len(headers) <= 2:
+        return head
+
+    # The dash stands for the omitted headers, so that no empty line appears in their place.
+    return request_line + newline + b"-" + headers[-2:]

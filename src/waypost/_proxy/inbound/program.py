@@ -91,9 +91,12 @@ async def _until_connected(sock: socket.socket) -> None:
 async def find_route(sources: Iterable[str], hosts: Iterable[str], port: int) -> LocalRoute | None:
     """Return the first route on which the program accepts a connection, if there is one."""
     for source, host in product(sources, hosts):
-        if not source or address_family(source) == address_family(host):
-            with suppress(OSError), await (route := LocalRoute(source, host, port)).connect():
-                return route
+        if source and address_family(source) != address_family(host):
+            continue
+
+        route = LocalRoute(source, host, port)
+        with suppress(OSError), await route.connect():
+            return route
     return None
 
 

@@ -41,19 +41,27 @@ def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = ""
     if caller.transport.is_closing():
         return
 
-    if protocol not in (mutual_tls.HTTP1, mutual_tls.HTTP2):
-        status = mutual_tls.UNAVAILABLE if target else mutual_tls.DENIED
-        line = b"%s %s\n" % (status, error.text.encode())
-        if protocol == mutual_tls.PROXIED:  # An outbound proxy has sent nothing so far.
-            caller.write(line)
-            caller.close()
-        else:
-            send_and_close(caller, line)
+    if protocol in (mutual_tls.HTTP1, mutual_tls.HTTP2):
+        _refuse_requests(caller, protocol, error, target)
         return
 
-    (alone := Connections()).is_stopping = True
-    server = (_Http1Refusal if protocol == mutual_tls.HTTP1 else _http2_refusal())(alone)
+    status = mutual_tls.UNAVAILABLE if target else mutual_tls.DENIED
+    line = b"%s %s\n" % (status, error.text.encode())
+    if protocol == mutual_tls.PROXIED:  # An outbound proxy has sent nothing so far.
+        caller.write(line)
+        caller.close()
+    else:
+        send_and_close(caller, line)
+
+
+def _refuse_requests(caller: TunnelEnd, protocol: str, error: ProxyError, target: str) -> None:
+    """Replace a connection with an HTTP server that responds to each request with the error."""
+    connections = Connections()
+    connections.is_stopping = True
+    server_class = _Http1Refusal if protocol == mutual_tls.HTTP1 else _http2_refusal()
+    server = server_class(connections)
     server.reason = error, target
+
     caller.set_reading(True)
     server.replace(caller)
 

@@ -107,7 +107,9 @@ class InboundProxy:
 
     def _on_certificate(self) -> None:
         if (certificate := self._source.current) is not None:
-            context = self._entrance.context = certificate.context(*_PROTOCOLS, is_server=True)
+            context = certificate.context(*_PROTOCOLS, is_server=True)
+            self._entrance.context = context
+
             before = self._entrance.issuers
             self._entrance.issuers = _issuers_of(context)
             self._close_unwanted(before - self._entrance.issuers)
@@ -122,10 +124,10 @@ class InboundProxy:
 
     def _close_unwanted(self, distrusted: Collection[object]) -> None:
         for connection in list(self._entrance.connections):
-            if (
-                not isinstance(connection, AdmittedEnd | FromOutboundProxy)
-                or (peer := connection.peer) is None
-            ):
+            if not isinstance(connection, AdmittedEnd | FromOutboundProxy):
+                continue
+            peer = connection.peer
+            if peer is None:
                 continue
             if peer.issuer in distrusted:
                 self._reset(connection, peer, "has an old certificate")

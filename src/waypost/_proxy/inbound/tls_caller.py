@@ -27,13 +27,15 @@ async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, addres
             if tcp.has_eof or tcp.transport.is_closing():
                 raise ConnectionResetError
 
-            tls = TlsTransport(context := entrance.context, None, is_mutual=True)
+            context = entrance.context
+            tls = TlsTransport(context, None, is_mutual=True)
             tcp.set_reading(True)
             entrance.connections.discard(tcp)
             tls.take_over(tcp.transport, tcp.input)
             await tls.handshake
 
-        peer, caller = _peer_of(address, tls.peer_certificate), AdmittedEnd(entrance.connections)
+        peer = _peer_of(address, tls.peer_certificate)
+        caller = AdmittedEnd(entrance.connections)
         if context is not entrance.context and peer.issuer not in entrance.issuers:
             raise ConnectionResetError  # Its root was dropped during the handshake.
         if tls.protocol_name == mutual_tls.PROXIED:
@@ -110,7 +112,9 @@ class FromOutboundProxy(ReusableTls):
         if not self.is_reusable:
             self.close()
             return
-        self.begin(caller := AdmittedEnd(self.open_connections))
+
+        caller = AdmittedEnd(self.open_connections)
+        self.begin(caller)
         self._task = self.loop.create_task(
             _admit(self._entrance, self._program, caller, self.peer, mutual_tls.PROXIED)
         )
@@ -126,6 +130,10 @@ class FromOutboundProxy(ReusableTls):
 
 def _peer_of(address: str, certificate: Mapping[str, Any]) -> Peer:
     """Read a verified certificate, in the format of ``SSLSocket.getpeercert``."""
-    subject = dict(pair for part in certificate["subject"] for pair in part)
-    identity = mutual_tls.identity_in(dict(certificate.get("subjectAltName", ())).get("URI", ""))
+    subject: dict[str, str] = {}
+    for attributes in certificate["subject"]:
+        subject.update(attributes)
+
+    alternative_names = dict(certificate.get("subjectAltName", ()))
+    identity = mutual_tls.identity_in(alternative_names.get("URI", ""))
     return Peer(address, identity, subject.get("serialNumber", ""), certificate["issuer"])

@@ -52,14 +52,16 @@ class NewCaller(Connection):
             self.close()
         elif not (HTTP2_PREFACE.startswith(self._input) or may_become_tls_hello(self._input)):
             handler = HttpHandler(self._port, self.local_address, self._port.http1_pools)
-            (caller := _Http1Caller(self._port, handler)).replace(self)
+            caller = _Http1Caller(self._port, handler)
+            caller.replace(self)
             caller.data_received(self._input)
 
     def on_writable(self) -> None:
         """Do nothing, because this connection never writes."""
 
     def close_if_unused(self) -> None:
-        self._head_s += bool(self._input)
+        if self._input:  # The port calls this method every second.
+            self._head_s += 1
         if self._head_s > HEAD_S_MAX:
             self.close()
 
@@ -74,7 +76,8 @@ def serve_http2(port: LocalPort, old: Connection, received: bytes) -> None:
 
     port.note_http2()
     handler = HttpHandler(port, old.local_address, port.http2_pools)
-    (caller := Http2Caller(port.connections, handler)).replace(old)
+    caller = Http2Caller(port.connections, handler)
+    caller.replace(old)
     caller.data_received(received)
 
 

@@ -59,14 +59,16 @@ class Dialer:
             reused = await self._reuse(to, new, min(_REUSE_S, limit_s / 2))
             return reused or await self._dial_inbound_proxy(to, new)
         if not to.uses_tls:
-            return (await self._loop.create_connection(new, to.host, to.port))[1]
+            _, connection = await self._loop.create_connection(new, to.host, to.port)
+            return connection
 
         context = self._tls_context()
         context.options |= ssl.OP_NO_RENEGOTIATION
         context.set_alpn_protocols(alpn)  # The transport copies them before another task runs.
         # The TLS transport of uvloop 0.24 loses data if the server closes while reading is paused.
         tls = await self._shake_hands(TlsTransport(context, to.name), to)
-        tls.start(connection := new())
+        connection = new()
+        tls.start(connection)
         return connection
 
     def close_spares(self, but: Container[tuple[str, int]]) -> None:
@@ -92,7 +94,8 @@ class Dialer:
         del self.spares[spare]
 
         if not (spare.has_expired or spare.transport.is_closing()):
-            spare.reuse(status := _StatusReader(new))
+            status = _StatusReader(new)
+            spare.reuse(status)
             timer = self._loop.call_later(limit_s, status.connection_lost, TimeoutError())
             try:
                 return await status.accepted
@@ -107,8 +110,9 @@ class Dialer:
                 timer.cancel()
 
         # A firewall that has forgotten one connection has probably forgotten the older ones too.
-        for each in spare, *(each for each in self.spares if each.to == to):
-            each.close()  # An abort could discard the last data of the previous use.
+        older_spares = [other for other in self.spares if other.to == to]
+        for unusable in (spare, *older_spares):
+            unusable.close()  # An abort could discard the last data of the previous use.
         return None
 
     async def _dial_inbound_proxy(
@@ -127,7 +131,8 @@ class Dialer:
 
         try:
             reusable = _ToInboundProxy(self._connections, tls, to, self.spares)
-            reusable.start(status := _StatusReader(new))
+            status = _StatusReader(new)
+            reusable.start(status)
             return await status.accepted
         except BaseException:
             tls.abort()
@@ -151,7 +156,8 @@ class _ToInboundProxy(ReusableTls):
     def on_spare(self) -> None:
         self._spares[self] = None
         if len(self._spares) > SPARES_MAX:
-            next(iter(self._spares)).close()
+            oldest = next(iter(self._spares))
+            oldest.close()
 
     def close(self) -> None:
         self._spares.pop(self, None)
@@ -181,12 +187,14 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
     def data_received(self, data: bytes) -> None:
         self._input += data
         line, has_end, rest = self._input.partition(b"\n")
-        if self.accepted.done() or not (has_end or len(line) > _STATUS_BYTES_MAX):
+        is_complete = has_end or len(line) > _STATUS_BYTES_MAX
+        if self.accepted.done() or not is_complete:
             return
 
         status, _, why = line[:_STATUS_BYTES_MAX].partition(b" ")
         if status == ACCEPTED:
-            self._transport.set_protocol(connection := self._new())
+            connection = self._new()
+            self._transport.set_protocol(connection)
             connection.connection_made(self._transport)
             self.accepted.set_result(connection)
             if rest:

@@ -64,17 +64,18 @@ class _GrpcAttempt(Attempt):
 
     def status_of(self, response: Response, last: Part[Response]) -> grpc.Status | None:
         status = grpc.status_in(index_of(last.trailers)) or grpc.status_in(response.by_name)
-        return status or (_NO_STATUS if response.status == 200 else None)
+        if status is None and response.status == 200:
+            return _NO_STATUS
+        return status
 
     @property
     def has_expired(self) -> bool:
         return monotonic() >= self.expires_s
 
     def ending(self, by: Side) -> Ending:
-        return (
-            super()
-            .ending(by)
-            ._replace(may_pause=True, has_expired=self.has_expired, has_message=self._has_message)
+        ending = super().ending(by)
+        return ending._replace(
+            may_pause=True, has_expired=self.has_expired, has_message=self._has_message
         )
 
     def end_record(self, body: OpenBody) -> None:
@@ -156,9 +157,11 @@ class GrpcCall(HttpCall):
 
         self._is_web = request.by_name[b"content-type"].startswith(_OVER_HTTP)
         super().__init__(port, pools, route, forwarder, local, names_proxy, timeout_s)
-        self._timeout_s = self._expires_s = timeout_s
+        self._timeout_s = timeout_s
+        self._expires_s = timeout_s
         if timeout_s < inf:
-            self._expires_s += self.began_s - min(_EARLY_S, timeout_s / 10)
+            margin_s = min(_EARLY_S, timeout_s / 10)
+            self._expires_s += self.began_s - margin_s
             self.limit_s = min(self.limit_s, timeout_s)
             self.note_deadline(timeout_s)
 
@@ -167,16 +170,20 @@ class GrpcCall(HttpCall):
 
     def may_repeat(self) -> bool:
         globs = self.settings.idempotent
-        return bool(globs and globs.match(self.target())) or (self._is_web and super().may_repeat())
+        if globs and globs.match(self.target()):
+            return True
+        return self._is_web and super().may_repeat()
 
     def open_attempt(self, instance: ClientStream) -> Attempt:
-        has_timeout = self._timeout_s < inf and grpc.TIMEOUT in self.request.by_name
-        if has_timeout and (used_s := monotonic() - self.began_s) >= SHORTEST_S:
-            self.request.set(grpc.TIMEOUT, grpc.encode_timeout(self._timeout_s - used_s))
+        if self._timeout_s < inf and grpc.TIMEOUT in self.request.by_name:
+            used_s = monotonic() - self.began_s
+            if used_s >= SHORTEST_S:
+                self.request.set(grpc.TIMEOUT, grpc.encode_timeout(self._timeout_s - used_s))
         if not self.forwarder.is_complete:
             self.timers["stream"] = self.port.loop.call_later(PATIENCE_S, self._note_stream)
 
-        attempt = (_WebAttempt if self._is_web else _GrpcAttempt)(self.forwarder, instance)
+        attempt_class = _WebAttempt if self._is_web else _GrpcAttempt
+        attempt = attempt_class(self.forwarder, instance)
         attempt.expires_s = self._expires_s
         return attempt
 
@@ -191,16 +198,18 @@ class GrpcCall(HttpCall):
 
     def after_response(self, started: StartedCall, response: Attempt) -> Step | None:
         assert isinstance(response, _GrpcAttempt)
-        if (status := response.grpc_status) is None or status is grpc.OK:
+        status = response.grpc_status
+        if status is None or status is grpc.OK:
             return super().after_response(started, response)
 
         # A status that arrives with the head has ended the call before any response.
         outcome = _outcome_of(status)
         ending = response.ending("instance")
+        is_rejected = status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target
         if ending.has_expired and cause_of(ending._replace(has_response=False)) == "caller":
             outcome = "client_error"
-        elif status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target:
-            outcome = "failed_before_sending" if self.forwarder.has_whole_request else outcome
+        elif is_rejected and self.forwarder.has_whole_request:
+            outcome = "failed_before_sending"
         return self.after_error(started, _StatusError(response, status, outcome))
 
     def result(self) -> Attempt:

@@ -69,10 +69,9 @@ class HttpHandler:
             if sum(map(len, fields.values())) > _USUAL_HEAD_BYTES:
                 pools = port.large_head_pools
 
+        call_class = GrpcCall if is_rpc else HttpCall
         try:
-            call = (GrpcCall if is_rpc else HttpCall)(
-                port, pools, route, forwarder, self._local, names_proxy
-            )
+            call = call_class(port, pools, route, forwarder, self._local, names_proxy)
         except ProxyError as error:
             forwarder.refuse(error)
         else:

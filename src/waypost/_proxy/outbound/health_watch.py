@@ -22,8 +22,11 @@ from waypost._proxy.forward import TARGET, Forwarder
 from waypost._proxy.outbound.port import LocalPort
 
 WATCH: Final = b"/grpc.health.v1.Health/Watch"
-SERVING, NOT_SERVING = b"\0\0\0\0\2\x08\x01", b"\0\0\0\0\2\x08\x02"
-"""The messages, with their prefixes."""
+SERVING = b"\0\0\0\0\2\x08\x01"
+NOT_SERVING = b"\0\0\0\0\2\x08\x02"
+"""The encoded messages, with their prefixes."""
+_PREFIX_BYTES: Final = 5
+"""A message begins with one byte of flags, and four bytes with its length."""
 POLL_S: Final = 5.0
 """The time between polls while the service serves. Each costs one short call."""
 RETRY_S: Final = 0.5
@@ -49,14 +52,17 @@ async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> N
     served_s = monotonic()
 
     while True:
-        route = await port.route(port.router) if route.service.is_released else route
+        if route.service.is_released:
+            route = await port.route(port.router)
         result = await _poll(port, route, forwarder)
-        if is_usable := _is_usable(result):
+        is_usable = _is_usable(result)
+        if is_usable:
             served_s = monotonic() + POLL_S
 
         # NOT_SERVING fails the caller's calls at once, so it must not shorten their wait.
         wait_s = port.router.settings_for(route.service).wait_s
-        if result != sent and (is_usable or not wait_s or monotonic() >= served_s + wait_s):
+        has_waited = not wait_s or monotonic() >= served_s + wait_s
+        if result != sent and (is_usable or has_waited):
             if not isinstance(result, bytes):
                 forwarder.caller.send(Part(head, b"", True, result))
                 return
@@ -71,7 +77,8 @@ async def _poll(port: LocalPort, route: Route, forwarder: Forwarder) -> _Result:
     """Return the result of an instance that the caller would use, or else that of any instance."""
     route.service.idle_s = 0.0
     result: _Result = NOT_SERVING
-    for endpoint in sorted(route.service.pool.serving, key=lambda _: random())[:_ASKED_MAX]:
+    shuffled = sorted(route.service.pool.serving, key=lambda _: random())
+    for endpoint in shuffled[:_ASKED_MAX]:
         try:
             async with asyncio.timeout(CONNECT_S):
                 result = await _ask(port, route, endpoint, forwarder) or result
@@ -91,7 +98,8 @@ def _is_usable(result: _Result) -> bool:
     """Return True if a caller sends calls after this result."""
     if isinstance(result, bytes):
         return result == SERVING
-    return (grpc.status_in(dict(result)) or grpc.OK).code == "UNIMPLEMENTED"
+    status = grpc.status_in(dict(result))
+    return status is not None and status.code == "UNIMPLEMENTED"
 
 
 async def _ask(
@@ -109,8 +117,10 @@ async def _ask(
     if pool.needs_name or name:
         request.authority = pool.authority
 
-    stream = (await pool.acquire(endpoint, False, CONNECT_S)).open_stream()
-    stream.receiver = first = _FirstMessage()
+    connection = await pool.acquire(endpoint, False, CONNECT_S)
+    stream = connection.open_stream()
+    first = _FirstMessage()
+    stream.receiver = first
     try:
         stream.send(Part(request, forwarder.body, True))
         return await first.result
@@ -126,14 +136,17 @@ class _FirstMessage:
         self._data = b""
 
     def on_part(self, part: Part[Response]) -> None:
-        self._data = data = (self._data + part.data)[:_MESSAGE_BYTES_MAX]
+        data = (self._data + part.data)[:_MESSAGE_BYTES_MAX]
+        self._data = data
+        size = _PREFIX_BYTES + int.from_bytes(data[1:_PREFIX_BYTES])
+
         if part.head is not None and part.head.status == 404:  # gRPC's clients read it this way.
             self._set(grpc.encode_status("UNIMPLEMENTED", "The instance has responded with 404."))
-        elif len(data) >= (size := 5 + int.from_bytes(data[1:5])):
+        elif len(data) >= size:
             self._set(data[:size])
         elif part.is_last:
-            fields = index_of(part.trailers or (part.head.headers if part.head else ()))
-            status = grpc.status_in(fields)
+            headers = part.head.headers if part.head else ()
+            status = grpc.status_in(index_of(part.trailers or headers))
             self._set(grpc.encode_status(status.code, status.message) if status else b"")
 
     def on_error(self, error: StreamError) -> None:  # noqa: ARG002

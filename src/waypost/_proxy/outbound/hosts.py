@@ -45,20 +45,26 @@ class Hosts:
         if request.target[:1] != b"/" and request.target != b"*":
             _to_origin_form(request)
 
-        if (origin := headers.get(b"origin")) is not None:
-            name, _ = _split(origin.rpartition(b"://")[2])
+        origin = headers.get(b"origin")
+        if origin is not None:
+            _, _, origin_host = origin.rpartition(b"://")
+            name, _ = _split(origin_host)
             if not (self._is_local(name) or name in self._service_names):
                 self._require_allowed("Origin", name)
         elif headers.get(b"sec-fetch-site") == b"cross-site" and not self._allowed:
             raise _denial("a request that another web site has caused", "NAME")
 
-        if (host := request.authority) is None or host == self._own_host:
+        host = request.authority
+        if host is None or host == self._own_host:
             return True
 
         name, port = _split(host)
         if not name:
             raise bad_request("The request has no valid Host. Send exactly one Host header.")
-        if name in self._service_names or (self._is_local(name) and port in (0, self._local[1])):
+
+        _, local_port = self._local
+        names_proxy = self._is_local(name) and port in (0, local_port)
+        if names_proxy or name in self._service_names:
             self._own_host = host
             return True
 
@@ -69,8 +75,12 @@ class Hosts:
     def _is_local(self, name: str) -> bool:
         if (address := read_address(name)) is None:
             return name == "localhost"
-        # Browsers do not trust other spellings, such as an IPv4 address that is mapped to IPv6.
-        return name == str(address) if address.is_loopback else name == self._local[0]
+        if address.is_loopback:
+            # Browsers do not trust other spellings, such as an IPv4 address that is mapped to IPv6.
+            return name == str(address)
+
+        local_host, _ = self._local
+        return name == local_host
 
     def _require_allowed(self, header: str, name: str) -> None:
         if not any(fnmatchcase(name, pattern) for pattern in self._allowed):
@@ -88,19 +98,27 @@ def through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) 
     """Replace the host of a redirect with ``proxy``, if the redirect leads to the service."""
     if (url := _URL.fullmatch(location)) is None:
         return location
-    (name, port), scheme = _split(url["host"]), (url["scheme"] or b"http").lower()
-    is_to_service = name == service or (name == to.name and port in (0, 80, 443, to.port))
-    # An instance that requires TLS would repeat its redirect forever.
-    if not is_to_service or (scheme in (b"https", b"wss") and not to.has_own_tls):
+
+    name, port = _split(url["host"])
+    is_to_instance = name == to.name and port in (0, 80, 443, to.port)
+    if name != service and not is_to_instance:
         return location
-    return b"%s://%s%s" % (b"ws" if scheme.startswith(b"ws") else b"http", proxy, url["rest"])
+
+    # An instance that requires TLS would repeat its redirect forever.
+    scheme = (url["scheme"] or b"http").lower()
+    if scheme in (b"https", b"wss") and not to.has_own_tls:
+        return location
+
+    local_scheme = b"ws" if scheme.startswith(b"ws") else b"http"
+    return b"%s://%s%s" % (local_scheme, proxy, url["rest"])
 
 
 def _to_origin_form(request: Request) -> None:
     """Move the host of an absolute target into ``Host`` (RFC 9112, section 3.2.2)."""
     if (url := _URL.fullmatch(request.target)) is None:
         raise bad_request("The request's target is not valid. Send a path, such as /orders.")
-    request.authority, request.target = url["host"], b"/" + url["rest"].removeprefix(b"/")
+    request.authority = url["host"]
+    request.target = b"/" + url["rest"].removeprefix(b"/")
 
 
 def _split(host: bytes) -> tuple[str, int]:

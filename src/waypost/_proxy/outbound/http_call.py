@@ -12,6 +12,7 @@ from time import monotonic
 from msgspec.structs import replace
 
 from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
 from waypost._balance.retries import UNSENT_KINDS, Return, Wait
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
@@ -20,7 +21,7 @@ from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost._net.host_port import join_host_port
-from waypost._net.http.stream import REFUSED, ClientStream
+from waypost._net.http.stream import REFUSED, ClientStream, Response
 from waypost._protocol.calls.destinations import WantedPort
 from waypost._protocol.reports.statuses import CONNECT, status_of_http
 from waypost._protocol.reports.tally import PagePart
@@ -92,7 +93,8 @@ class HttpCall(ProxyCall[Attempt]):
         self._local = local
         self.forwarder = forwarder
         self._names_proxy = names_proxy
-        self.request = request = forwarder.request
+        request = forwarder.request
+        self.request = request
         self._own_host = request.authority
         """The ``Host`` that the caller has sent."""
         self.started: StartedCall | None = None
@@ -117,7 +119,10 @@ class HttpCall(ProxyCall[Attempt]):
         has_cookie = b"cookie" in fields and COOKIE_PREFIX in fields[b"cookie"]
         if has_cookie or self.route.service.pool.shared_versions:
             self._take(self._first_for_page())
-        elif isinstance(step := self.first(), TrackedEndpoint):  # The usual case skips ``_take``.
+            return
+
+        step = self.first()
+        if isinstance(step, TrackedEndpoint):  # The usual case skips ``_take``.
             self._begin_attempt(step)
         else:
             self._take(step)
@@ -176,7 +181,8 @@ class HttpCall(ProxyCall[Attempt]):
         # The proxy hides the instance's Keep-Alive header from the caller, so it checks the age of
         # a connection even if the service has only one instance.
         checks_age = self.checks_age or not self.is_idempotent
-        if (connection := self.pool.take(endpoint, checks_age)) is None:
+        connection = self.pool.take(endpoint, checks_age)
+        if connection is None:
             self.forwarder.run_task(self._wait_for_connection(endpoint, checks_age))
         else:
             self._send(connection)
@@ -202,11 +208,13 @@ class HttpCall(ProxyCall[Attempt]):
         if connection.label is None and self.started is not None:
             connection.label = self.route.service, self.started.instance
 
-        if pool.needs_name or self._has_new_host or self.settings.server_name or not self._own_host:
+        expects_name = pool.needs_name or self.settings.server_name
+        if expects_name or self._has_new_host or not self._own_host:
             self._choose_host()
         request.set(TARGET, pool.target)
 
-        self.forwarder.send(attempt := self.open_attempt(connection.open_stream()))
+        attempt = self.open_attempt(connection.open_stream())
+        self.forwarder.send(attempt)
         if attempt.error is None:  # Otherwise, the call has already moved on.
             self.attempt = attempt
             if self.limit_s < inf:
@@ -241,7 +249,8 @@ class HttpCall(ProxyCall[Attempt]):
         """End an attempt after its timeout, which an upload does not use up."""
         now_s = monotonic()
         since_s = now_s if attempt.upload == "waits_for_caller" else attempt.sent_s
-        if (left_s := min(since_s + self.limit_s, self.ends_s) - now_s) > 0:
+        left_s = min(since_s + self.limit_s, self.ends_s) - now_s
+        if left_s > 0:
             self.timers["limit"] = self.port.loop.call_later(left_s, self._enforce_limit, attempt)
         else:
             attempt.time_out()
@@ -253,7 +262,8 @@ class HttpCall(ProxyCall[Attempt]):
         assert started is not None
 
         while self.timers:
-            self.timers.popitem()[1].cancel()
+            _, timer = self.timers.popitem()
+            timer.cancel()
         if self.forwarder.size and self.attempt and not self.forwarder.has_whole_request:
             self.forbid_resend()
         self.attempt = None
@@ -309,9 +319,8 @@ class HttpCall(ProxyCall[Attempt]):
         started.service.note_response(started)
         ignored = replace(started, page_part=PagePart())
         status = status_of_http(code)
-        self.end(
-            ignored, "client_error" if status else "success", status, status, has_response=True
-        )
+        outcome: Outcome = "client_error" if status else "success"
+        self.end(ignored, outcome, status, status, has_response=True)
         self.limit_to_time_left()
 
     def _after_no_response(self, started: StartedCall, attempt: Attempt) -> Step:
@@ -325,18 +334,7 @@ class HttpCall(ProxyCall[Attempt]):
     def _after_refusal(self, started: StartedCall, error: ProxyError) -> Step:
         error.outcome = "failed_before_sending"
         if not self.forwarder.has_whole_request:
-            self._is_unseen = all(
-                failure.kind in UNSENT_KINDS for failure in self.failover.state.failures
-            )
-            if self._connection.is_usable:
-                self.end(started, error.outcome, CONNECT, self.name_of(error))
-            else:  # The instance has only retired the connection, and the caller will try again.
-                self.forget(started)
-                self.is_unharmed = True
-            why = f"the request exceeds {self.forwarder.kept_bytes_max >> 10} KiB"
-            error.add_note(f"Waypost made no further attempt, because {why}.")
-            self._result = error
-            return Return(why)
+            return self._after_refusal_of_large_request(started, error)
 
         if self._was_refused:
             return self.after_error(started, error)
@@ -346,29 +344,48 @@ class HttpCall(ProxyCall[Attempt]):
         self.limit_to_time_left()
         return started.endpoint
 
+    def _after_refusal_of_large_request(self, started: StartedCall, error: ProxyError) -> Return:
+        """End a call whose request was not kept, so that only the caller can repeat it."""
+        failures = self.failover.state.failures
+        self._is_unseen = all(failure.kind in UNSENT_KINDS for failure in failures)
+        if self._connection.is_usable:
+            self.end(started, error.outcome, CONNECT, self.name_of(error))
+        else:  # The instance has only retired the connection, and the caller will try again.
+            self.forget(started)
+            self.is_unharmed = True
+
+        why = f"the request exceeds {self.forwarder.kept_bytes_max // 1024} KiB"
+        error.add_note(f"Waypost made no further attempt, because {why}.")
+        self._result = error
+        return Return(why)
+
     async def _retry(self, endpoint: TrackedEndpoint) -> None:
         """Begin after the other events, which may close the instance's idle connections too."""
         self._begin_attempt(endpoint)
 
     def cancel(self) -> None:
         if self.started is not None:
-            error: BaseException = asyncio.CancelledError()
-            if self.attempt is not None:
-                cause = cause_of(ending := self.attempt.ending("caller"))
-                if cause == "caller":
-                    error = bad_request("The caller left before its request was complete.")
-                elif cause == "instance" or self.is_overdue(ending.upload_idle_s):
-                    self.ends_s = 0  # The caller's own timeout has expired.
-                    error = timeout_error(ending.upload_idle_s, "the caller's timeout")
-            if (
-                isinstance(error, ProxyError)
-                and self.is_timeout(error)
-                and self.started.is_long_poll
-            ):
-                self.abandon(self._end_attempt(), error.outcome)
+            error = self._why_caller_left()
+            is_timeout = isinstance(error, ProxyError) and self.is_timeout(error)
+            if is_timeout and self.started.is_long_poll:
+                self.abandon(self._end_attempt(), "failed_after_sending")
             else:
                 self.after_error(self._end_attempt(), error)
         self.finish()
+
+    def _why_caller_left(self) -> BaseException:
+        """Return the error that ends the current attempt. After a timeout, no time is left."""
+        if self.attempt is None:
+            return asyncio.CancelledError()
+
+        ending = self.attempt.ending("caller")
+        cause = cause_of(ending)
+        if cause == "caller":
+            return bad_request("The caller left before its request was complete.")
+        if cause == "instance" or self.is_overdue(ending.upload_idle_s):
+            self.ends_s = 0  # The caller's own timeout has expired.
+            return timeout_error(ending.upload_idle_s, "the caller's timeout")
+        return asyncio.CancelledError()
 
     def _give_up(self) -> None:
         try:
@@ -390,22 +407,28 @@ class HttpCall(ProxyCall[Attempt]):
         if self.needs_finish:
             self.finish()
 
-        response = attempt.response
-        if self._has_new_host and response and (old := response.by_name.get(b"location")):
-            proxy = self._own_host or join_host_port(*self._local).encode()
-            if (new := through_proxy(old, self.port.upstream.host, self.pool.to, proxy)) != old:
-                response.set(b"Location", new)
+        if self._has_new_host and attempt.response is not None:
+            self._point_redirect_to_proxy(attempt.response)
 
         self.forwarder.respond(attempt)
         if attempt.tunnel is not None:
             self.port.open_calls.add(attempt.tunnel)
 
+    def _point_redirect_to_proxy(self, response: Response) -> None:
+        location = response.by_name.get(b"location")
+        if not location:
+            return
+
+        proxy = self._own_host or join_host_port(*self._local).encode()
+        new_location = through_proxy(location, self.port.upstream.host, self.pool.to, proxy)
+        if new_location != location:
+            response.set(b"Location", new_location)
+
     def error_of(self, attempt: Attempt) -> ProxyError:
         """Describe an attempt that has ended without a response."""
         if attempt.error is None:
-            name = (
-                "attempt_timeout" if self.limit_s == self.settings.attempt_timeout_s else "deadline"
-            )
+            is_attempt_timeout = self.limit_s == self.settings.attempt_timeout_s
+            name = "attempt_timeout" if is_attempt_timeout else "deadline"
             return timeout_error(self.limit_s, f"the service's {name}")
         return stream_error(attempt.error)
 

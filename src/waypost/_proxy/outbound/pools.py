@@ -77,8 +77,10 @@ class Http2Pool(Pool):
         super().__init__(dialer, instance, to)
         self._connections: list[Http2Client] = []
         self._opening: asyncio.Task[Http2Client] | None = None
-        self._streams_max = self._room = inf
-        """The latest connection's limit, and how many more calls may wait for ``_opening``."""
+        self._streams_max = inf
+        """The latest connection's limit."""
+        self._room = inf
+        """How many more calls may wait for ``_opening``."""
 
     def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
         for connection in self._connections:
@@ -93,19 +95,20 @@ class Http2Pool(Pool):
             if self._opening is None or self._opening.done() or not self._room:
                 self._opening = asyncio.create_task(self._open(limit_s))
                 self._room = self._streams_max
-                # All calls may have stopped waiting by the time that the task fails.
-                self._opening.add_done_callback(lambda task: task.cancelled() or task.exception())
+                self._opening.add_done_callback(_retrieve_error)
 
             opening = self._opening
-            self._room = self._room - 1
+            self._room -= 1
             await asyncio.wait((opening,))
-            if not (opened := opening.result()).is_usable:
+            opened = opening.result()
+            if not opened.is_usable:
                 return opened  # It refuses the stream, and the call decides whether to try again.
         return connection
 
     async def _open(self, limit_s: float) -> "Http2Client":
         connection = await self._connect(limit_s)
-        self._connections = [other for other in self._connections if other.is_usable] + [connection]
+        self._connections = [other for other in self._connections if other.is_usable]
+        self._connections.append(connection)
         self._streams_max = connection.streams_max
         return connection
 
@@ -129,6 +132,12 @@ class Http2Pool(Pool):
             connection.close_if_idle()
 
 
+def _retrieve_error(task: "asyncio.Task[Http2Client]") -> None:
+    """Keep asyncio from logging the error of a task for which no call waits anymore."""
+    if not task.cancelled():
+        task.exception()
+
+
 class Http1Pool(Pool):
     """The idle connections, with the most recently used one last."""
 
@@ -146,12 +155,17 @@ class Http1Pool(Pool):
         """
         while self.idle:
             connection, _ = self.idle.popitem()
-            is_safe = not (checks_age and is_too_old(endpoint, connection.received_s, lambda: True))
-            if is_safe and (content_type := connection.chunked_type) is not None:
-                is_safe = not self.reuse.is_distrusted
-                if is_safe and not can_watch and is_event_stream(content_type):
-                    self.idle[connection] = None
+            is_old = checks_age and is_too_old(endpoint, connection.received_s, lambda: True)
+            is_safe = not is_old
+
+            chunked_type = connection.chunked_type
+            if is_safe and chunked_type is not None:
+                if self.reuse.is_distrusted:
+                    is_safe = False
+                elif not can_watch and is_event_stream(chunked_type):
+                    self.idle[connection] = None  # Put it back for ``acquire``, which can watch it.
                     return None
+
             if is_safe and not connection.transport.is_closing():
                 return connection
             connection.close()
@@ -167,7 +181,8 @@ class Http1Pool(Pool):
 
     def close(self) -> None:
         while self.idle:
-            self.idle.popitem()[0].close()
+            connection, _ = self.idle.popitem()
+            connection.close()
 
 
 class PooledConnection(Http1Client):
@@ -188,10 +203,10 @@ class PooledConnection(Http1Client):
         is_closing = self.transport.is_closing
         is_open = False
         try:
-            content_type = self.chunked_type
-            is_open = content_type is None or await self._pool.reuse.allows_async(
-                content_type, is_closing
-            )
+            if self.chunked_type is None:
+                is_open = True
+            else:
+                is_open = await self._pool.reuse.allows_async(self.chunked_type, is_closing)
         finally:
             if not is_open:
                 self.abort()

@@ -118,11 +118,16 @@ class LocalPort:
 
     async def watch(self) -> None:
         """Load the service and keep it loaded, so that a first call needs no registry."""
-        routers = [] if self.upstream.is_http else [self.tcp_router]
-        routers += [] if self.upstream.scheme == "tcp" else [self.router]
+        routers: list[CallRouter] = []
+        if not self.upstream.is_http:
+            routers.append(self.tcp_router)
+        if self.upstream.scheme != "tcp":
+            routers.append(self.router)
+
         try:
             for router in routers:
-                (route := await self.route(router)).service.holders.add(self)
+                route = await self.route(router)
+                route.service.holders.add(self)
                 if route.error is not None:
                     raise ProxyError("destination_unavailable", str(route.error))
         except ProxyError as error:
@@ -135,12 +140,11 @@ class LocalPort:
                 pool.close()
 
         host = self.upstream.host
-        if route := self.router.routes.get(host) or self.tcp_router.routes.get(host):
-            view = route.service.live_view
-            self.connections.is_patient = bool(view.calls.keep_connections)
+        route = self.router.routes.get(host) or self.tcp_router.routes.get(host)
+        if route is not None:
+            self.connections.is_patient = bool(route.service.live_view.calls.keep_connections)
             if self.dialer.spares:
-                staying = (e.instance for e in view.view.records.values() if e.health != "draining")
-                self.dialer.close_spares(but={(each.host, each.port) for each in staying})
+                self._close_outdated_spares(route.service)
 
         for connection in list(self.connections):
             connection.close_if_unused()
@@ -154,39 +158,56 @@ class LocalPort:
             self._reset_wrong_calls()
             self._reset_dead_connections()
 
+    def _close_outdated_spares(self, service: LiveService) -> None:
+        """Close the spares to the instances that are draining or gone."""
+        records = service.live_view.view.records.values()
+        staying = [record.instance for record in records if record.health != "draining"]
+        self.dialer.close_spares(but={(instance.host, instance.port) for instance in staying})
+
     def _reset_dead_connections(self) -> None:
         """Time out the connections to a silent machine, if the registry also suggests a failure."""
         labeled = [connection for connection in self.connections if connection.label is not None]
-        services = {connection.label[0] for connection in labeled}
+        labels = [connection.label for connection in labeled]
         now_s = monotonic()
+        self._note_arrivals({service for service, _ in labels}, now_s)
+
+        for connection in labeled:
+            service, instance = connection.label
+            view = service.live_view
+            if not view.watch_id:  # The registry is down, or there is none.
+                continue
+
+            record = view.view.records.get((instance.service, instance.id))
+            has_newcomer = now_s - self._arrivals[service].latest_s < SILENCE_S
+            is_suspected = has_newcomer or is_doubted(instance, record)
+            is_dead = is_suspected and is_unacknowledged(connection.transport)
+            if is_dead and self._may_reset(service, instance, _DEAD):
+                connection.time_out()
+
+    def _note_arrivals(self, services: set[LiveService], now_s: float) -> None:
+        """Follow the healthy instances of these services, and forget all other services."""
         self._arrivals = {
             service: self._arrivals.get(service) or Arrivals() for service in services
         }
         for service, arrivals in self._arrivals.items():
             arrivals.update((endpoint.record for endpoint in service.pool.serving), now_s)
 
-        for connection in labeled:
-            service, instance = connection.label
-            if not (view := service.live_view).watch_id:  # The registry is down, or there is none.
-                continue
-            has_signal = now_s - self._arrivals[service].latest_s < SILENCE_S or is_doubted(
-                instance, view.view.records.get((instance.service, instance.id))
-            )
-            is_dead = has_signal and is_unacknowledged(connection.transport)
-            if is_dead and self._may_reset(service, instance, _DEAD):
-                connection.time_out()
-
     def _reset_wrong_calls(self) -> None:
+        """Reset the tunnels and the long responses whose instance should no longer have them."""
         reasons = dict[tuple[LiveService, str, str, int], str]()
         before_ns = monotonic_ns() - LONG_LIVED_S * 1e9
         for call in list(self.open_calls):
             started = None if call.open_body is None else call.open_body.started
-            if started is None or (isinstance(call, Attempt) and started.began_ns > before_ns):
+            if started is None:
+                continue
+            is_young_response = isinstance(call, Attempt) and started.began_ns > before_ns
+            if is_young_response:
                 continue
 
             service = started.service
             instance = started.instance
-            if (key := (service, instance.id, instance.host, instance.port)) not in reasons:
+            key = service, instance.id, instance.host, instance.port
+            if key not in reasons:
                 reasons[key] = self._why_reset(service, instance)
             if reasons[key]:
                 call.reset(reasons[key])
@@ -203,7 +224,11 @@ class LocalPort:
     def _may_reset(self, service: LiveService, instance: Instance, why: str) -> bool:
         """Return True, and log the reason, if a new connection would reach a healthy instance."""
         now_ns = monotonic_ns()
-        usable = (e.record for e in service.pool.serving if e.ejection.returns_ns <= now_ns)
+        usable = (
+            endpoint.record
+            for endpoint in service.pool.serving
+            if endpoint.ejection.returns_ns <= now_ns
+        )
         if not has_replacement(instance, usable, service.live_view.rule):
             return False
 

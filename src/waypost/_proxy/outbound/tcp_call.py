@@ -56,7 +56,8 @@ class TcpCaller(TunnelEnd):
 
     def __init__(self, port: LocalPort) -> None:
         super().__init__(port.connections)
-        self._port, self._accepted_s = port, self.loop.time()
+        self._port = port
+        self._accepted_s = self.loop.time()
         self.may_be_http2 = port.upstream.detects_http2
         self.is_http2 = False
         self._has_spoken = False
@@ -151,7 +152,8 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
         return True
 
     def follow(self, response: TunnelEnd, body: OpenBody) -> None:
-        self.port.open_calls.add(tunnel := _TcpTunnel(self._caller, response, body, self.port))
+        tunnel = _TcpTunnel(self._caller, response, body, self.port)
+        self.port.open_calls.add(tunnel)
         tunnel.start()
 
 
@@ -172,7 +174,8 @@ class _TcpTunnel(CallTunnel):
         server = self._server
         if caller.may_be_http2:
             has_ended = caller.has_eof or caller.is_lost or server.has_eof or server.is_lost
-            if not has_ended and (not server.input or HTTP2_SETTINGS.match(server.input)):
+            may_serve_http2 = not server.input or HTTP2_SETTINGS.match(server.input)
+            if may_serve_http2 and not has_ended:  # Hold back its settings until the caller speaks.
                 server.set_reading(not server.input)
                 return
             caller.may_be_http2 = False
@@ -180,7 +183,8 @@ class _TcpTunnel(CallTunnel):
 
     def discard(self) -> None:
         """Close the connection to the instance, which has carried nothing and counts as no call."""
-        self._caller.tunnel = self._server.tunnel = None
+        self._caller.tunnel = None
+        self._server.tunnel = None
         self.open_body.forget()
         self._server.close()
 

@@ -27,14 +27,18 @@ _LOCAL_SCHEMES: Final = {
 _SCHEME: Final = r"(?P<scheme>[a-z][a-z0-9+.-]*)://"
 _FIXED: Final = re.compile(rf"(?:{_SCHEME})?(?P<name>[a-z0-9_./-]+):(?P<port>[0-9]{{1,5}})/?")
 _IN_VARIABLE: Final = re.compile(
+    # The host follows a scheme with an optional user, begins a word, or follows ":///".
     rf"(?:{_SCHEME}(?P<user>[^/?#\s]*@)?|(?<![\w./-])|(?<=:///))"
-    r"(?P<host>[\w.-]+\.waypost)\.?(?::(?P<port>[0-9]{1,5}))?(?![\w.:@-])",
+    r"(?P<host>[\w.-]+\.waypost)\.?"
+    r"(?::(?P<port>[0-9]{1,5}))?"
+    r"(?![\w.:@-])",  # The address must end here.
     re.IGNORECASE | re.ASCII,
 )
 """Matches a service's host in a URL, or in ``a.waypost:9092,b:9092`` or ``dns:///a.waypost:80``."""
 _PROXY_VARIABLES: Final = "http_proxy", "https_proxy", "grpc_proxy", "all_proxy"
 """gRPC uses the proxy for HTTPS even for a channel without TLS."""
 _IN_QUERY: Final = re.compile(r"://[^?]*\?\S*=$")
+"""Matches the text before a host that is only the value of a query parameter."""
 
 
 class Upstream(NamedTuple):
@@ -74,15 +78,19 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
             field="upstream",
         )
 
-    if not (host := match["name"]).endswith(".waypost"):
+    host = match["name"]
+    if not host.endswith(".waypost"):
         validate_service(host)
         host = full_host_of(host)
     validate_host(host)
-    refuse_unusable(scheme := match["scheme"] or "http")
+    scheme = match["scheme"] or "http"
+    refuse_unusable(scheme)
 
     port = int(match["port"])
+    addresses = [address]
     # Many clients try IPv6 first for "localhost", and some try nothing else.
-    addresses = [address, "::1"] if address == LOOPBACK and port and _has_ipv6() else [address]
+    if address == LOOPBACK and port and _has_ipv6():
+        addresses.append("::1")
     sockets = [_listen(local_address, port) for local_address in addresses]
     return Upstream(scheme, host, None, sockets, bypass_warning(scheme, host, port))
 
@@ -103,11 +111,19 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
 
         scheme = (match["scheme"] or "").lower()
         port = int(match["port"] or 0) or None
-        validate_host(host := match["host"].lower())
+        host = match["host"].lower()
+        validate_host(host)
+
         warning = bypass_warning(scheme, host, port, value)
-        upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)], warning))
-        prefix = match["scheme"] and f"{_LOCAL_SCHEMES.get(scheme, match['scheme'])}://"
-        return f"{prefix or ''}{match['user'] or ''}{upstream.address}"
+        upstream = Upstream(scheme, host, port, [_listen(LOOPBACK, 0)], warning)
+        upstreams.append(upstream)
+
+        prefix = ""
+        if scheme:
+            local_scheme = _LOCAL_SCHEMES.get(scheme, match["scheme"])
+            prefix = f"{local_scheme}://"
+        user = match["user"] or ""
+        return f"{prefix}{user}{upstream.address}"
 
     value = _IN_VARIABLE.sub(replace, value)
     if not upstreams:
@@ -135,8 +151,11 @@ def open_in_pair(
             field="upstream",
         )
 
-    validate_host(host := match["host"].lower())
-    refuse_unusable(scheme := (match["scheme"] or "").lower())
+    host = match["host"].lower()
+    validate_host(host)
+    scheme = (match["scheme"] or "").lower()
+    refuse_unusable(scheme)
+
     port = int(env[port_name]) or None
     listener = _listen(LOOPBACK, 0)
     upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host, port))
@@ -153,8 +172,9 @@ def _addresses_in(value: str) -> list[re.Match[str]]:
     addresses = list[re.Match[str]]()
     for match in _IN_VARIABLE.finditer(value):
         before = value[: match.start()]
+        continues_list = bool(addresses) and before.endswith(",")
         # For a host that stands alone, the program gets the port from elsewhere.
-        may_have_port = match["scheme"] or match["port"] or (addresses and before.endswith(","))
+        may_have_port = match["scheme"] or match["port"] or continues_list
         if may_have_port and not _IN_QUERY.search(before):
             refuse_unusable((match["scheme"] or "").lower())
             addresses.append(match)
@@ -183,7 +203,9 @@ def validate_host(host: str) -> str:
         raise Invalid(
             f"{host} names a machine. Name a service, as in orders.waypost.", field="upstream"
         )
-    return validate_service(candidates[:2][-1].service)
+
+    candidate = candidates[1] if len(candidates) > 1 else candidates[0]
+    return validate_service(candidate.service)
 
 
 def _has_ipv6() -> bool:
