@@ -26,14 +26,19 @@ async def log_checks(core: ClientCore, registration: Registration, interval_s: f
         instance = registration.instance
         service = verbatim(instance.service)
         name = f"{instance.service}/{instance.id}"
+
         with suppress(WaypostError):  # The client logs an outage itself.
-            state = (await core.readiness(ReadyRequest(service, instance=instance.id))).state
+            readiness = await core.readiness(ReadyRequest(service, instance=instance.id))
+            state = readiness.state
             if is_failing and state in ("ready", "canary"):
                 is_failing = False
                 log.announce(f"The health checks of {name} pass again.")
             elif state == "unhealthy" and not is_failing:
                 # A check that has not run yet is critical too, but has no output.
-                for each in (await Registry(core).checks(service)).checks:
-                    if each.id == instance.id and each.status == "critical" and each.output:
-                        is_failing, why = True, each.output[:_OUTPUT_CHARS_MAX]
-                        log.warning("The health check %r of %s fails: %s", each.check.id, name, why)
+                for result in (await Registry(core).checks(service)).checks:
+                    if result.id == instance.id and result.status == "critical" and result.output:
+                        is_failing = True
+                        why = result.output[:_OUTPUT_CHARS_MAX]
+                        log.warning(
+                            "The health check %r of %s fails: %s", result.check.id, name, why
+                        )

@@ -39,10 +39,15 @@ _INET_DIAG_INFO = 2
 _ESTABLISHED = 1
 _LISTEN = 10
 _HEADER: Final = struct.Struct("=IH10x")
+"""The length and the type in ``nlmsghdr``. An "x" skips the bytes of unused fields."""
 _REQUEST: Final = struct.Struct("=IHH8xBBBxI2s46x")
+"""An ``nlmsghdr`` that is followed by an ``inet_diag_req_v2``."""
 _SOCKET: Final = struct.Struct("=BB2x2s2x16s32xII4xI")
+"""The family, state, local port, local address, queues and inode in ``inet_diag_msg``."""
 _ATTRIBUTE: Final = struct.Struct("=HH")
+"""The length and the type in ``nlattr``."""
 _TCP_INFO: Final = struct.Struct("=44xI4xII76xI12xII")
+"""The fields of ``tcp_info`` that are the last six fields of ``SocketStatistics``."""
 
 
 class SocketStatistics(NamedTuple):
@@ -99,7 +104,8 @@ class Connections:
             quiet_s: The time without data from the client after which a request is left out.
             pauses: Whether to include the responses that may be pausing.
         """
-        if (sockets := _sockets_at(listening, 1 << _ESTABLISHED | 1 << _LISTEN)) is None:
+        sockets = _sockets_at(listening, states=(1 << _ESTABLISHED) | (1 << _LISTEN))
+        if sockets is None:
             return None
 
         requests = list[InFlight]()
@@ -119,7 +125,8 @@ class Connections:
 
 def is_closed(listening: Listening) -> bool:
     """Return True if it is known that no TCP socket listens on a port."""
-    if (sockets := _sockets_at(listening, 1 << _LISTEN)) is None:
+    sockets = _sockets_at(listening, states=1 << _LISTEN)
+    if sockets is None:
         return False
     if is_loopback(listening.host):  # An inbound proxy has the same port at another address.
         return not any(
@@ -129,11 +136,12 @@ def is_closed(listening: Listening) -> bool:
 
 
 def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | None:
+    """Return a server's sockets, or None on failure. ``states`` has a bit for each TCP state."""
     host = listening.host
-    port = listening.port
-    families = (socket.AF_INET, socket.AF_INET6)
+    sockets: list[SocketStatistics] = []
     try:
-        sockets = [statistics for family in families for statistics in _read(family, port, states)]
+        for family in (socket.AF_INET, socket.AF_INET6):
+            sockets += _read(family, listening.port, states)
     except (OSError, struct.error):
         return None
 
@@ -144,11 +152,20 @@ def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | N
 
 
 def _read(family: int, port: int, states: int) -> Iterator[SocketStatistics]:
+    """Ask the kernel for the sockets of one address family that have a local port."""
     if sys.platform != "linux":
         raise OSError("sock_diag needs Linux")
+
+    wanted_attributes = 1 << (_INET_DIAG_INFO - 1)
     request = _REQUEST.pack(
-        *(_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, family, socket.IPPROTO_TCP),
-        *(1 << _INET_DIAG_INFO - 1, states, port.to_bytes(2)),
+        _REQUEST.size,
+        _SOCK_DIAG_BY_FAMILY,
+        _DUMP_REQUEST,
+        family,
+        socket.IPPROTO_TCP,
+        wanted_attributes,
+        states,
+        port.to_bytes(2),
     )
 
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
@@ -156,21 +173,29 @@ def _read(family: int, port: int, states: int) -> Iterator[SocketStatistics]:
         while True:
             for kind, body in _split(kernel.recv(65536), _HEADER):
                 if kind != _SOCK_DIAG_BY_FAMILY:  # The last message contains an error number, or 0.
-                    if any(body[:4]):
+                    error_number = body[:4]
+                    if any(error_number):
                         raise OSError("sock_diag is not supported")
                     return
-                _, state, local_port, address, unread, unsent, inode = _SOCKET.unpack_from(body)
-                if int.from_bytes(local_port) != port:
-                    continue
-                info = dict(_split(body[_SOCKET.size :], _ATTRIBUTE)).get(_INET_DIAG_INFO, b"")
-                yield SocketStatistics(
-                    socket.inet_ntop(family, address[:4] if family == socket.AF_INET else address),
-                    state == _LISTEN,
-                    inode,
-                    unread,
-                    unsent,
-                    *_TCP_INFO.unpack_from(info),
-                )
+
+                statistics = _parse_socket(body, family, port)
+                if statistics is not None:
+                    yield statistics
+
+
+def _parse_socket(body: bytes, family: int, port: int) -> SocketStatistics | None:
+    """Parse the message about one socket, or return None if the socket has another port."""
+    _, state, local_port, address, unread, unsent, inode = _SOCKET.unpack_from(body)
+    if int.from_bytes(local_port) != port:
+        return None
+
+    if family == socket.AF_INET:
+        address = address[:4]
+    host = socket.inet_ntop(family, address)
+
+    attributes = dict(_split(body[_SOCKET.size :], _ATTRIBUTE))
+    tcp_info = _TCP_INFO.unpack_from(attributes.get(_INET_DIAG_INFO, b""))
+    return SocketStatistics(host, state == _LISTEN, inode, unread, unsent, *tcp_info)
 
 
 def _split(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
@@ -179,4 +204,4 @@ def _split(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
     while start < len(data):
         length, kind = header.unpack_from(data, start)
         yield kind, data[start + header.size : start + length]
-        start += (length + 3) & ~3
+        start += (length + 3) // 4 * 4  # Each one is padded to a multiple of four bytes.

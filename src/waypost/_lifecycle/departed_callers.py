@@ -24,13 +24,15 @@ def has_left_wsgi(environ: dict[str, Any]) -> bool:
     """Return True if the caller is known to have left."""
     if is_disconnected := environ.get("waitress.client_disconnected"):
         return bool(is_disconnected())
+
     connection = environ.get("gunicorn.socket") or environ.get("werkzeug.socket")
     # The application may have closed the connection, or may run on a thread of its own.
     with suppress(OSError, SystemError, TypeError, ValueError):
         if "uwsgi.version" in environ and (uwsgi := running_uwsgi()):
             connection = uwsgi.connection_fd()
         # Only Linux reports the end of a connection that has unread data, such as a TLS alert.
-        if connection is not None and (hangup := getattr(select, "POLLRDHUP", 0)):
+        hangup = getattr(select, "POLLRDHUP", 0)
+        if connection is not None and hangup:
             poll = unpatched("select", "poll")()
             poll.register(connection, hangup)
             return any(events & hangup for _, events in poll.poll(0))

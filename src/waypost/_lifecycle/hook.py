@@ -55,8 +55,10 @@ def hooks_in(app: object) -> list[Hook]:
     """
     objects = [app]
     seen = {id(app)}
-    for value in objects:
-        for other in _referents(value) if len(objects) < _OBJECTS_MAX else ():
+    for value in objects:  # The list grows during this breadth-first search.
+        if len(objects) >= _OBJECTS_MAX:
+            break
+        for other in _referents(value):
             if id(other) not in seen:
                 seen.add(id(other))
                 objects.append(other)
@@ -65,12 +67,16 @@ def hooks_in(app: object) -> list[Hook]:
 
 
 def _referents(value: Any) -> Iterator[object]:
+    """Yield the objects that a value refers to, and that may be a hook or lead to one."""
     # A lazy proxy would run code for ``isinstance``.
     kind = cast("type[object]", type(value))
     if issubclass(kind, Hook):
         return
+
     if kind is FunctionType:
-        others = [*(value.__closure__ or ()), *map(value.__globals__.get, value.__code__.co_names)]
+        cells = value.__closure__ or ()
+        used_globals = [value.__globals__.get(name) for name in value.__code__.co_names]
+        others = [*cells, *used_globals]
     else:
         others = [*gc.get_referents(value), *getattr(kind, "_waypost_hooks", ())]
 

@@ -46,12 +46,17 @@ log = SafeLogger("waypost.integrations")
 
 RESPONSE_TIMEOUT_S: Final = 1.5
 """How long a stop waits for a sign of the registry, so that an outage barely delays it."""
-_PENDING_LOOK_S, _READY_LOOK_S = 0.5, 5.0
+_PENDING_LOOK_S = 0.5
+_READY_LOOK_S = 5.0
 """How often to look for a refusal and for the end of an outage. A ready instance only logs them."""
 _STOP_LOOK_S: Final = 0.05
 """How often a stop counts the requests in flight. Each look prolongs a restart."""
 _PROGRESS_S: Final = 5.0
 """The interval between progress messages, which keeps a whole stop to a few lines."""
+_STATIC_REGISTRY: Final = (
+    "is not registered, because the registry's address is a static list. To register it, set "
+    "$WAYPOST to the address of a registry."
+)
 _UPDATABLE: Final = {"meta", "tags", "version", "weight", "zone"}
 """The arguments that can change without a new registration."""
 
@@ -76,7 +81,10 @@ class Server:
         self.settings = settings
         self.listening: Listening | None = listening
         self.changed = asyncio.Event()
-        self.why_waiting = self.why_unable = self.library = self.crash = ""
+        self.why_waiting = ""
+        self.why_unable = ""
+        self.library = ""
+        self.crash = ""
         self.is_frozen = False
         self.other_ports: tuple[int, ...] = ()
 
@@ -138,10 +146,13 @@ def unfinished(requests: list[InFlight], elapsed_s: float, stream_s: float) -> i
     A response gets ``stream_s`` from its beginning or from that of the stop, whichever is later.
     Some callers ignore the drain, so a request that arrives after ``stream_s`` is not counted.
     """
-    return sum(
-        elapsed_s - request.age_s < stream_s and min(request.stream_s or 0, elapsed_s) < stream_s
-        for request in requests
-    )
+    count = 0
+    for request in requests:
+        arrived_after_s = elapsed_s - request.age_s
+        streamed_s = min(request.stream_s or 0, elapsed_s)
+        if arrived_after_s < stream_s and streamed_s < stream_s:
+            count += 1
+    return count
 
 
 class Lifecycle:
@@ -170,7 +181,8 @@ class Lifecycle:
         self._ready_port: ReadyPort | None = None
         self._ending: Ending | None = None
         self._stopping = asyncio.Event()
-        self._is_announced = self._is_refused = False
+        self._is_announced = False
+        self._is_refused = False
         self._warnings: set[str] = set()
 
     async def run(self) -> None:
@@ -255,25 +267,35 @@ class Lifecycle:
         except WaypostError as error:
             self._note_refusal(error)
 
-        if self._core is None or (registration := self.registration) is None:
+        registration = self.registration
+        if self._core is None or registration is None:
             return
         self._core.session.set_unable(server.why_unable)
 
-        if (refusal := refusal_of(registration)) is not None:
+        refusal = refusal_of(registration)
+        if refusal is not None:
             self._note_refusal(refusal)
         elif registration.state == "registered":
-            self._is_refused = False
-            if not self._is_announced:
-                self._is_announced = True
-                server.report_to(self._core, registration)  # The full name is now certain.
-                self._events.registered(registration.instance, server.library)
-            if self._following is None:
-                follow = partial(self._follow_readiness, self._core, registration)
-                self._following = start_task("readiness", follow)
-            if self._check_log is None and (checks := server.settings.get("checks")):
-                interval_s = min(check.interval for check in checks)
-                log_changes = partial(log_checks, self._core, registration, interval_s)
-                self._check_log = start_task("check log", log_changes)
+            self._note_registered(self._core, registration)
+
+    def _note_registered(self, core: ClientCore, registration: Registration) -> None:
+        """Announce the instance and start the tasks that follow it, unless that has happened."""
+        server = self._server
+        self._is_refused = False
+        if not self._is_announced:
+            self._is_announced = True
+            server.report_to(core, registration)  # The full name is now certain.
+            self._events.registered(registration.instance, server.library)
+
+        if self._following is None:
+            follow = partial(self._follow_readiness, core, registration)
+            self._following = start_task("readiness", follow)
+
+        checks = server.settings.get("checks")
+        if checks and self._check_log is None:
+            interval_s = min(check.interval for check in checks)
+            log_changes = partial(log_checks, core, registration, interval_s)
+            self._check_log = start_task("check log", log_changes)
 
     async def _apply(self, settings: InstanceSettings, listening: Listening) -> None:
         """Register the instance, or change it if its settings or its address have changed."""
@@ -282,37 +304,40 @@ class Lifecycle:
         before = self._wanted
         self._wanted = arguments | client
         changed = {key for key in before | self._wanted if before.get(key) != self._wanted.get(key)}
-        is_update = self.registration is not None and changed <= _UPDATABLE & arguments.keys()
+        if not changed:
+            return
 
-        if before and changed and ("version" in changed or not is_update):
+        updatable = _UPDATABLE & arguments.keys()
+        is_update = self.registration is not None and changed <= updatable
+        needs_new_verdict = "version" in changed or not is_update
+        if before and needs_new_verdict:
             self._stop_following()
             self.verdict = "unregistered"
-        if changed and self.registration is not None and is_update:
+
+        if self.registration is not None and is_update:
             await self.registration.update(**{key: arguments[key] for key in changed})
-        elif changed:
+        else:
             await self._leave()
             await self._register(settings, arguments)
 
     async def _register(self, settings: InstanceSettings, arguments: dict[str, Any]) -> None:
         options = connect_options(settings.get("registry"), namespace=settings.get("namespace"))
         if options.static is not None or not settings.get("registers", True):
-            static = (
-                "is not registered, because the registry's address is a static list. To register "
-                "it, set $WAYPOST to the address of a registry."
-            )
-            log.warning(
-                "%s %s", settings.name, NOT_REGISTERED if options.static is None else static
-            )
+            why = NOT_REGISTERED if options.static is None else _STATIC_REGISTRY
+            log.warning("%s %s", settings.name, why)
             self.verdict = "ready"
             return
 
-        core = self._core = ClientCore(options)
+        core = ClientCore(options)
+        self._core = core
         request = request_of(Registry(core).register(**arguments))
         predecessor = self.predecessor
         self.predecessor = None
+        self._is_announced = False
         if predecessor is not None:
-            request.go_on_from(*predecessor)
-        self._is_announced = predecessor is not None and predecessor[1] > 0
+            instance_id, incarnation = predecessor
+            request.go_on_from(instance_id, incarnation)
+            self._is_announced = incarnation > 0
 
         try:
             self.registration = await request.start()
@@ -432,10 +457,12 @@ class Lifecycle:
         elif (registration := self.registration) is not None and registration.error is None:
             if core.traffic is not None:
                 core.traffic.report()
-            note_crash(registration, crash := self._server.crash or crash_at_exit())
+            crash = self._server.crash or crash_at_exit()
+            note_crash(registration, crash)
             await registration.leave()
             if registration.state != "leaving":  # Otherwise, leave() has logged a warning.
                 self._events.deregistered(registration.instance, crash)
 
         await core.close()
-        self._core = self.registration = None
+        self._core = None
+        self.registration = None

@@ -54,11 +54,13 @@ async def _follow(
         # Starlette builds its middleware before it reads an event, so an error there would look
         # like a lack of lifespan support.
         lacks_middleware = getattr(scope.get("app"), "middleware_stack", True) is None
-        if lacks_middleware or (seen and not isinstance(error, NotImplementedError)):
+        supports_lifespan = bool(seen) and not isinstance(error, NotImplementedError)
+        if lacks_middleware or supports_lifespan:
             if "lifespan.startup.complete" not in seen:
                 await stopping()
             raise
 
+    # Complete the steps that the application has left out.
     for step in ("lifespan.startup", "lifespan.shutdown"):
         if f"{step}.failed" in seen:
             return

@@ -58,6 +58,7 @@ _Phase = Literal["open", "streaming", "unweighed", "ended"]
 
 
 def _key(status: str, bucket: int) -> AttemptKey:
+    """Return the key of a count, without the name, id and version that the owner adds."""
     return "", "", "", status, bucket
 
 
@@ -76,10 +77,15 @@ class LoadMeter:
         self.running: set[MeasuredRequest] = set()
         self.websockets: set[MeasuredRequest] = set()
         self.on_request: Callable[[], object] | None = None
-        self.completed = self.failed = self.open = self.streams = 0
+
+        self.completed = 0
+        self.failed = 0
+        self.open = 0
+        self.streams = 0
         self.open_ns = 0
         """The sum of all request end times minus the sum of all request start times."""
-        self._reported = 0, 0
+        self._reported_completed = 0
+        self._reported_failed = 0
         self.latencies_ns: list[int] = []
         """The successful calls that are not in the tally yet."""
 
@@ -102,32 +108,42 @@ class LoadMeter:
         if self.tally is None:
             return {}, {}
         self.count_successes()
-        self.tally.count_open_streams(now_ns := monotonic_ns())
+
+        now_ns = monotonic_ns()
+        self.tally.count_open_streams(now_ns)
         for request in self.running.copy():
             request.count_if_overdue(now_ns)
         return self.tally.take_attempts()
 
     def in_flight(self) -> list[InFlight]:
         now_ns = monotonic_ns()
-        return [
-            InFlight(
-                (now_ns - each.began_ns) / 1e9,
-                each.responded_ns and (now_ns - each.responded_ns) / 1e9,
-            )
-            for each in self.running.copy()
-        ]
+        requests: list[InFlight] = []
+        for request in self.running.copy():
+            age_s = (now_ns - request.began_ns) / 1e9
+            responded_ns = request.responded_ns
+            stream_s = None if responded_ns is None else (now_ns - responded_ns) / 1e9
+            requests.append(InFlight(age_s, stream_s))
+        return requests
 
     def take(self) -> LoadReport | None:
         """Return the load since the previous report, or None if the process was idle."""
-        if not (self.open or self.streams) and self._reported == (self.completed, self.failed):
+        has_ended_requests = (
+            self.completed != self._reported_completed or self.failed != self._reported_failed
+        )
+        if not (self.open or self.streams or has_ended_requests):
             return None
 
         now_ns = monotonic_ns()
         with counter_lock:
+            # Count the open requests as if they ended now, and began again for the next report.
             as_if_ended = self.open * now_ns
-            open_ns, self.open_ns = self.open_ns + as_if_ended, -as_if_ended
-            completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
-            self._reported = self.completed, self.failed
+            open_ns = self.open_ns + as_if_ended
+            self.open_ns = -as_if_ended
+
+            completed = self.completed - self._reported_completed
+            failed = self.failed - self._reported_failed
+            self._reported_completed = self.completed
+            self._reported_failed = self.failed
 
         # A stream may be a subscription that is idle for hours. The logarithm steers calls to
         # instances with fewer streams, but never cuts off an instance that has many.
@@ -175,10 +191,11 @@ class MeasuredRequest:
         self._status = CANCELED
         self._latency_ns: int | None = None
         self._stream_key: AttemptKey | None = None
-        self.has_response = self._is_overdue = False
+        self.has_response = False
+        self._is_overdue = False
         self.responded_ns: int | None = None
         self.long_poll_until_ns = 0
-        self.began_ns = now_ns = monotonic_ns()
+        self.began_ns = monotonic_ns()
 
         self._tally = None if kind == "probe" else meter.tally
         self._prefix = PAGE_PART if kind == "page part" else ""
@@ -188,7 +205,7 @@ class MeasuredRequest:
         if is_load:
             with counter_lock:
                 meter.open += 1
-                meter.open_ns -= now_ns
+                meter.open_ns -= self.began_ns
 
         if (notify := meter.on_request) is not None:
             meter.on_request = None
@@ -202,7 +219,8 @@ class MeasuredRequest:
         self._status = status
         elapsed_ns = monotonic_ns() - self.began_ns
         if not self.has_response:
-            self.has_response, self.responded_ns = True, self.began_ns + elapsed_ns
+            self.has_response = True
+            self.responded_ns = self.began_ns + elapsed_ns
             if is_timed:
                 self._latency_ns = elapsed_ns
             if self.phase == "unweighed":
@@ -228,8 +246,8 @@ class MeasuredRequest:
     @never_raises
     def _open_stream(self) -> None:
         if self._tally is not None and not self._status:
-            self._stream_key = key = self._key("")
-            self._tally.open_stream(self, key, monotonic_ns())
+            self._stream_key = self._key("")
+            self._tally.open_stream(self, self._stream_key, monotonic_ns())
 
     def _key(self, status: str) -> AttemptKey:
         return _key(self._prefix + status, bucket_for(status, self._latency_ns))
@@ -262,7 +280,8 @@ class MeasuredRequest:
         elif phase == "streaming":
             with counter_lock:
                 meter.streams -= 1
-                meter.failed += failure in _FAULTS
+                if failure in _FAULTS:
+                    meter.failed += 1
         elif phase == "ended":
             return
 
@@ -271,14 +290,16 @@ class MeasuredRequest:
         try:
             if self._stream_key is not None:
                 key = self._key(status) if status else self._stream_key
-                route = route_of(self._method, self._path) if key[-1] == FAILED else ""
+                bucket = key[-1]
+                route = route_of(self._method, self._path) if bucket == FAILED else ""
                 self._tally.end_stream(self, key, monotonic_ns(), route)
                 return
 
             latency_ns = self._latency_ns
             if self.long_poll_until_ns and monotonic_ns() < self.long_poll_until_ns:
                 bucket = bucket_for(status, latency_ns)
-                if (long_status := long_poll_status(status, bucket)) != status:
+                long_status = long_poll_status(status, bucket)
+                if long_status != status:
                     meter.count(long_status, bucket)
                     return
 

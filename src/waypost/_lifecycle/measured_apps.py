@@ -8,7 +8,6 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import cache
 from http import HTTPStatus
-from math import inf
 from typing import Any, cast
 
 from waypost._lifecycle.departed_callers import has_left_asgi, has_left_wsgi
@@ -85,7 +84,8 @@ class AppWrapper:
 
         Pickle finds a function by its name, which ``app = registered(app, ...)`` gives away.
         """
-        if inspect.isfunction(app := self._app):
+        app = self._app
+        if inspect.isfunction(app):
             name = app.__qualname__
             holder = getattr(sys.modules.get(app.__module__), name, None)
             while isinstance(holder, AppWrapper):
@@ -109,10 +109,11 @@ class MeasuredWsgi(_MeasuredApp):
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
         path = environ.get("PATH_INFO", "")
-        if (targets := environ.get(_wsgi_key(TARGET_HEADER))) and (
-            target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
-        ):
-            return _reject_wsgi(target, environ, start_response)
+        targets = environ.get(_wsgi_key(TARGET_HEADER))
+        if targets:
+            target = rejected_target(self._service, targets, environ.get("SERVER_PORT"))
+            if target:
+                return _reject_wsgi(target, environ, start_response)
 
         kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)))
         method = environ.get("REQUEST_METHOD", "")
@@ -129,18 +130,26 @@ def _wsgi_key(header: str) -> str:
 def _reject_wsgi(
     target: str, environ: dict[str, Any], start_response: Callable[..., Any]
 ) -> list[bytes]:
-    # A read beyond the end of the body may block, unless the server promises otherwise.
-    length = environ.get("CONTENT_LENGTH") or ""
-    left = int(length) if length.isdecimal() else inf if environ.get("wsgi.input_terminated") else 0
-    left = min(left, DISCARDED_BYTES_MAX)
-    while left and (chunk := environ["wsgi.input"].read(min(left, _CHUNK_BYTES))):
-        left -= len(chunk)
+    _discard_wsgi_body(environ)
 
     status = HTTPStatus(MISDIRECTED)
     headers, body = rejection_response(target)
     start_response(f"{status.value} {status.phrase}", headers)
     # A WSGI server may send a body even for HEAD, which would corrupt the next response.
     return [] if environ.get("REQUEST_METHOD") == "HEAD" else [body]
+
+
+def _discard_wsgi_body(environ: dict[str, Any]) -> None:
+    length = environ.get("CONTENT_LENGTH") or ""
+    if length.isdecimal():
+        left = min(int(length), DISCARDED_BYTES_MAX)
+    elif environ.get("wsgi.input_terminated"):
+        left = DISCARDED_BYTES_MAX
+    else:  # A read beyond the end of the body may block, unless the server promises otherwise.
+        return
+
+    while left and (chunk := environ["wsgi.input"].read(min(left, _CHUNK_BYTES))):
+        left -= len(chunk)
 
 
 def _is_file(body: object, environ: dict[str, Any]) -> bool:
@@ -165,7 +174,8 @@ class _MeasuredResponse:
     def run(self, app: Any) -> Iterable[bytes]:
         """Call the application, and return the body for the server."""
         # A WebSocket takes over the connection, so its handshake bypasses ``start_response``.
-        if is_websocket := self._environ.get("HTTP_UPGRADE", "").lower() == "websocket":
+        is_websocket = self._environ.get("HTTP_UPGRADE", "").lower() == "websocket"
+        if is_websocket:
             self._request.respond("", is_timed=False)
             self._request.note_upgrade()
 
@@ -203,7 +213,9 @@ class _MeasuredResponse:
         request = self._request
         if request.has_response:
             return
-        if request.respond(self._status) > NOTICEABLE_NS and has_left_wsgi(self._environ):
+
+        elapsed_ns = request.respond(self._status)
+        if elapsed_ns > NOTICEABLE_NS and has_left_wsgi(self._environ):
             request.respond(CANCELED)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -241,8 +253,12 @@ def _rejected_asgi_target(service: str, targets: bytes, scope: Any) -> str:
 
 async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None:
     left = DISCARDED_BYTES_MAX
-    while left > 0 and (message := await receive()).get("more_body"):
+    while left > 0:
+        message = await receive()
+        if not message.get("more_body"):
+            break
         left -= len(message.get("body", b""))
+
     if scope["type"] == "http":
         await _respond(send, "http", MISDIRECTED, *rejection_response(target))
     elif "websocket.http.response" in (scope.get("extensions") or ()):
@@ -275,11 +291,12 @@ class MeasuredAsgi(_MeasuredApp):
 
         if targets and (target := _rejected_asgi_target(self._service, targets, scope)):
             return _reject_asgi(target, scope, receive, send)
-        if scope["type"] != "http":
-            if scope["type"] == "websocket":
-                return self._websocket(scope, receive, send, kind)
-            return cast("Awaitable[None]", self._app(scope, receive, send))
-        return self._request(scope, receive, send, kind)
+
+        if scope["type"] == "http":
+            return self._request(scope, receive, send, kind)
+        if scope["type"] == "websocket":
+            return self._websocket(scope, receive, send, kind)
+        return cast("Awaitable[None]", self._app(scope, receive, send))
 
     async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
         request = MeasuredRequest(self._meter, kind, scope.get("method", ""), scope.get("path", ""))
@@ -291,7 +308,8 @@ class MeasuredAsgi(_MeasuredApp):
             return message
 
         async def send_measured(message: Any) -> None:
-            if is_start := message["type"] == "http.response.start":
+            is_start = message["type"] == "http.response.start"
+            if is_start:
                 code = message["status"]
                 elapsed_ns = request.respond("" if code == 200 else status_of_http(code))
                 if elapsed_ns > NOTICEABLE_NS and has_left_asgi(send):

@@ -61,11 +61,15 @@ class Worker(asyncio.Protocol):
         self._server = server
         self._secret = secret
         self._buffer = b""
-        self._is_authenticated = self._is_foreign = False
+        self._is_authenticated = False
+        self._is_foreign = False
         self._timer: asyncio.TimerHandle | None = None
         self._silent_s = 0.0
         self._cpu_time = -1.0
-        self.is_settled = self.is_frozen = self.has_websockets = False
+
+        self.is_settled = False
+        self.is_frozen = False
+        self.has_websockets = False
         self.requests: list[InFlight] | None = None
         self.has_responded = asyncio.Event()
         self.has_responded.set()
@@ -76,9 +80,12 @@ class Worker(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
-        close_in_children(connection := transport.get_extra_info("socket"))
+        connection = transport.get_extra_info("socket")
+        close_in_children(connection)
+
         # A worker has another user if its server gives up root, as with 'gunicorn --user'.
-        self._is_foreign = (pid := foreign_peer(connection)) is not None
+        pid = foreign_peer(connection)
+        self._is_foreign = pid is not None
         if pid is not None and not is_descendant(pid):
             self.transport.abort()
         else:
@@ -88,7 +95,8 @@ class Worker(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         if not self._is_authenticated:
-            if not lines or not hmac.compare_digest(lines.pop(0), reveal(self._secret).encode()):
+            secret = reveal(self._secret).encode()
+            if not lines or not hmac.compare_digest(lines.pop(0), secret):
                 self.transport.abort()
                 return
             self._is_authenticated = True
@@ -146,7 +154,8 @@ class Worker(asyncio.Protocol):
     def _take_state(self, state: State) -> None:
         for values in state.settings.options, state.settings.variables:
             # Another user must not make this process read a file, or send its token elsewhere.
-            if (registry := conceal(values.pop("registry", None))) and not self._is_foreign:
+            registry = conceal(values.pop("registry", None))
+            if registry and not self._is_foreign:
                 values["registry"] = registry
         if checks := state.settings.options.get("checks"):
             state.settings.options["checks"] = msgspec.convert(checks, list[Check])
@@ -207,7 +216,8 @@ class ObservedServer(Server):
         self._began_s = monotonic()
         self._replacement_s = REPLACEMENT_S
         self._replacement: asyncio.TimerHandle | None = None
-        self._is_down = self._is_stopping = False
+        self._is_down = False
+        self._is_stopping = False
         self._sockets = Connections()
         self._load_interval_s = REPORT_S
         close_in_children(listener)
@@ -218,7 +228,8 @@ class ObservedServer(Server):
         try:
             while True:
                 ttl_s = min(self.settings.get("ttl") or inf, TTL_DEFAULT_S)
-                await asyncio.sleep(interval_s := ttl_s / _POLLS_PER_LEASE)
+                interval_s = ttl_s / _POLLS_PER_LEASE
+                await asyncio.sleep(interval_s)
                 for worker in self.selected:
                     worker.check(interval_s)
         finally:
@@ -236,7 +247,8 @@ class ObservedServer(Server):
             return
 
         stated = self._choose_server()
-        if (listening := self._locate(stated)) is not None:
+        listening = self._locate(stated)
+        if listening is not None:
             if self.listening is None:
                 self._replacement_s = max(REPLACEMENT_S, 2 * (monotonic() - self._began_s))
             self.listening = listening
@@ -252,41 +264,54 @@ class ObservedServer(Server):
 
     def _choose_server(self) -> Listening | None:
         """Return the address of the best observed server, if any, and apply its settings."""
-
-        def port_for(worker: Worker) -> int | None:
-            return cast(
-                "int | None", self._own_settings.get("port", worker.state.settings.get("port"))
-            )
-
-        def rank(worker: Worker) -> tuple[bool, ...]:
-            return (
-                port_for(worker) not in worker.ports,
-                PLACEHOLDER_PORT in worker.ports,
-                not worker.state.is_in_code,
-                self._stated not in worker.state.addresses,
-                not worker.ports & first_ports,
-            )
-
-        first_ports = next((worker.ports for worker in self.workers if worker.ports), set[int]())
-        if not (serving := self.in_phase("serving")):
-            if self._stated is None and (imported := self.in_phase("imported")):
+        serving = self.in_phase("serving")
+        if not serving:
+            imported = self.in_phase("imported")
+            if imported and self._stated is None:
                 self.settings = self._own_settings.with_hook(imported[-1].state.settings)
             return None
 
-        best = min(serving, key=rank)
-        if not (best.state.is_in_code or port_for(best) in best.ports or self._is_down):
-            # Another server must not take the name while the right one starts or is replaced.
-            if self._stated is None and best.ports and not best.ports & first_ports:
-                return None
-            if self._stated and not any(
-                self._stated in worker.state.addresses for worker in serving
-            ):
-                return None
+        best = min(serving, key=self._rank)
+        if self._must_wait_for_other(best, serving):
+            return None
 
-        self._stated = stated = preferred(best.state.addresses, port_for(best))
-        newest = [worker for worker in serving if stated in worker.state.addresses][-1]
+        stated = preferred(best.state.addresses, self._port_for(best))
+        self._stated = stated
+        newest = _workers_at(stated, serving)[-1]
         self.settings = self._own_settings.with_hook(newest.state.settings)
         return stated
+
+    def _port_for(self, worker: Worker) -> int | None:
+        """Return the port that the user has chosen, for the owner or for a worker's hook."""
+        hooks_port = worker.state.settings.get("port")
+        return cast("int | None", self._own_settings.get("port", hooks_port))
+
+    def _first_ports(self) -> set[int]:
+        """Return the ports of the server that began to start first."""
+        for worker in self.workers:
+            if worker.ports:
+                return worker.ports
+        return set()
+
+    def _rank(self, worker: Worker) -> tuple[bool, ...]:
+        """Return a worker's drawbacks, beginning with the most serious one."""
+        return (
+            self._port_for(worker) not in worker.ports,
+            PLACEHOLDER_PORT in worker.ports,
+            not worker.state.is_in_code,
+            self._stated not in worker.state.addresses,
+            worker.ports.isdisjoint(self._first_ports()),
+        )
+
+    def _must_wait_for_other(self, best: Worker, serving: list[Worker]) -> bool:
+        """Return True if the right server is still starting, or its workers are being replaced."""
+        is_chosen = best.state.is_in_code or self._port_for(best) in best.ports
+        if is_chosen or self._is_down:
+            return False
+
+        if self._stated is None:
+            return bool(best.ports) and best.ports.isdisjoint(self._first_ports())
+        return not _workers_at(self._stated, serving)
 
     def _locate(self, stated: Listening | None) -> Listening | None:
         """Return the address at which the server now accepts requests, if it does."""
@@ -300,15 +325,16 @@ class ObservedServer(Server):
 
     def _workers_of(self, listening: Listening) -> list[Worker]:
         serving = self.in_phase("serving")
-        return (
-            [each for each in serving if listening in each.state.addresses]
-            or [each for each in serving if not each.ports]  # They are behind the program's proxy.
-            or self.in_phase("imported")
-        )
+        if workers := _workers_at(listening, serving):
+            return workers
+
+        behind_proxy = [worker for worker in serving if not worker.ports]
+        return behind_proxy or self.in_phase("imported")
 
     def _update_health(self, is_listening: bool) -> None:
         workers = self.selected
-        if is_listening and (not workers or any(worker.is_settled for worker in workers)):
+        has_settled = not workers or any(worker.is_settled for worker in workers)
+        if is_listening and has_settled:
             if self._replacement is not None:
                 self._replacement.cancel()
             self._replacement = None
@@ -355,8 +381,9 @@ class ObservedServer(Server):
         if self._reports_to is None or worker not in self.selected:
             return
 
-        traffic = self._reports_to[0].traffic
-        instance = self._reports_to[1].instance
+        core, registration = self._reports_to
+        traffic = core.traffic
+        instance = registration.instance
         if traffic is not None and report.counts:
             version = self._own_settings.with_hook(worker.state.settings).get("version", "")
             row = instance.service, instance.id, version
@@ -371,19 +398,23 @@ class ObservedServer(Server):
             if not response.cancelled() and response.exception() is None:
                 self._load_interval_s = wire.decode_number(response.result()) / 1000
 
-        if self._reports_to is not None:
-            core, registration = self._reports_to
-            instance = registration.instance
-            if (connection := core.channel.connection) is not None and not connection.is_silent:
-                load = msgspec.structs.replace(load, service=instance.service, id=instance.id)
-                connection.start_request(wire.LOAD, wire.encode(load)).add_done_callback(set_pace)
+        if self._reports_to is None:
+            return
+        core, registration = self._reports_to
+        connection = core.channel.connection
+        if connection is None or connection.is_silent:
+            return
+
+        instance = registration.instance
+        load = msgspec.structs.replace(load, service=instance.service, id=instance.id)
+        connection.start_request(wire.LOAD, wire.encode(load)).add_done_callback(set_pace)
 
     # Stopping
 
     async def requests(self) -> list[InFlight] | None:
         assert self.listening is not None
         await self._poll_all()
-        workers = [worker for worker in self.selected if self.listening in worker.state.addresses]
+        workers = _workers_at(self.listening, self.selected)
         if not workers:
             return self._sockets.requests(self.listening)
         if all(worker.is_frozen for worker in workers):
@@ -406,9 +437,8 @@ class ObservedServer(Server):
             quiet_s = FIRST_PAUSE_S
         else:
             quiet_s = 0
-        return requests + (
-            self._sockets.requests(self.listening, quiet_s=quiet_s, pauses=False) or []
-        )
+        unseen = self._sockets.requests(self.listening, quiet_s=quiet_s, pauses=False)
+        return requests + (unseen or [])
 
     async def stop(self) -> None:
         await self._poll_all()
@@ -422,3 +452,7 @@ class ObservedServer(Server):
             async with asyncio.timeout(_RESPONSE_S):
                 for worker in self.selected:
                     await worker.has_responded.wait()
+
+
+def _workers_at(address: Listening, workers: list[Worker]) -> list[Worker]:
+    return [worker for worker in workers if address in worker.state.addresses]

@@ -89,9 +89,9 @@ class Observer:
         )
 
         self._parent = parent_owners.get(hook_key(hook.name))
-        self.hold_signal: Callable[[], object] = (
-            (lambda: None) if self._parent else stop_signal.hold
-        )
+        self.hold_signal: Callable[[], object] = stop_signal.hold
+        if self._parent is not None:  # The ancestor receives the signal, and drains the instance.
+            self.hold_signal = lambda: None
 
         self._link: Link | None = None
         self._ownership: Ownership | None = None
@@ -194,10 +194,12 @@ class Observer:
         with self._lock:
             if self._is_leaving or self._target.socket is None or stop_signal.is_stopping():
                 return
-            ownership = self._ownership = self._join(self, self.hook.settings, self._target.socket)
+            ownership = self._join(self, self.hook.settings, self._target.socket)
+            self._ownership = ownership
 
         while not ownership.has_ended.is_set and self in observers:
-            if (owner := ownership.find_owner()) is not None and self._connect(owner):
+            owner = ownership.find_owner()
+            if owner is not None and self._connect(owner):
                 self._respond()
             ownership.has_ended.wait(LOOK_S)
 
@@ -238,11 +240,13 @@ class Observer:
                 meter.on_request = partial(self._send, Active())
 
         if poll.is_stopping:
-            report.requests, report.has_websockets = meter.in_flight(), bool(meter.websockets)
+            report.requests = meter.in_flight()
+            report.has_websockets = bool(meter.websockets)
         return report
 
     def _take_report(self) -> Report:
-        load, (counts, routes) = self.hook.meter.take(), self.hook.meter.take_counts()
+        load = self.hook.meter.take()
+        counts, routes = self.hook.meter.take_counts()
         return Report(load, list(counts.items()), list(routes.items()))
 
     def _ping_loop(self) -> None:
@@ -263,10 +267,11 @@ class Observer:
                 start_thread(self.close, "waypost stop")
 
 
-def leave_all(some: Iterable[Observer], *, drain: bool) -> None:
+def leave_all(leaving: Iterable[Observer], *, drain: bool) -> None:
     """Make observers leave concurrently, and block until all of them have left."""
-    steps = [partial(observer.leave, drain=drain) for observer in some]
-    for has_ended in [start_thread(step, "waypost drain") for step in steps]:
+    steps = [partial(observer.leave, drain=drain) for observer in leaving]
+    end_flags = [start_thread(step, "waypost drain") for step in steps]
+    for has_ended in end_flags:
         has_ended.wait()
 
 

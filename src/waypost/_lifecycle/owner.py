@@ -78,7 +78,8 @@ class Owner(Events):
         if (registration := self._lifecycle.registration) is not None:
             instance = registration.instance
             shared = self._shared
-            shared.id, shared.incarnation = instance.id, instance.incarnation
+            shared.id = instance.id
+            shared.incarnation = instance.incarnation
             shared.state = self._lifecycle.verdict
             shared.version_checksum = crc32(instance.version.encode())
             shared.registered_by = self._pid
@@ -90,7 +91,8 @@ class Owner(Events):
         ends_s = monotonic() + 2 * RESPONSE_TIMEOUT_S
         workers.resign()
         while monotonic() < ends_s and workers.others_serve():
-            if (shared := workers.read()) is None or shared.registered_by != self._pid:
+            shared = workers.read()
+            if shared is None or shared.registered_by != self._pid:
                 return
             await asyncio.sleep(LOOK_S)
 
@@ -123,21 +125,16 @@ class Ownership:
     @staticmethod
     def join(member: object, settings: InstanceSettings, listening: Listening) -> "Ownership":
         """Return the object for the address that a server advertises."""
-        name, (host, port) = settings.name, settings.advertised(listening)
-        key = name, settings.get("registry"), host, port, settings.get("id")
+        host, port = settings.advertised(listening)
+        key = settings.name, settings.get("registry"), host, port, settings.get("id")
+
         with _lock:
-            if key not in _ownerships or not _ownerships[key]._members:
-                # Celery workers have no address that could tell them apart.
-                workers = SoleWorker()
-                if listening.protocol:
-                    is_proxied = "port" in settings.options and own_listener(port) is None
-                    registry = crc32(
-                        reveal(settings.get("registry", "")).rpartition("@")[2].encode()
-                    )
-                    workers = join_workers(name, (registry, *key[2:]), is_proxied=is_proxied)
-                _ownerships[key] = Ownership(settings, workers)
-            _ownerships[key]._members.add(member)
-            return _ownerships[key]
+            ownership = _ownerships.get(key)
+            if ownership is None or not ownership._members:
+                ownership = Ownership(settings, _workers_for(settings, listening))
+                _ownerships[key] = ownership
+            ownership._members.add(member)
+            return ownership
 
     def find_owner(self) -> ChannelAddress | None:
         """Return the owner's address, after making this process the owner if there is none."""
@@ -149,7 +146,8 @@ class Ownership:
                     self._may_own = False
 
             if self._may_own and (shared := self._workers.read()) is not None:
-                return ChannelAddress(shared.channel[0], conceal(shared.channel[1]))
+                address, secret = shared.channel
+                return ChannelAddress(address, conceal(secret))
         return None
 
     def leave(self, member: object, *, drain: bool) -> None:
@@ -173,7 +171,8 @@ class Ownership:
 
     def _end(self, *, drain: bool) -> None:
         workers = self._workers
-        is_alone = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S if drain else 0)
+        wait_s = SIGNALS_APART_S if drain else 0
+        is_alone = _comes_true(lambda: not workers.others_serve(), wait_s)
         # The server may only be restarting this worker, as gunicorn does after max_requests.
         is_replaced = not drain and workers.is_shared and supervisor_id() is not None
         if not is_alone or is_replaced:
@@ -190,6 +189,18 @@ class Ownership:
         if _comes_true(is_decided, _longest_stop_s(self._settings)) and self._owner is not None:
             self._owner.stop("drain" if drain else "leave")
             workers.note(None)
+
+
+def _workers_for(settings: InstanceSettings, listening: Listening) -> SoleWorker:
+    """Join the other processes that serve the same instance, if there can be any."""
+    if not listening.protocol:  # Celery workers have no address that could tell them apart.
+        return SoleWorker()
+
+    host, port = settings.advertised(listening)
+    is_proxied = "port" in settings.options and own_listener(port) is None
+    _, _, registry_without_token = reveal(settings.get("registry", "")).rpartition("@")
+    address = crc32(registry_without_token.encode()), host, port, settings.get("id")
+    return join_workers(settings.name, address, is_proxied=is_proxied)
 
 
 def _longest_stop_s(settings: InstanceSettings) -> float:

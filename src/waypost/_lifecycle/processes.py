@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from waypost._os.supervision import parents, status_of
 
+# The indexes of the fields that ``status_of`` returns
 _PARENT = 1
 _USER_TIME = 11
 _SYSTEM_TIME = 12
@@ -38,5 +39,8 @@ def cpu_time(pid: int) -> float:
         import psutil
 
         with suppress(psutil.Error):
-            return sum(psutil.Process(pid).cpu_times()[:2])
-    return sum(map(int, status_of(pid)[_USER_TIME : _SYSTEM_TIME + 1]))
+            times = psutil.Process(pid).cpu_times()
+            return float(times.user + times.system)
+
+    ticks = status_of(pid)[_USER_TIME : _SYSTEM_TIME + 1]
+    return sum(map(int, ticks))

@@ -74,7 +74,7 @@ class ReadyPort:
         if method not in (b"GET", b"HEAD", b"OPTIONS"):
             status = "405 Method Not Allowed"
             text = "This port only reports readiness. Use GET."
-        elif text := " ".join(sorted({why for each in self._sources if (why := each())})):
+        elif text := self._why_unready():
             status = "503 Service Unavailable"
         else:
             status = "200 OK"
@@ -86,6 +86,11 @@ class ReadyPort:
             f"content-length: {len(text) + 1}\r\n\r\n"
         )
         return (head if method == b"HEAD" else f"{head}{text}\n").encode()
+
+    def _why_unready(self) -> str:
+        """Return the different reasons of the instances, or "" if all of them are ready."""
+        reasons = {source() for source in self._sources}
+        return " ".join(sorted(reasons - {""}))
 
 
 _open: Final[dict[int, ReadyPort]] = {}

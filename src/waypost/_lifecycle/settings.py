@@ -53,7 +53,10 @@ _LIFECYCLE_KEYS: Final = ("drain", "linger", "namespace", "ready_port", "registe
 def read_variables() -> dict[str, Any]:
     """Return the settings in this process's environment, under the names of their options."""
     values: dict[str, Any] = {key: os.environ.get(name) for key, name in _VARIABLES.items()}
-    return given(values) | ({} if is_on(REGISTER_VARIABLE) else {"registers": False})
+    values = given(values)
+    if not is_on(REGISTER_VARIABLE):
+        values["registers"] = False
+    return values
 
 
 def given(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -66,9 +69,10 @@ def given(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _with_absolute_path(registry: str) -> str:
     """Make "@FILE" valid for an owner that has another directory."""
-    return (
-        f"@{Path(registry[1:].strip()).absolute()}" if str(registry).startswith("@") else registry
-    )
+    if not str(registry).startswith("@"):
+        return registry
+    path = Path(registry[1:].strip())
+    return f"@{path.absolute()}"
 
 
 def hook_key(name: str) -> str:
@@ -109,7 +113,8 @@ class InstanceSettings(NamedTuple):
                 field="ready_port",
             )
 
-        if any(f":{value}/" in f"{check.http}/" for check in self.get("checks", ())):
+        checked_urls = [f"{check.http}/" for check in self.get("checks", ())]
+        if any(f":{value}/" in url for url in checked_urls):
             raise Invalid(
                 "A health check requests the readiness port, which waits for that check. Point "
                 "the check at the application's own path, such as /health.",
@@ -140,7 +145,8 @@ class InstanceSettings(NamedTuple):
         """Return the address for consumers. Without a host, the client chooses one."""
         port = self.get("port", listening.port)
         is_hidden = listening.is_private and port != listening.port  # It is behind a proxy.
-        return self.get("host", None if is_hidden else listening.host or None), port
+        default_host = listening.host if listening.host and not is_hidden else None
+        return self.get("host", default_host), port
 
     def arguments(self, listening: Listening, other_ports: tuple[int, ...]) -> dict[str, Any]:
         """Return the keyword arguments of ``Registry.register``."""

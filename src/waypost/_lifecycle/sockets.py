@@ -18,6 +18,7 @@ from waypost._protocol.instance_address import EVERYWHERE
 from waypost.errors import Invalid
 
 _PROC: Final = Path("/proc")
+# The indexes of the fields in a row of /proc/net/tcp
 _LOCAL = 1
 _STATE = 3
 _QUEUES = 4
@@ -49,14 +50,20 @@ class Listening(NamedTuple):
         """Create a ``Listening`` from a socket address in the format of ``getsockname``."""
         if isinstance(name, str | bytes | int) or not name[1]:
             return Listening("", 0)
-        return Listening("" if name[0] in EVERYWHERE else name[0], int(name[1]), is_tls)
+
+        host, port, *_ = name
+        return Listening("" if host in EVERYWHERE else host, int(port), is_tls)
 
 
 def preferred(addresses: Iterable[Listening], port: int | None = None) -> Listening:
     """Return the address with a port, or else the one that most consumers can reach."""
 
-    def rank(each: Listening) -> tuple[object, ...]:
-        return each.port != port, not each.port, each.is_private, ":" in each.host, each
+    def rank(address: Listening) -> tuple[object, ...]:
+        """Return the drawbacks of an address, beginning with the most serious one."""
+        has_other_port = address.port != port
+        is_unix = not address.port
+        is_ipv6 = ":" in address.host
+        return has_other_port, is_unix, address.is_private, is_ipv6, address
 
     return min(addresses, key=rank)
 
@@ -88,7 +95,9 @@ def listeners_of(pids: Iterable[int]) -> set[Listening]:
                         addresses.add(Listening.at(connection.laddr))
         return addresses
 
-    files = {file for pid in pids for file in _open_files(_PROC / str(pid))}
+    files: set[str] = set()
+    for pid in pids:
+        files.update(_open_files(_PROC / str(pid)))
     for fields in _rows(_TCP, _PROC):
         if fields[_STATE] == _LISTEN and f"socket:[{fields[_INODE]}]" in files:
             addresses.add(_address_in(fields))
@@ -114,7 +123,10 @@ def own_listener(port: int) -> Listening | None:
 def listening_process(port: int, proc: Path = _PROC) -> int | None:
     """Return the Linux process that listens on a port, unless it belongs to another user."""
     targets = {f"socket:[{fields[_INODE]}]" for fields in _listening(port, proc)}
-    for process in proc.iterdir() if targets else ():
+    if not targets:
+        return None
+
+    for process in proc.iterdir():
         if process.name.isdigit() and not targets.isdisjoint(_open_files(process)):
             return int(process.name)
     return None
@@ -122,7 +134,7 @@ def listening_process(port: int, proc: Path = _PROC) -> int | None:
 
 def count_waiting(port: int) -> int:
     """Return the number of connections waiting in the accept queue of ``port``."""
-    return sum(int(fields[_QUEUES].rpartition(":")[2], 16) for fields in _listening(port, _PROC))
+    return sum(_hex_after_colon(fields[_QUEUES]) for fields in _listening(port, _PROC))
 
 
 def takes_datagrams(port: int) -> bool:
@@ -145,7 +157,13 @@ def _listening(port: int, proc: Path) -> list[list[str]]:
 
 def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
     """Return the fields of each /proc/net row that describes a socket bound to ``port``."""
-    return [row for row in _rows(tables, proc) if int(row[_LOCAL].rpartition(":")[2], 16) == port]
+    return [fields for fields in _rows(tables, proc) if _hex_after_colon(fields[_LOCAL]) == port]
+
+
+def _hex_after_colon(field: str) -> int:
+    """Return the port of an "ADDRESS:PORT" field, or the second of the "SEND:RECEIVE" queues."""
+    _, _, digits = field.rpartition(":")
+    return int(digits, 16)
 
 
 def _rows(tables: tuple[str, ...], proc: Path) -> Iterator[list[str]]:

@@ -74,35 +74,45 @@ class StopSignal:
         if self._is_held:
             return
 
-        theirs = signal.getsignal(signal.SIGTERM)
-        name = getattr(theirs, "__name__", "")
-        owner = self._pid = os.getpid()
-        gevents = c_handler(signal.SIGTERM) if "gevent" in sys.modules else 0
+        self._pid = os.getpid()
+        servers_handler = signal.getsignal(signal.SIGTERM)
+        # For a signal that an event loop handles, asyncio and uvloop install such a placeholder.
+        name = getattr(servers_handler, "__name__", "")
+        if "sighandler" in name or "noop" in name:
+            self._hold_on_event_loop()
+        else:
+            self._wrap_handler(servers_handler)
+
+    def _hold_on_event_loop(self) -> None:
+        """Replace the handler that the server has registered with its event loop."""
+        with suppress(RuntimeError):  # The loop may not be running yet.
+            loop = sys.modules["asyncio"].get_running_loop()
+            # Unlike asyncio, uvloop offers no way to get the server's handler.
+            handle = getattr(loop, "_signal_handlers", {}).get(signal.SIGTERM)
+            stop = partial(_run_soon, loop, handle._run) if handle else self.stop_server
+
+            loop.add_signal_handler(signal.SIGTERM, self._begin, stop)
+            self._installed = signal.getsignal(signal.SIGTERM)
+            loop.call_soon(self._drain_if_missed)  # The old handler may already be scheduled.
+
+    def _wrap_handler(self, servers_handler: Any) -> None:
+        """Install a handler that drains at the first signal, and passes on the later ones."""
+        pid = self._pid
+        gevents_handler = c_handler(signal.SIGTERM) if "gevent" in sys.modules else 0
 
         def on_signal(number: int, frame: FrameType | None) -> None:
-            if not self._has_begun and os.getpid() == owner:
+            if not self._has_begun and os.getpid() == pid:
                 self._begin(partial(signal_main_thread, signal.SIGTERM))
-            elif callable(theirs):
-                theirs(number, frame)
+            elif callable(servers_handler):
+                servers_handler(number, frame)
             else:
-                signal.signal(number, theirs)
-                if gevents:  # gevent.signal_handler installs its handler in C.
-                    set_c_handler(number, gevents)
+                signal.signal(number, servers_handler)
+                if gevents_handler:  # gevent.signal_handler installs its handler in C.
+                    set_c_handler(number, gevents_handler)
                 signal.raise_signal(number)
 
-        if "sighandler" in name or "noop" in name:
-            # The server registered its SIGTERM handler with the event loop.
-            with suppress(RuntimeError):  # The loop may not be running yet.
-                loop = sys.modules["asyncio"].get_running_loop()
-                # Unlike asyncio, uvloop offers no way to get the server's handler.
-                handle = getattr(loop, "_signal_handlers", {}).get(signal.SIGTERM)
-                stop = partial(_run_soon, loop, handle._run) if handle else self.stop_server
-                loop.add_signal_handler(signal.SIGTERM, self._begin, stop)
-                self._installed = signal.getsignal(signal.SIGTERM)
-                loop.call_soon(self._drain_if_missed)  # The old handler may already be scheduled.
-        else:
-            signal.signal(signal.SIGTERM, on_signal)
-            self._installed = on_signal
+        signal.signal(signal.SIGTERM, on_signal)
+        self._installed = on_signal
 
     def _drain_if_missed(self) -> None:
         """Start the drain if the worker has handled SIGTERM before ``hold`` was called.
@@ -145,16 +155,18 @@ def c_handler(number: int) -> int:
     """
     import ctypes
 
-    get = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)
-    return int(get(("PyOS_getsig", ctypes.pythonapi))(number))
+    prototype = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)
+    get_handler = prototype(("PyOS_getsig", ctypes.pythonapi))
+    return int(get_handler(number))
 
 
 def set_c_handler(number: int, address: int) -> None:
     """Install a handler that ``c_handler`` has returned. Any thread may call this function."""
     import ctypes
 
-    install = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)
-    install(("PyOS_setsig", ctypes.pythonapi))(number, address)
+    prototype = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)
+    set_handler = prototype(("PyOS_setsig", ctypes.pythonapi))
+    set_handler(number, address)
 
 
 def is_main_thread() -> bool:

@@ -43,13 +43,15 @@ class HookedService:
         self._host = host
         self._port = port
         self._full_name = ""
-        self._started_s = self._stopped_s = inf
+        self._started_s = inf
+        self._stopped_s = inf
         self.socket: Listening | None = None
         _hooks.add(self)
 
     def note_full_name(self, name: str, full_name: str) -> None:
         """Record the full name of the hook, which the program calls ``name``."""
-        self._full_name = _full_names[name] = full_name
+        self._full_name = full_name
+        _full_names[name] = full_name
 
     def note_address(self, host: str, port: int) -> None:
         """Record the address at which the server is registered."""
@@ -72,12 +74,15 @@ class HookedService:
 
     @property
     def is_running(self) -> bool:
-        return self._started_s < self._stopped_s == inf
+        has_started = self._started_s < inf
+        return has_started and self._stopped_s == inf
 
     @property
     def port(self) -> int | None:
         """The port that the hook registers, or None if it is not known in this process."""
-        return self._port or (self.socket.port if self.socket else None)
+        if self._port:
+            return self._port
+        return self.socket.port if self.socket else None
 
     def is_at(self, host: str, port: int) -> bool:
         """Return True if a host leads to this server, given that the port does."""
@@ -87,8 +92,7 @@ class HookedService:
         from waypost._net.host_names import is_ip_address
 
         if not is_ip_address(host):  # A lookup would block, so only recognize the machine's names.
-            names = "localhost", gethostname().lower().split(".")[0]
-            return host.lower().split(".")[0] in names
+            return _first_label(host) in ("localhost", _first_label(gethostname()))
         if self.socket is not None and self.socket.host and self.socket.port == port:
             return host == self.socket.host
         return may_be_local(host)
@@ -117,31 +121,58 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
 
     host, _, port_text = unquote(address).rpartition(":")
     try:
-        service, own_service = validate_service(unquote(quoted)), validate_service(name)
+        service = validate_service(unquote(quoted))
+        own_service = validate_service(name)
         port = int(port_text)
     except (Invalid, ValueError):  # The header is not one of ours.
         return ""
     if not (target.isascii() and target.isprintable()):
         return ""
 
-    hooks = tuple(_hooks)
-    own = [hook for hook in hooks if hook.service == own_service]
-    own = [hook for hook in own if hook.is_running] or own
-    own = [hook for hook in own if hook.port == port] or own
-    if any(hook.has_name(service) for hook in own):
-        return ""
+    is_misdirected = _is_misdirected(service, host.strip("[]"), port, own_service, local_port)
+    return target if is_misdirected else ""
 
-    others = [hook for hook in hooks if hook.has_name(service)]
-    is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own)
-    if not is_own_port or any(hook.may_share_server(o, port) for hook in own for o in others):
-        return ""
+
+def _is_misdirected(
+    service: str, host: str, port: int, own_service: str, local_port: object
+) -> bool:
+    """Return True if a call's address is that of this server, which does not serve ``service``."""
+    hooks = tuple(_hooks)
+    own_hooks = _likeliest_hooks(hooks, own_service, port)
+    if any(hook.has_name(service) for hook in own_hooks):
+        return False
+
+    is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own_hooks)
+    if not is_own_port:
+        return False
+
+    other_hooks = [hook for hook in hooks if hook.has_name(service)]
+    for hook in own_hooks:
+        if any(hook.may_share_server(other, port) for other in other_hooks):
+            return False
 
     # Few workers ever get here, and the others do not import the client.
     from waypost._client.provider.desired_state import is_registered_here
 
     if is_registered_here(service, port):
-        return ""
-    return target if any(hook.is_at(host.strip("[]"), port) for hook in own) else ""
+        return False
+    return any(hook.is_at(host, port) for hook in own_hooks)
+
+
+def _likeliest_hooks(
+    hooks: tuple[HookedService, ...], service: str, port: int
+) -> list[HookedService]:
+    """Return a service's hooks. Prefer those that are running, and then those with the port."""
+    candidates = [hook for hook in hooks if hook.service == service]
+    if running := [hook for hook in candidates if hook.is_running]:
+        candidates = running
+    if with_port := [hook for hook in candidates if hook.port == port]:
+        candidates = with_port
+    return candidates
+
+
+def _first_label(host: str) -> str:
+    return host.lower().split(".")[0]
 
 
 def rejection_response(target: str) -> tuple[list[tuple[str, str]], bytes]:

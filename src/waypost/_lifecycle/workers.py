@@ -95,9 +95,14 @@ class SharingWorker(SoleWorker):
         self._owner = ByteLock(self._file, _NOTE_BYTES + 1)
 
         # Only a supervisor replaces workers. Any other record is that of a server that was killed.
-        before = self.read() if self._serving.try_exclusive() else None
-        if before and (before.supervisor is None or before.supervisor != supervisor_id()):
-            self.note(None)
+        previous = self.read() if self._serving.try_exclusive() else None
+        if previous is not None:
+            is_own_server = (
+                previous.supervisor is not None and previous.supervisor == supervisor_id()
+            )
+            if not is_own_server:
+                self.note(None)
+
         self._serving.share()
         return os.fstat(self._file).st_nlink > 0
 
@@ -177,7 +182,8 @@ def join_workers(service: str, address: object, *, is_proxied: bool) -> SoleWork
 
     user = None if sys.platform == "win32" else os.geteuid()
     server = socket.gethostname(), user, supervisor, service, address
-    name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
+    digest = hashlib.sha256(repr(server).encode()).hexdigest()
+    name = f"waypost-{digest[:24]}"
 
     try:
         # Prefer /dev/shm, which is writable even if a container's root file system is read-only.
