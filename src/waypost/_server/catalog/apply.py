@@ -74,26 +74,32 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS:
             catalog.origins.expire(index)
         catalog.now_ms = batch.stamp_ms
+
     if catalog.overrides.gone:
         overrides.expire(catalog)
     if catalog.overrides.hosts:
         host_drains.expire(catalog, before_ms)
+
     if batch.wall_ms:
         catalog.wall_ms = batch.wall_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
     catalog.applied = applied = Applied(entry=entry)
+
     if catalog.identities.revision and batch.wall_ms and wall_before_ms:
         downtime.follow_clock(catalog, before_ms, wall_before_ms)
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
+
     # Bind the catalog with MethodType, which is faster to call than functools.partial.
     run_part = MethodType(_run_part, catalog)
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
+
     if catalog.checks.timed_out:
         timeouts.review(catalog)
     if catalog.routing_rules:
         routing.review_canaries(catalog)
     if catalog.crashes:
         crashes.review(catalog)
+
     if entry.changes:
         catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
     if applied.touched is not None and catalog.owners.owned:
@@ -120,10 +126,12 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
                 raise FailedEntry(catalog.revision, [[acts_for, command]], error) from error
         catalog.applied.attributed.append((acts_for, commands, outcomes))
         return outcomes
+
     catalog.services.author = Author(protocol)
     refused = None
     if catalog.identities.revision or catalog.trust.is_secured:
         refused = _anonymous_refusal(catalog, commands)
+
     for command in commands:
         run = COMMANDS[type(command)]
         try:

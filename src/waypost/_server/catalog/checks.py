@@ -54,6 +54,7 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
     record = _owner(catalog, command)
     if isinstance(record, Refused):
         return record
+
     checks = catalog.checks
     states = _states(catalog, command.node, record)
     before = find_state(states, command.check.id)
@@ -70,6 +71,7 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             f"Another agent already has the name {command.node!r}. Give each machine its own host "
             "name or --name.",
         )
+
     owner = command.service, "" if record is None else command.id, command.node
     output = cut_output(command.output)
     now_ms = catalog.now_ms
@@ -89,12 +91,14 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             has_timed_out=False,
             has_failed=False,
         )
+
     if state != before:
         _set_state(catalog, command.node, record, states, state)
         # The Consul API writes an instance and then its checks. Watchers must not see the instance
         # as passing between the two.
         if record is not None and record.revision == catalog.revision:
             catalog.services.merge_change(record)
+
     if before is not None:
         checks.reported_at(catalog.revision)[_key(command, command.check.id)] = True
     return 0
@@ -104,11 +108,13 @@ def drop_check(catalog: Catalog, command: DropCheck) -> Outcome:
     record = _owner(catalog, command)
     if isinstance(record, Refused):
         return record
+
     states = _states(catalog, command.node, record)
     if find_state(states, command.check_id) is None:
         return _unknown_check(command)
-    left = tuple(state for state in states if state.check.id != command.check_id)
-    _set_states(catalog, command.node, record, left)
+
+    remaining = tuple(state for state in states if state.check.id != command.check_id)
+    _set_states(catalog, command.node, record, remaining)
     return 0
 
 
@@ -116,10 +122,12 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     record = _owner(catalog, command)
     if isinstance(record, Refused):
         return record
+
     states = _states(catalog, command.node, record)
     before = find_state(states, command.check_id)
     if before is None:
         return _unknown_check(command)
+
     catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
     has_failed = command.status == "critical" and (command.is_answered or before.has_failed)
     output = cut_output(command.output)
@@ -130,9 +138,10 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
             _undo_evictions(catalog, state)
     if state != before:
         _set_state(catalog, command.node, record, states, state)
+
     if command.status != "critical":
-        for each in confirmed_by(catalog, state):
-            set_silence(catalog, each, None)
+        for confirmed in confirmed_by(catalog, state):
+            set_silence(catalog, confirmed, None)
     return 0
 
 
@@ -143,6 +152,7 @@ def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
     """
     if not catalog.restored_as or state.check.kind not in SIGNS_OF_LIFE or is_agent_session(state):
         return []
+
     keys = [(state.service, state.id)]
     if state.node:
         keys = [
@@ -150,6 +160,7 @@ def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
             for key in catalog.nodes.on(state.node)
             if not any(own.check.kind in SIGNS_OF_LIFE for own in catalog.checks.own(key))
         ]
+
     return [
         record
         for record in map(catalog.services.record, keys)
@@ -166,7 +177,7 @@ def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) ->
     An existing check keeps its last result if its kind and target are unchanged.
     """
     known = {state.check.id: state for state in catalog.checks.own(key)}
-    now: dict[str, CheckState] = {}
+    by_id: dict[str, CheckState] = {}
     for check in checks:
         state = known.get(check.id)
         if state is not None:
@@ -175,8 +186,8 @@ def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) ->
             state = CheckState(*key, "", check, "critical", "", catalog.now_ms, catalog.revision)
         elif state.check != check:
             state = replace(state, check=check, revision=catalog.revision)
-        now[check.id] = state
-    return tuple(now[check_id] for check_id in sorted(now))
+        by_id[check.id] = state
+    return tuple(by_id[check_id] for check_id in sorted(by_id))
 
 
 def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> None:
@@ -186,6 +197,7 @@ def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> N
     if checked.checks != catalog.checks.own(key):
         _changed(catalog, instance.service)
     health, why = catalog.checks.put(key, instance.node, checked)
+
     _update_record(catalog, record, health, why, record.silence)
     end_without_checks(catalog, instance.node)
 
@@ -201,8 +213,10 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     checks.put_of_node(node, states)
     if not states and node not in catalog.nodes.entries:
         catalog.owners.release((NODE, node))
+
     checks.revision = catalog.revision
     node_changed(catalog, node)
+
     for key in catalog.nodes.on(node):
         record = catalog.services.record(key)
         checked = checks.instances.get(key) or _declared(record)
@@ -237,11 +251,13 @@ def instance_gone(catalog: Catalog, instance: Instance) -> None:
     key = (instance.service, instance.id)
     if instance.node:
         catalog.nodes.moved(key, instance.node, "")
+
     had_checks = bool(checks.own(key))
     checks.store(key, None)
     if had_checks:
         _changed(catalog, instance.service)
         end_without_checks(catalog, instance.node)
+
     if instance.service not in catalog.services.by_name:
         checks.revisions.pop(instance.service, None)
 
@@ -274,6 +290,7 @@ def _with_cause(before: CheckState, report: ReportCheck) -> CheckState:
     # Silence does not excuse an earlier failure.
     if not is_critical or (before.status == "critical" and not before.is_silent):
         return replace(before, is_silent=False, has_timed_out=False)
+
     # A machine's check does not wait for a worker. For the others, ``timeouts`` decides next.
     has_timed_out = report.has_timed_out and not (report.is_silent or report.node)
     return replace(before, is_silent=report.is_silent or has_timed_out, has_timed_out=has_timed_out)
@@ -284,7 +301,7 @@ def _undo_evictions(catalog: Catalog, session: CheckState) -> None:
     heard_ms = session.since_ms - session.check.ttl_ms
     for key in catalog.nodes.on(session.node):
         checked = catalog.checks.instances[key]
-        times_ms = [each.since_ms for each in checked.checks if each.is_silent]
+        times_ms = [state.since_ms for state in checked.checks if state.is_silent]
         if checked.is_evicted and min(times_ms, default=heard_ms) > heard_ms:
             catalog.checks.store(key, replace(checked, is_evicted=False))
 
@@ -311,9 +328,9 @@ def _set_state(
     catalog: Catalog, node: NodeName, record: Record | None, states: States, state: CheckState
 ) -> None:
     """Add a check to its instance or node, replacing any check with the same id."""
-    now = {each.check.id: each for each in states}
-    now[state.check.id] = replace(state, revision=catalog.revision)
-    _set_states(catalog, node, record, tuple(now[check_id] for check_id in sorted(now)))
+    by_id = {stored.check.id: stored for stored in states}
+    by_id[state.check.id] = replace(state, revision=catalog.revision)
+    _set_states(catalog, node, record, tuple(by_id[check_id] for check_id in sorted(by_id)))
 
 
 def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states: States) -> None:
@@ -334,6 +351,7 @@ def _update_record(
     stored = record.health, record.why, record.silence, record.has_failed_check
     if (health, why, silence, has_failed) == stored:
         return
+
     shown = replace(
         record,
         health=health,

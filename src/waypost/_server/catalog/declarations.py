@@ -80,6 +80,7 @@ def applicant_of(catalog: Catalog, name: str) -> Applicant:
     is_open = catalog.mode == "open"
     identity = table.by_name.get(name)
     grants = Grants() if identity is None else identity.grants
+
     if name == OPERATOR or (is_open and not table.has_admin):
         grants = Grants(admin=True)
     elif is_open or not name:
@@ -129,6 +130,7 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
     sources = catalog.declarations.sources
     wanted = command.entries()
     changes = list[EntryChange]()
+
     for key, entry in wanted.items():
         if not may_declare(applicant.grants, key):
             return _refused(key, Refused(Denied.code, _needed_grant(key)))
@@ -149,6 +151,7 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
         elif source is not None and not (is_own or command.takes_over):
             return _refused(key, _conflict(command, source, applicant))
         changes.append(EntryChange(*key, action, None if is_own and action != "take" else source))
+
     stale = (key for key, source in sources.items() if source.name == command.source)
     for key in sorted(key for key in stale if key not in wanted):
         # One source declares the services of several namespaces, but its other entries only once.
@@ -157,6 +160,7 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
             is_own = is_in_namespace and applicant.acts_for(sources[key])
             action = "remove" if is_own and command.prunes else "stale"
             changes.append(EntryChange(*key, action, None if is_own else sources[key]))
+
     refused = _refusal_of_names(catalog, changes) or _refusal_of_result(catalog, command, changes)
     return refused or changes
 
@@ -185,12 +189,15 @@ def _refusal_of_names(catalog: Catalog, changes: list[EntryChange]) -> Refused |
     for (kind, name), action in actions.items():
         if action != "add" or kind not in NAMED_KINDS:
             continue
-        others: list[EntryKey] = [(each, name) for each in NAMED_KINDS if each != kind]
+        others: list[EntryKey] = [
+            (other_kind, name) for other_kind in NAMED_KINDS if other_kind != kind
+        ]
         for other in others:
             exists = other in actions or other in catalog.declarations.sources
             if exists and actions.get(other) != "remove":
                 message = f"The name is also that of {key_text(other)}. Rename or prune one."
                 return _refused((kind, name), Refused(Rejected.code, message))
+
         if kind != "services" and name in catalog.services.by_name:
             message = "A service of this name has instances. Stop them, or choose another name."
             return _refused((kind, name), Refused(Rejected.code, message))
@@ -229,6 +236,7 @@ def _refusal_of_result(
     identity_count = len(access.by_name)
     rules = access.rules | command.trust
     demoted = list[str]()
+
     removed_first = sorted(changes, key=lambda change: change.action != "remove")
     for change in removed_first:
         if change.action not in ("add", "change", "remove"):
@@ -253,9 +261,11 @@ def _refusal_of_result(
                 refused = Refused(Invalid.code, message)
         if refused is not None:
             return _refused(change.key, refused)
-    enforced = (name for name, each in command.services.items() if each.mtls == "enforced")
+
+    enforced = (name for name, service in command.services.items() if service.mtls == "enforced")
     if len({*catalog.enforced, *enforced}) > enforcement.ENFORCED_MAX:
         return enforcement.TOO_MANY
+
     if demoted:
         promoted = (
             replace(access.by_name[name], grants=grants)
@@ -291,6 +301,7 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
     applicant = applicant_of(catalog, author.name)
     if isinstance(planned := plan(catalog, command, applicant), Refused):
         return planned
+
     changes = [change for change in planned if change.is_write]
     wanted = command.entries()
     for change in changes:
@@ -309,11 +320,13 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
         if change.kind in ("workers", "jobs"):
             catalog.crashes.pop(change.name, None)  # The name may have been that of a service.
             catalog.applied.ran.append(change.name)
+
     kinds = {change.kind for change in changes if change.action != "take"}
     if "trust" in kinds:
         trust_rules.purge_revoked(catalog, PurgeRevoked())
     if kinds & {"identities", "trust"}:
         identities.access_changed(catalog)
+
     services = [change.name for change in changes if change.kind == "services"]
     for service in services:
         note_declared(catalog, service)

@@ -161,6 +161,7 @@ class Origins:
         protocols = batch.protocols or [""] * len(batch.parts)
         if not batch.origins:
             return list(starmap(run, zip(batch.parts, protocols, strict=True))), {}
+
         windows = self._windows
         is_read = self.is_read
         outcomes: list[list[Outcome]] = []
@@ -169,6 +170,7 @@ class Origins:
             if origin is None:
                 outcomes.append(run(part, protocol))
                 continue
+
             client = origin.client
             seq = origin.seq
             window = windows.get(client)
@@ -241,6 +243,7 @@ class Origins:
         seq = origin.seq
         fields = list(self._windows.get(client, ()))
         seqs = cast("list[int]", fields[::FIELDS])
+
         if seq in seqs:
             _, revision, outcome = fields[FIELDS * seqs.index(seq) :][:FIELDS]
             if outcome is not None:
@@ -251,11 +254,13 @@ class Origins:
             return cast("Revision", revision), _decode_outcomes(retained[1])
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
+
         results = run(part, protocol)
         at = FIELDS * sum(other < seq for other in seqs)
         fields[at:at] = seq, index, self._save(client, seq, results)
         self._windows.pop(client, None)
         self._windows[client] = deque(fields, _FULL)
+
         if len(self._windows) > self._clients_max:
             usage = Counter(map(_identity_of, self._windows))
             for oldest in _oldest(self._windows, usage, _identity_of):
@@ -269,11 +274,15 @@ class Origins:
         """
         if len(outcomes) == 1 and type(outcome := outcomes[0]) is int:
             return outcome
+
         if Refused in map(type, outcomes):
             outcomes[:] = (
-                Refused(each.code, shortened(each.message)) if type(each) is Refused else each
-                for each in outcomes
+                Refused(result.code, shortened(result.message))
+                if type(result) is Refused
+                else result
+                for result in outcomes
             )
+
         self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
         self._trim()
         return None
@@ -317,6 +326,7 @@ def _oldest(
     by_tenant = Counter[str]()
     for identity, size in usage.items():
         by_tenant[tenant_of(identity)] += size
+
     if (tenant := _dominant(by_tenant)) is not None:
         own = Counter({name: size for name, size in usage.items() if tenant_of(name) == tenant})
         evicted = own.keys() if (subject := _dominant(own)) is None else {subject}

@@ -51,6 +51,7 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
     def updated(token: Credential) -> Credential:
         if token.downtime and before_ms >= token.downtime.ended_ms + _CORRECTABLE_MS:
             token = replace(token, downtime=None)
+
         if was_down and token.until_ms:
             began_ms = token.downtime.began_wall_ms if token.downtime else wall_before_ms
             downtime = Downtime(
@@ -60,6 +61,7 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
                 ended_ms=now_ms,
             )
             token = replace(token, downtime=downtime)
+
         if is_set_back and token.downtime and wall_ms >= token.downtime.began_wall_ms - _EARLIER_MS:
             until_ms = min(token.downtime.until_wall_ms - wall_ms + now_ms, token.latest_ms)
             token = replace(token, until_ms=max(token.until_ms, until_ms))
@@ -77,6 +79,7 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
         if identity != before:
             table.put(identity)
             is_changed = True
+
     if is_changed:
         table.revision = catalog.revision
         table.recount()

@@ -70,18 +70,19 @@ class Draft:
         match operation:
             case PutKey():
                 put = self.put(operation)
-                found = put if isinstance(put, Miss) else [_without_value(put)]
+                result = put if isinstance(put, Miss) else [_without_value(put)]
             case DropKey():
-                found = self._drop(operation)
+                result = self._drop(operation)
             case ReadKey():
-                found = self._read(operation)
+                result = self._read(operation)
             case CheckKey():
-                found = _checked(self._find(operation.key), operation)
+                result = _checked(self._find(operation.key), operation)
             case _:
                 assert_never(operation)
-        if not isinstance(found, Miss):
-            self._room -= sum(len(pair.value) + len(pair.key) for pair in found)
-        return found
+
+        if not isinstance(result, Miss):
+            self._room -= sum(len(pair.value) + len(pair.key) for pair in result)
+        return result
 
     def commit(self) -> None:
         """Apply the staged changes to the key table."""
@@ -94,6 +95,7 @@ class Draft:
                 keys.drop_under(step.key, revision)
             else:
                 keys.drop(step.key, revision)
+
         if self._changed:
             self._catalog.applied.touch().keys.update(dict.fromkeys(self._changed))
 
@@ -107,11 +109,12 @@ class Draft:
         if not changed:
             yield from known
             return
-        found = {pair.key: pair for pair in known if pair.key not in changed}
+
+        pairs = {pair.key: pair for pair in known if pair.key not in changed}
         new = changed.values()
-        found.update((pair.key, pair) for pair in new if pair and pair.key.startswith(prefix))
-        for key in sorted(found):
-            yield found[key]
+        pairs.update((pair.key, pair) for pair in new if pair and pair.key.startswith(prefix))
+        for key in sorted(pairs):
+            yield pairs[key]
 
     def put(self, command: PutKey) -> Pair | Miss:
         key = command.key
@@ -120,6 +123,7 @@ class Draft:
         old = before or Pair(key, b"", 0, 0, "", created=self._catalog.revision, revision=0)
         if command.cas >= 0 and command.cas != old.revision:
             return Miss("stale")
+
         holder = old.holder
         lock_index = old.lock_index
         if command.acquire and command.acquire != holder:
@@ -135,6 +139,7 @@ class Draft:
             if holder != command.release:
                 return Miss("not-held", holder)
             holder = ""
+
         pair = Pair(
             key, command.value, command.flags, lock_index, holder, old.created, old.revision
         )
@@ -152,21 +157,23 @@ class Draft:
             if before is not None and command.cas >= 0 and command.cas != before.revision:
                 return Miss("stale")
             gone = [] if before is None else [command.key]
+
         if gone:
             self._changed.update(dict.fromkeys(gone))
             self._steps.append(command)
         return []
 
     def _read(self, operation: ReadKey) -> list[Pair] | Miss:
-        found: list[Pair] = []
+        pairs: list[Pair] = []
         room = self._room
         if operation.is_prefix:
             for pair in self._under(operation.key):
-                found.append(pair)
+                pairs.append(pair)
                 room -= len(pair.value) + len(pair.key)
                 if room < 0:
                     return Miss("too-large")
-            return found
+            return pairs
+
         pair_or_none = self._find(operation.key)
         if pair_or_none is None:
             empty = Pair(operation.key, b"", 0, 0, "", 0, 0)
@@ -176,9 +183,9 @@ class Draft:
 
 def put_key(catalog: Catalog, command: PutKey) -> Outcome:
     draft = Draft(catalog)
-    done = draft.put(command)
-    if isinstance(done, Miss):
-        return unknown_lock_session(command.acquire) if done.kind == "unknown-holder" else 0
+    result = draft.put(command)
+    if isinstance(result, Miss):
+        return unknown_lock_session(command.acquire) if result.kind == "unknown-holder" else 0
     draft.commit()
     return 1
 

@@ -28,6 +28,7 @@ def set_mutual_tls(catalog: Catalog, command: SetMutualTls) -> Outcome:
         return 0
     if command.is_enforced and len(enforced) >= ENFORCED_MAX:
         return TOO_MANY
+
     with recording_call_settings(catalog, service):
         if command.is_enforced:
             enforced[service] = catalog.revision

@@ -47,7 +47,9 @@ def names_of(write: Sequence[Command]) -> set[str]:
 
 def describe_loss(payloads: Iterable[bytes | memoryview]) -> list[str]:
     """Return a line for each kind of write in the entries that a recovery discards."""
-    counts = Counter(_describe(write) for each in payloads for write in decode_batch(each).parts)
+    counts = Counter(
+        _describe(write) for payload in payloads for write in decode_batch(payload).parts
+    )
     return [f"A recovery discards {count} x {text}." for text, count in counts.items()]
 
 
@@ -63,7 +65,7 @@ def _label(command: Command) -> str:
     inner = command.register if isinstance(command, RegisterChecked) else command
     named = inner.instance if isinstance(inner, Register) else inner
     subjects = (getattr(named, field, "") for field in ("service", "key", "name", "source"))
-    return type(command).__name__ + next((f":{each}" for each in subjects if each), "")
+    return type(command).__name__ + next((f":{subject}" for subject in subjects if subject), "")
 
 
 def _some(texts: Iterable[str]) -> str:

@@ -157,6 +157,7 @@ class History:
         _pack_into(entry, self._latest_packed, -1)
         self._latest_services |= services
         self._latest_count += len(entry.changes)
+
         is_long = self._latest_count * _BLOCKS >= self._changes_max
         if is_long or len(self._latest_packed) * _BLOCKS >= BYTES_MAX:
             self._close_block()
@@ -173,6 +174,7 @@ class History:
             # buffer for the worst case.
             bytes(memoryview(self._compress(self._latest_packed))),
         )
+
         self.latest = []
         self._latest_services = {}
         self._latest_count, self._latest_packed = 0, bytearray(_LIST_HEAD.size)
@@ -185,6 +187,7 @@ class History:
         self.revision = block.revision
         self._count += block.count
         self._size += block.size
+
         while blocks and (
             self._count - blocks[0].count >= self._changes_max or self._size > BYTES_MAX
         ):
@@ -202,6 +205,7 @@ class History:
         """
         if revision < self.floor:
             return None
+
         entries = self.entries(revision, service)
         if until is not None:
             entries = takewhile(lambda entry: entry.revision <= until, entries)
@@ -224,6 +228,7 @@ class History:
         """
         if self.floor and at_ms <= self.floor_ms:
             return None
+
         before = self.revision_before(at_ms)
         later = (entry for entry in self.entries(before) if entry.at_ms >= at_ms)
         return (change for entry in later for change in entry.unpacked())
@@ -243,6 +248,7 @@ class History:
         blocks = list(self.blocks)
         checksum = _checksums([service]) if service else b""
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
+
         for block in blocks[bisect_left(blocks, before, key=attrgetter("revision")) :: -1]:
             if checksum in block.services:
                 entries = (
@@ -281,8 +287,8 @@ def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryCha
     name = msgspec.msgpack.encode(service)
     for entry in _items_with(name, zstandard.decompress(block.entries)):
         revision, at_ms, wall_ms, changes = _split_entry(entry)
-        found = list(map(_decode_change, _items_with(name, bytes(changes))))
-        yield EntryChanges(revision, at_ms, wall_ms, found[::-1])
+        mentioning = list(map(_decode_change, _items_with(name, bytes(changes))))
+        yield EntryChanges(revision, at_ms, wall_ms, mentioning[::-1])
 
 
 def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:

@@ -27,8 +27,8 @@ def without_tokens(identity: Identity, is_ended: Callable[[Credential], bool]) -
     """Return an identity without the selected valid and expired tokens."""
     return replace(
         identity,
-        credentials=tuple(each for each in identity.credentials if not is_ended(each)),
-        expired=tuple(each for each in identity.expired if not is_ended(each)),
+        credentials=tuple(token for token in identity.credentials if not is_ended(token)),
+        expired=tuple(token for token in identity.expired if not is_ended(token)),
     )
 
 
@@ -46,13 +46,14 @@ def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = Fal
     for name in before.grants.deploy:
         # Renew the stamp even if no token is left, because a certificate can outlive its token.
         if name not in still_granted and name in table.by_name:
-            _end(catalog, name, lambda each: each.is_delegated and each.holder == before.name)
+            _end(catalog, name, lambda token: token.is_delegated and token.holder == before.name)
+
     if (
         after is not None
         and not may_have_holders(after.grants)
-        and any(each.holder for each in after.credentials + after.expired)
+        and any(token.holder for token in after.credentials + after.expired)
     ):
-        _end(catalog, after.name, lambda each: bool(each.holder))
+        _end(catalog, after.name, lambda token: bool(token.holder))
 
 
 def _end(catalog: Catalog, name: str, is_ended: Callable[[Credential], bool]) -> None:

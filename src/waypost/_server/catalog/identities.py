@@ -100,11 +100,12 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     name = command.name
     before = table.by_name.get(name)
     credentials, expired = ((), ()) if before is None else (before.credentials, before.expired)
-    is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in credentials)
+    is_known = not command.sha256 or any(token.sha256 == command.sha256 for token in credentials)
     lifetime_ms = command.lifetime_ms or (before.lifetime_ms if before and is_known else 0)
     has_lifetime = before is None or lifetime_ms == before.lifetime_ms
     if before is not None and before.grants == command.grants and is_known and has_lifetime:
         return 0
+
     if before is not None and command.previous not in (None, before.grants):
         return Refused(
             Rejected.code, f"The grants of {name!r} have changed in the meantime. Try again."
@@ -117,10 +118,12 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
             f"The identity {name!r} already exists with {what}. To change it, pass --replace and "
             "list all of its grants. To only add grants, pass --add.",
         )
+
     if before is None and len(table.by_name) >= IDENTITIES_MAX:
         return TOO_MANY
     if before is None and not command.sha256 and name not in WITHOUT_TOKEN:
         return Refused(Invalid.code, f"The new identity {name!r} requires a token.")
+
     until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
     if not is_known:
         if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
@@ -136,12 +139,13 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
             )
         meant = command.sha256 or credentials[-1].sha256
         credentials = tuple(
-            Credential(meant, until_ms, holder=each.holder, is_delegated=each.is_delegated)
-            if each.sha256 == meant
-            else ending_by(each, until_ms)
-            for each in credentials
+            Credential(meant, until_ms, holder=token.holder, is_delegated=token.is_delegated)
+            if token.sha256 == meant
+            else ending_by(token, until_ms)
+            for token in credentials
         )
-        expired = tuple(ending_by(each, until_ms) for each in expired)
+        expired = tuple(ending_by(token, until_ms) for token in expired)
+
     generation = catalog.next_serial()
     stamp = before.stamp if before and is_known else catalog.stamp()
     identity = Identity(
@@ -149,6 +153,7 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     )
     if last_admin(table, {name}, [identity]):
         return only_admin(name)
+
     table.put(identity)
     if before is not None:
         review_holders(catalog, before, has_leaked=not is_known)
@@ -161,23 +166,28 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     before = table.by_name.get(command.name)
     if before is None or command.name in WITHOUT_TOKEN:
         return _unknown(command.name)
-    if any(each.sha256 == command.sha256 and not each.holder for each in before.credentials[-1:]):
+    if any(
+        token.sha256 == command.sha256 and not token.holder for token in before.credentials[-1:]
+    ):
         return 0
     if refused := _duplicate_token(catalog, command.sha256, expired_of=command.name):
         return refused
+
     end_ms = catalog.now_ms + command.others_live_ms
     older, expired = (
         tuple(
-            each if each.holder else ending_by(each, end_ms)
-            for each in tokens
-            if command.others_live_ms and each.sha256 != command.sha256
+            token if token.holder else ending_by(token, end_ms)
+            for token in tokens
+            if command.others_live_ms and token.sha256 != command.sha256
         )
         for tokens in (before.credentials, before.expired)
     )
+
     until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
-    held = [each for each in older if each.holder]
-    ordinary = [each for each in older if not each.holder][-(CREDENTIALS_MAX - 1) :]
-    credentials = (*held, *ordinary, Credential(command.sha256, until_ms))
+    of_holders = [token for token in older if token.holder]
+    ordinary = [token for token in older if not token.holder][-(CREDENTIALS_MAX - 1) :]
+    credentials = (*of_holders, *ordinary, Credential(command.sha256, until_ms))
+
     generation = catalog.next_serial()
     stamp = before.stamp if older else catalog.stamp()  # The certificates end with all old tokens.
     table.put(
@@ -202,6 +212,7 @@ def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
             Denied.code,
             f"Obtaining a token of {name!r} needs a grant. Ask an admin for '--deploy {name}'.",
         )
+
     before = table.by_name.get(name)
     if before is None or name in WITHOUT_TOKEN or rule_name_of(name):
         return _unknown(name)
@@ -215,17 +226,21 @@ def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
     def is_replaced(token: Credential) -> bool:
         return (token.holder, token.is_delegated) == (command.holder, is_delegated)
 
-    if any(is_replaced(each) and each.sha256 == command.sha256 for each in before.credentials):
+    if any(
+        is_replaced(stored) and stored.sha256 == command.sha256 for stored in before.credentials
+    ):
         return 0
     if refused := _duplicate_token(catalog, command.sha256):
         return refused
+
     others = without_tokens(before, is_replaced)
-    if sum(bool(each.holder) for each in others.credentials) >= HOLDERS_MAX:
+    if sum(bool(stored.holder) for stored in others.credentials) >= HOLDERS_MAX:
         return Refused(
             Rejected.code,
             f"{HOLDERS_MAX} machines already hold a token of {name!r}. Revoke unused machines, or "
             f"end all tokens with 'waypost rotate {name} --old 0s' and deploy again.",
         )
+
     until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
     token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
     # The last place belongs to the latest ordinary token. The stamp stays, because a holder must
@@ -253,6 +268,7 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
         return _unknown(name)
     if not command.has_operators and last_admin(table, {name}):
         return only_admin(name)
+
     catalog.declarations.sources.pop(("identities", name), None)
     count = remove_identity(catalog, name)
     access_changed(catalog)
@@ -268,6 +284,7 @@ def remove_identity(catalog: Catalog, name: str) -> int:
         review_holders(catalog, identity)
     if (rule := table.rules.get(rule_name_of(name))) is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
+
     catalog.origins.drop_outcomes({name})
     before = catalog.services.instance_count
     end_resources(catalog, name, catalog.owners.resources_of(name))
@@ -278,15 +295,18 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
     """End a revoked identity's instances, locks and sessions, and disown its other resources."""
     for resource in resources:
         catalog.owners.release(resource)
+
     for kind, resource_id in resources:
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(resource_id))
         elif service := catalog.services.by_name.get(kind):
             remove(catalog, service, service[resource_id], "its identity was revoked")
+
     for kind, resource_id in resources:
         # A lease belongs to its instance, which another identity may have taken over.
         if kind == SESSION and resource_id.startswith(session_of(name, "")):
             detach(catalog, Detach(resource_id))
+
     overrides.drop_unused(catalog, resources)
     host_drains.drop_owned(catalog, resources)
 
@@ -304,6 +324,7 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
             room -= _IDENTITY_TOKENS + len(before.credentials) + len(before.expired)
         table.put(after := with_expiry(catalog, before))
         count += len(before.credentials) - len(after.credentials)
+
     if _drop_idle_workloads(catalog) or due:
         access_changed(catalog)
     return count
@@ -315,6 +336,7 @@ def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
     now_ms = catalog.now_ms
     of_rule = table.expired_by_rule[rule_name_of(identity.name)]
     is_crowded = not fair_room(_TOKENS_MAX - len(table.by_expired_hash), of_rule)
+
     left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= now_ms)
     due = [p for p in identity.credentials if 0 < p.until_ms <= now_ms]
     limit = 1 if is_crowded else EXPIRED_MAX if left else WORKLOAD_TOKENS_MAX
@@ -328,8 +350,8 @@ def _retained(
 ) -> tuple[Credential, ...]:
     """Return the ``limit`` latest expired tokens, and those that only downtime has expired."""
     since_ms = now_ms - retained_ms(name)
-    recent = [each for each in expired if not each.is_logged_out and since_ms < each.latest_ms]
-    return (*(each for each in recent[:-limit] if each.latest_ms > now_ms), *recent[-limit:])
+    recent = [token for token in expired if not token.is_logged_out and since_ms < token.latest_ms]
+    return (*(token for token in recent[:-limit] if token.latest_ms > now_ms), *recent[-limit:])
 
 
 def log_in(catalog: Catalog, command: LogIn) -> Outcome:
@@ -346,14 +368,17 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         return Refused(Unavailable.code, "The login took longer than its token lasts. Try again.")
     if refused := _duplicate_token(catalog, command.sha256):
         return refused
+
     token = Credential(
         command.sha256, command.until_ms, claims=command.claims, is_shared=command.is_shared
     )
     if why := login_shortage(table, name, token):
         return Refused(Rejected.code, why)
+
     if command.precedents:
         precedents = tuple(dict.fromkeys(rule.precedents + command.precedents))
         table.rules[rule.name] = replace(rule, precedents=precedents[-PRECEDENTS_MAX:])
+
     before = table.by_name.get(name)
     older, expired = ((), ()) if before is None else (before.credentials, before.expired)
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.
@@ -363,6 +388,7 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table.put(Identity(name, command.grants, generation, credentials, expired, stamp=stamp))
     table.revision = catalog.revision
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
+
     author = ActFor(name, generation, catalog.services.author.protocol, command.address)
     catalog.applied.attributed.append((author, [command], [0]))
     return 0
@@ -374,15 +400,19 @@ def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
     rule = rule_name_of(name)
     if identity is None:
         return identity_shortage(table, rule)
+
     # The kinds are counted apart, so that forgotten tokens leave room for a shared one.
-    held = [each for each in identity.credentials if each.is_shared == token.is_shared]
-    if len(held) >= WORKLOAD_TOKENS_MAX:
+    same_kind = [stored for stored in identity.credentials if stored.is_shared == token.is_shared]
+    if len(same_kind) >= WORKLOAD_TOKENS_MAX:
         return (
             f"The identity {name!r} already has {WORKLOAD_TOKENS_MAX} tokens. Ask an admin to "
             "revoke the identity."
         )
+
     # An identity with few shared tokens can still renew, so other subjects cannot lock it out.
-    is_few = sum(bool(each.claims) == bool(token.claims) for each in held) < CREDENTIALS_MAX
+    is_few = (
+        sum(bool(stored.claims) == bool(token.claims) for stored in same_kind) < CREDENTIALS_MAX
+    )
     return "" if token.is_shared and is_few else token_shortage(table, rule)
 
 
@@ -401,7 +431,7 @@ def token_shortage(table: IdentityTable, rule: str) -> str:
     """Return the reason why a trust rule cannot have another token, or "" if it can."""
     count = table.tokens_by_rule[rule]
     # Renewals can exceed a rule's share, which must not reduce the shares of the others.
-    used = sum(min(each, _TOKENS_MAX // 2) for each in table.tokens_by_rule.values())
+    used = sum(min(tokens, _TOKENS_MAX // 2) for tokens in table.tokens_by_rule.values())
     if fair_room(_TOKENS_MAX - used, count):
         return ""
     return (
@@ -415,14 +445,15 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
     end_ms = catalog.now_ms + _LOGOUT_MS
     if (identity := table.by_name.get(command.name)) is not None:
         credentials = tuple(
-            replace(ending_by(each, end_ms), is_logged_out=True)
-            if each.sha256 == command.sha256
-            else each
-            for each in identity.credentials
+            replace(ending_by(token, end_ms), is_logged_out=True)
+            if token.sha256 == command.sha256
+            else token
+            for token in identity.credentials
         )
         table.put(replace(identity, credentials=credentials))
+
         # Any tenant can log out at a high rate, so do not scan all identities as ``recount`` does.
-        ends = (table.next_end_ms, *(each.until_ms for each in credentials))
+        ends = (table.next_end_ms, *(token.until_ms for token in credentials))
         table.next_end_ms = min(filter(None, ends), default=0)
     return 0
 
@@ -469,6 +500,7 @@ def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
             "Enforcing grants without an admin would lock everyone out. Create an admin with "
             "'waypost allow NAME --admin', then use its token.",
         )
+
     if table.is_enforced != command.is_enforced:
         table.is_enforced = command.is_enforced
         access_changed(catalog)
@@ -498,7 +530,7 @@ def last_admin(table: IdentityTable, old: Collection[str], new: Iterable[Identit
     """Return an admin whose loss would lock everyone out if ``new`` replaced ``old``, or ""."""
     if not table.is_enforced or any(map(is_lasting_admin, new)):
         return ""
-    admins = [each.name for each in table.by_name.values() if is_lasting_admin(each)]
+    admins = [identity.name for identity in table.by_name.values() if is_lasting_admin(identity)]
     return min(admins, default="") if all(name in old for name in admins) else ""
 
 

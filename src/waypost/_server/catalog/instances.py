@@ -65,50 +65,57 @@ def register(catalog: Catalog, command: Register) -> Outcome:
 
 
 def _register(catalog: Catalog, command: Register) -> Outcome:
-    given = command.instance
-    if catalog.enforced and (refused := refusal_of_plaintext(catalog, given)):
+    instance = command.instance
+    if catalog.enforced and (refused := refusal_of_plaintext(catalog, instance)):
         return refused
-    service = catalog.services.by_name.get(given.service)
+
+    service = catalog.services.by_name.get(instance.service)
     if service is None:
-        if kind := catalog.declarations.program_kind(given.service):
+        if kind := catalog.declarations.program_kind(instance.service):
             return Refused(
                 Rejected.code,
-                f"The name {given.service!r} belongs to a {kind}, which has no instances. Register "
+                f"The name {instance.service!r} belongs to a {kind}, which has no instances. Register "
                 f"another name, or prune the {kind}.",
             )
-        service = ServiceEntry(given.service)
-    row = service.rows.get(given.id)
+        service = ServiceEntry(instance.service)
+
+    row = service.rows.get(instance.id)
     if row is not None:
         return _register_again(catalog, command, service, unpack(row))
+
     session: Session | None = None
     if command.session:
         session = catalog.sessions.find(command.session)
         if session is None:
             return unknown_session(command.session)
+
     if len(service.rows) >= INSTANCES_PER_SERVICE_MAX:
         return Refused(
             Invalid.code,
-            f"The service {given.service!r} has reached the limit of {INSTANCES_PER_SERVICE_MAX} "
+            f"The service {instance.service!r} has reached the limit of {INSTANCES_PER_SERVICE_MAX} "
             "instances. Split it into several services.",
         )
-    incarnation = given.incarnation
+
+    incarnation = instance.incarnation
     if incarnation == 0:
         incarnation = catalog.next_serial()
     elif not 0 < incarnation <= catalog.serial:
         if not 0 < incarnation <= INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
         _accept_requested(catalog, incarnation)
-    given = replace(given, service=service.name, incarnation=incarnation)
+    instance = replace(instance, service=service.name, incarnation=incarnation)
+
     health = command.health
     why = command.why
     silence = None
-    if given.node:
-        instance_moved(catalog, given, "")
-        key = service.name, given.id
-        health, why = catalog.checks.declare(key, given.node, health, why)
+    if instance.node:
+        instance_moved(catalog, instance, "")
+        key = service.name, instance.id
+        health, why = catalog.checks.declare(key, instance.node, health, why)
         silence = catalog.checks.silence_of(key)
+
     record = Record(
-        given,
+        instance,
         health,
         catalog.now_ms,
         why,
@@ -118,19 +125,21 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
         silence,
         command.cause,
     )
-    if given.service in catalog.routing_rules:
-        note_version(catalog, given)
+
+    if instance.service in catalog.routing_rules:
+        note_version(catalog, instance)
     catalog.services.put(service, None, record)
     if session is not None:
-        catalog.sessions.hold(session, service.name, given.id, catalog.services)
+        catalog.sessions.hold(session, service.name, instance.id, catalog.services)
     return incarnation
 
 
 def _register_again(
     catalog: Catalog, command: Register, service: ServiceEntry, before: Record
 ) -> Outcome:
-    given = command.instance
-    held = before.instance
+    instance = command.instance
+    stored = before.instance
+
     session_id = command.session
     session = None
     is_same_session = session_id == before.session
@@ -139,51 +148,59 @@ def _register_again(
         session = catalog.sessions.find(session_id)
         if session is None:
             return unknown_session(session_id)
-    incarnation = given.incarnation
+
+    incarnation = instance.incarnation
     if incarnation == 0:
-        incarnation = held.incarnation
+        incarnation = stored.incarnation
         # Two processes share a session if both are permanent, or if both register over HTTP.
-        has_moved = given.port != held.port or given.host != held.host
+        has_moved = instance.port != stored.port or instance.host != stored.host
         if has_moved or not is_same_session:
             incarnation = max(catalog.next_serial(), incarnation + 1)
-        given = replace(given, incarnation=incarnation)
-    elif incarnation < held.incarnation:
-        return superseded(given.id, incarnation, held.incarnation)
-    elif incarnation > catalog.serial and incarnation > held.incarnation:
+        instance = replace(instance, incarnation=incarnation)
+    elif incarnation < stored.incarnation:
+        return superseded(instance.id, incarnation, stored.incarnation)
+    elif incarnation > catalog.serial and incarnation > stored.incarnation:
         if incarnation > INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
         _accept_requested(catalog, incarnation)
+
     # If the new metadata equals the stored metadata, reuse the stored dict. The new dict may have a
     # different key order, which would change the encoded record.
-    if len(held.meta) > 1 and given.meta == held.meta:
-        given = replace(given, meta=held.meta)
-    is_unchanged = given == held
+    if len(stored.meta) > 1 and instance.meta == stored.meta:
+        instance = replace(instance, meta=stored.meta)
+    is_unchanged = instance == stored
     if is_unchanged:
-        given = held
+        instance = stored
+
     health = command.health
     why = command.why
     cause = command.cause
     since_ms = catalog.now_ms
-    if before.health == "draining" and incarnation == held.incarnation:
+    if before.health == "draining" and incarnation == stored.incarnation:
         # Re-registering must not undo a drain that an operator requested.
         health = "draining"
         why = before.why
         cause = before.cause
-    if given.node != held.node:
-        instance_moved(catalog, given, held.node)
+
+    if instance.node != stored.node:
+        instance_moved(catalog, instance, stored.node)
     silence = None
     if catalog.checks.instances or catalog.checks.nodes:
-        health, why = catalog.checks.declare((held.service, held.id), given.node, health, why)
-        silence = catalog.checks.silence_of((held.service, held.id))
+        health, why = catalog.checks.declare(
+            (stored.service, stored.id), instance.node, health, why
+        )
+        silence = catalog.checks.silence_of((stored.service, stored.id))
+
     if health == before.health:
         since_ms = before.since_ms
         is_same_state = why == before.why and cause == before.cause and silence == before.silence
         if is_unchanged and is_same_session and is_same_state:
             return incarnation
+
     if not is_same_session and before.session:
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
     record = Record(
-        given,
+        instance,
         health,
         since_ms,
         why,
@@ -194,14 +211,15 @@ def _register_again(
         cause,
         before.has_failed_check,
     )
-    is_start = given.version != held.version or (
+
+    is_start = instance.version != stored.version or (
         before.health == "draining" and health != "draining"
     )
-    if is_start and given.service in catalog.routing_rules:
-        note_version(catalog, given)
+    if is_start and instance.service in catalog.routing_rules:
+        note_version(catalog, instance)
     catalog.services.put(service, before, record)
     if session is not None:
-        catalog.sessions.hold(session, service.name, held.id, catalog.services)
+        catalog.sessions.hold(session, service.name, stored.id, catalog.services)
     return incarnation
 
 
@@ -215,9 +233,9 @@ def _accept_requested(catalog: Catalog, incarnation: int) -> None:
 
 
 def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
-    given = command.register
+    registration = command.register
     checks = catalog.checks
-    instance = given.instance
+    instance = registration.instance
     key = instance.service, instance.id
     count = checks.count - len(checks.own(key)) + len(command.checks)
     if len(command.checks) > CHECKS_PER_OWNER_MAX or count > CHECKS_MAX:
@@ -227,25 +245,29 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
             f"(limit {CHECKS_PER_OWNER_MAX}), and the registry would have {count} (limit "
             f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
+
     states = known_states(catalog, key, command.checks)
-    provided = given
-    values = overrides.values_for(catalog, given)
+    provided = registration
+    values = overrides.values_for(catalog, registration)
     if values is not None:
-        given = overridden(given, values)
+        registration = overridden(registration, values)
+
     of_node = checks.of_node(instance.node)
     health, why = worst(
-        given.health, given.why, (s for s in (*states, *of_node) if not s.is_silent)
+        registration.health, registration.why, (s for s in (*states, *of_node) if not s.is_silent)
     )
-    incarnation = _register(catalog, replace(given, health=health, why=why))
+    incarnation = _register(catalog, replace(registration, health=health, why=why))
     if isinstance(incarnation, Refused):
         return incarnation
+
     if values is not None:
         overrides.note_registered(catalog, provided, values)
+
     record = catalog.services.record(key)
     if record.health == "draining":
         declared = CheckedInstance("draining", record.why, states)
     else:
-        declared = CheckedInstance(given.health, given.why, states)
+        declared = CheckedInstance(registration.health, registration.why, states)
     set_checked(catalog, record, declared)
     return incarnation
 
@@ -255,6 +277,7 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
     if isinstance(found, Refused):
         return found
     service, before = found
+
     health = command.health
     why = command.why
     cause = command.cause
@@ -268,10 +291,12 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
         cause = shown.cause
     if catalog.checks.instances:
         health, why = catalog.checks.declare(key, instance.node, health, why)
+
     if health == before.health:
         if why == before.why and cause == before.cause:
             return 0
         since_ms = before.since_ms
+
     record = replace(
         before, health=health, since_ms=since_ms, why=why, cause=cause, revision=catalog.revision
     )
@@ -286,9 +311,11 @@ def deregister(catalog: Catalog, command: Deregister) -> Outcome:
         if not command.crash:
             crashes.dismiss(catalog, key)
         return found
+
     author = catalog.identities.by_name.get(catalog.services.author.name)
     if author and author.grants.nomad and (owner := catalog.owners.owner_of(key)):
         catalog.applied.removed_by_nomad.append((key, owner))
+
     if command.crash:
         remove(catalog, *found, f"crashed: {command.crash}", "crashed")
     else:
@@ -302,6 +329,7 @@ def reap_check(catalog: Catalog, command: ReapCheck) -> Outcome:
     state = catalog.checks.find(key, "", command.check_id)
     if state is None or (state.status, state.since_ms) != ("critical", command.since_ms):
         return 0
+
     service = catalog.services.by_name[command.service]
     why = f"check {state.check.id!r} stayed critical"
     remove(catalog, service, service[command.id], why, "lost")
@@ -359,13 +387,14 @@ def _find(
     incarnation = command.incarnation
     if (record := catalog.find(name, instance_id)) is None:
         return not_registered(catalog.services, name, instance_id)
-    held = record.instance.incarnation
-    if not incarnation or incarnation == held:
+
+    current = record.instance.incarnation
+    if not incarnation or incarnation == current:
         return catalog.services.by_name[name], record
-    if incarnation < held:
-        return superseded(instance_id, incarnation, held)
+    if incarnation < current:
+        return superseded(instance_id, incarnation, current)
     return Refused(
         UnknownInstance.code,
-        f"The instance {instance_id!r} has incarnation {held}, which is older than {incarnation}. "
+        f"The instance {instance_id!r} has incarnation {current}, which is older than {incarnation}. "
         "Use the incarnation returned by the registration, or omit it.",
     )

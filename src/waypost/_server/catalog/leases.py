@@ -34,6 +34,7 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
             "The session id must not be empty, because an empty id marks permanent instances. "
             "Use a random id.",
         )
+
     before = catalog.sessions.find(command.session)
     session = Session(
         command.session if before is None else before.id,
@@ -44,6 +45,7 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
         [] if before is None else before.held,
         HELD_ROOM_MIN if before is None else before.held_room,
     )
+
     catalog.sessions.put(session)
     catalog.applied.reattached.append(session.id)
     if before is not None:
@@ -64,10 +66,12 @@ def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     session = _attached(catalog, command)
     if session is None:
         return 0
+
     # A lease with a grace period has two deadlines, like Nacos's. Two leases give the second one.
     has_two = session.id.startswith(LEASE_PREFIX) and 0 < session.grace_ms < session.ttl_ms
     lease_ms = session.ttl_ms // 2 if has_two else session.ttl_ms
     silence = Silence("session", catalog.now_ms - command.silent_ms, lease_ms)
+
     records = [record for record in catalog.held(session) if not has_silent_session(record)]
     for record in records:
         set_silence(catalog, record, silence)
@@ -141,6 +145,7 @@ def _close(catalog: Catalog, session: Session, why: str, cause: Cause) -> int:
     records = catalog.held(session)
     for record in records:
         remove(catalog, catalog.services.by_name[record.instance.service], record, why, cause)
+
     catalog.sessions.remove(session)
     catalog.owners.release((SESSION, session.id))
     catalog.applied.reattached.append(session.id)

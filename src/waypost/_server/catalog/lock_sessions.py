@@ -51,7 +51,9 @@ def session_of(lock_session_id: str) -> SessionId:
 def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     table = catalog.lock_sessions
     revision = catalog.revision
-    lost = [each for each in depends_on(command) if _is_lost(catalog, command.node, each)]
+    lost = [
+        reference for reference in depends_on(command) if _is_lost(catalog, command.node, reference)
+    ]
     if lost:
         return lost_check(command.node, split_check(lost[0])[1])
     if not command.id or table.find(command.id) is not None:
@@ -69,6 +71,7 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
             Invalid.code,
             "A lock session with a TTL requires an open client session. Open both together.",
         )
+
     table.put(
         LockSession(
             command.id,
@@ -141,9 +144,10 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
     lock_session = table.find(lock_session_id)
     if lock_session is None:
         return 0
-    held = keys.held_by(lock_session_id)
+
+    locked_keys = keys.held_by(lock_session_id)
     delay_ms = min(lock_session.lock_delay_ms, LOCK_DELAY_MS_MAX)
-    for key in held:
+    for key in locked_keys:
         pair = keys.find(key)
         assert pair is not None, "A locked key must exist."
         if lock_session.behavior == "delete":
@@ -152,11 +156,12 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
             keys.put(msgspec.structs.replace(pair, holder="", revision=catalog.revision))
         if delay_ms > 0:
             table.hold_back(key, catalog.now_ms + delay_ms, catalog.now_ms)
+
     table.remove(lock_session)
     catalog.owners.release((LOCK_SESSION, lock_session_id))
     table.revision = catalog.revision
     touched = catalog.applied.touch()
-    touched.keys.update(dict.fromkeys(held))
+    touched.keys.update(dict.fromkeys(locked_keys))
     touched.lock_sessions = True
     return 1
 
@@ -167,5 +172,5 @@ def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:
     The check may belong to the node or to any instance on the node.
     """
     service, check_id = split_check(reference)
-    found = catalog.check_on(node, check_id, lambda name: service in (None, name))
-    return found is None or found.status == "critical"
+    state = catalog.check_on(node, check_id, lambda name: service in (None, name))
+    return state is None or state.status == "critical"

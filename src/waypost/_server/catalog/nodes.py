@@ -43,6 +43,7 @@ def put_node(catalog: Catalog, command: PutNode) -> Outcome:
     entries = catalog.nodes.entries
     if not entry.name:
         return Refused(Invalid.code, "The node name must not be empty.")
+
     before = entries.get(entry.name)
     if before is None and len(entries) >= NODES_MAX:
         return Refused(
@@ -67,6 +68,7 @@ def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
             f"The node {name!r} is not registered and has no checks. It was removed or never "
             "existed.",
         )
+
     if name in catalog.checks.nodes:
         set_node_checks(catalog, name, ())
     catalog.owners.release((NODE, name))
@@ -84,12 +86,14 @@ def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
     session = agent_session(catalog.checks.of_node(name))
     if command.revision >= 0 and (session is None or session.revision != command.revision):
         return Refused(Unavailable.code, f"The agent of {name!r} has changed meanwhile. Try again.")
+
     # An instance with a session is kept alive by its provider, and not by the agent.
     records = [
         record
         for record in map(catalog.services.record, catalog.nodes.on(name))
         if not record.session and command.host in ("", record.instance.host)
     ]
+
     is_reaped = catalog.services.author.is_node
     for record in records[:REMOVED_AT_ONCE]:
         service = catalog.services.by_name[record.instance.service]
@@ -100,6 +104,7 @@ def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
             f"machine {name!r} is gone",
             "lost" if is_reaped else "removed",
         )
+
     remaining = max(0, len(records) - REMOVED_AT_ONCE)
     if not (remaining or command.host):
         drop_node(catalog, DropNode(name))

@@ -58,10 +58,14 @@ def override(catalog: Catalog, command: Override) -> Outcome:
     if not isinstance(outcome, Refused) and is_generated(command.id):
         values = replace(command.values, meta={})
         prefix = f"{command.id}."
-        ids = [each for each in catalog.service(command.service) or () if each.startswith(prefix)]
-        for each in ids[:COPIES_MAX]:
-            if primary_id(each) == command.id:
-                _override(catalog, replace(command, id=each, values=values))
+        ids = [
+            instance_id
+            for instance_id in catalog.service(command.service) or ()
+            if instance_id.startswith(prefix)
+        ]
+        for instance_id in ids[:COPIES_MAX]:
+            if primary_id(instance_id) == command.id:
+                _override(catalog, replace(command, id=instance_id, values=values))
     return outcome
 
 
@@ -76,19 +80,23 @@ def _override(catalog: Catalog, command: Override) -> Outcome:
             f"The override would have {size} bytes, but the limit is {VALUES_BYTES_MAX}. Use less "
             "metadata.",
         )
+
     if (before := catalog.find(*key)) is None:
         if layer is None:
             return not_registered(catalog.services, *key)
         _store(catalog, key, values, None)
         return 0
+
     provided = _provided(catalog, before)
     # A registration that was built from the record can arrive after the maintenance has ended.
     ends_maintenance = "enabled" in command.reset and is_maintenance(provided.cause)
     ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
     if ends_maintenance or ends_drain:
         provided = replace(provided, health="passing", why="", cause="")
+
     shown = overridden(provided, values)
     _store(catalog, key, values, provided)
+
     instance = replace(shown.instance, incarnation=before.instance.incarnation)
     health, why = catalog.checks.declare(key, instance.node, shown.health, shown.why)
     record = replace(before, instance=instance, health=health, why=why, cause=shown.cause)

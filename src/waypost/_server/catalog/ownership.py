@@ -107,10 +107,12 @@ def run_as_owner(
         charges = {resource: share}
     else:
         charges = _charges(catalog, acts_for.name, command)
+
     if acts_for.quota is None:
         charges = _without_takeovers(catalog, charges)
     elif charges and (refused := owners.excess(charges, acts_for.quota)):
         return refused
+
     if type(command) not in _UNCAPPED:
         return _run_within_shares(catalog, acts_for, command, run, charges)
     outcome = run(catalog, command)
@@ -136,6 +138,7 @@ def _run_within_shares(
             return refused
         if refused := _beyond_share(catalog, tenant_of(name), charges, settings):
             return refused
+
     keys_before = {key: catalog.keys.find(key) for kind, key in charges if kind == KEY}
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
@@ -168,11 +171,13 @@ def _beyond_share(
         before = owners.owned.get(resource)
         checks += share.checks - (0 if before is None else before.checks)
         lock_sessions += resource[0] == LOCK_SESSION
+
     for setting in settings:
         if isinstance(setting, OnNode):
             nodes += setting.entry.name not in catalog.nodes.entries
         elif isinstance(setting, OnCheck):
             checks += catalog.check_on(setting.node, setting.check.id) is None
+
     for what, kind, wants, count, limit in (
         ("checks", "", checks, catalog.checks.count, CHECKS_MAX),
         (
@@ -205,9 +210,11 @@ def _settings_of(command: Command) -> list[OnNode | OnService | OnCheck]:
             return [OnCheck("set", node, check)]
         case Transact(operations):
             settings = (
-                each for each in operations if isinstance(each, OnNode | OnService | OnCheck)
+                operation
+                for operation in operations
+                if isinstance(operation, OnNode | OnService | OnCheck)
             )
-            return [each for each in settings if each.verb == "set"]
+            return [setting for setting in settings if setting.verb == "set"]
         case _:
             return []
 
@@ -218,11 +225,11 @@ def _charge_setting(
     """Update the usage of the resource that an operation has set, unless the operation failed."""
     writer = "" if acts_for.quota is None else acts_for.name
     if isinstance(setting, OnService):
-        if (given := setting.instance) is not None:
-            for instance_id in (given.id, *setting.ids):
-                record = catalog.find(given.service, instance_id)
+        if (instance := setting.instance) is not None:
+            for instance_id in (instance.id, *setting.ids):
+                record = catalog.find(instance.service, instance_id)
                 if record is not None and record.revision == catalog.revision:
-                    _recount(catalog, (given.service, instance_id), writer)
+                    _recount(catalog, (instance.service, instance_id), writer)
     elif isinstance(setting, OnNode):
         entry = catalog.nodes.entries.get(setting.entry.name)
         if entry is not None and entry.revision == catalog.revision:
@@ -239,6 +246,7 @@ def _recount(catalog: Catalog, resource: Resource, owner: str) -> None:
     owner = owner or catalog.owners.owner_of(resource)
     if not owner:
         return
+
     if resource[0] == NODE:
         checks = [state.check for state in catalog.checks.of_node(resource[1])]
         size = len(_encode((resource[1], catalog.nodes.entries.get(resource[1]), checks)))
@@ -335,6 +343,7 @@ def _charge_of_check(
     may_own = writer is not None and may_register(writer.grants, command.service)
     if record is None or (share is None and not may_own):
         return {}
+
     checks = {state.check.id: state.check for state in catalog.checks.own(key)}
     if isinstance(command, PutCheck):
         checks[command.check.id] = command.check

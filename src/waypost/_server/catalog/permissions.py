@@ -185,6 +185,7 @@ def denied(identity: Identity, what: str, option: str = "") -> OperationDenied:
     """
     if identity.name in WITHOUT_TOKEN:
         return OperationDenied(what, f"The registry requires a token to {what}. {NEEDS_TOKEN}")
+
     if rule := rule_name_of(identity.name):
         fix = f"in the trust rule {rule!r}" + (option and f", with {option}")
     elif option:
@@ -201,6 +202,7 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
     # The client chooses the name, which must not become a wildcard or code in an admin's shell.
     if not re.fullmatch(r"\w[\w./-]*", service):
         return denied(identity, what)
+
     is_outside = identity.grants.namespace and "/" not in service
     argument = f"/{service}" if is_outside else service
     error = denied(identity, what, f"--resolve {argument}")
@@ -233,6 +235,7 @@ def _target_of(command: Command) -> str:
         return f"the {'keys under' if is_prefix else 'key'} {quoted_key(command.key)}"
     if isinstance(command, RegisterChecked):
         command = command.register
+
     names = [getattr(command, "service", "")]
     if isinstance(command, Register):
         names = [command.instance.service, *_aliases(command.instance)]
@@ -263,7 +266,7 @@ def sees_one_namespace(grants: Grants) -> bool:
     return (
         not (grants.admin or grants.viewer)
         and may_see_namespace(grants, grants.namespace)
-        and all(namespace_of(each) == grants.namespace for each in patterns)
+        and all(namespace_of(pattern) == grants.namespace for pattern in patterns)
     )
 
 
@@ -430,7 +433,9 @@ def _covers_key(identity: Identity, patterns: tuple[str, ...], operation: KeyOpe
 
 def _may_put_key(identity: Identity, command: PutKey) -> bool:
     return _covers_key(identity, identity.grants.keys, command) and all(
-        _may_use_lock_session(identity, each) for each in (command.acquire, command.release) if each
+        _may_use_lock_session(identity, holder)
+        for holder in (command.acquire, command.release)
+        if holder
     )
 
 

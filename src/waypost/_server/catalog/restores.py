@@ -27,7 +27,9 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
     """Mark the instances and pause the rollouts, and return the number of marked instances."""
     if catalog.restored_as == command.cluster:
         return 0
+
     catalog.restored_as, catalog.restored_ms = command.cluster, catalog.now_ms
+
     count = 0
     for name in catalog.service_names():
         service = catalog.services.by_name[name]
@@ -37,6 +39,7 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
                 lease_ms = TTL_MS_DEFAULT if session is None else session.ttl_ms
                 set_silence(catalog, record, Silence("restore", catalog.now_ms, lease_ms))
                 count += 1
+
     for name, rule in sorted(catalog.routing_rules.items()):
         if rule.rollout is not None and rule.rollout.state == "running":
             paused = in_state(rule, "paused", WHY_PAUSED, catalog.now_ms)

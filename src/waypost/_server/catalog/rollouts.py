@@ -34,21 +34,25 @@ def after_registration(
     rule: RoutingRule, version: str, running: Running, declared: DeclaredService, now_ms: int
 ) -> list[RoutingRule]:
     """Return the rules to store, in order, when a new version registers its first instance."""
-    if running and all(each in rule.rejected for each in running):
+    if running and all(other in rule.rejected for other in running):
         # The team has kept these versions. Without a baseline, one instance would get all calls.
         rule = accepting(rule, running)
         return [rule, *after_registration(rule, version, running, declared, now_ms)]
+
     rollout = rule.active_rollout
     if rollout is not None and rollout.version == version:
         return [begun(rule, running, now_ms)]
+
     # A version can run for so long that the rule has forgotten it.
     if not (declared.automatic and running) or rule.shares or version in running:
         rule = accepting(rule, [version])
         has_skipped = declared.automatic and version not in running
         return [_unmeasured(rule, version) if has_skipped else rule]
+
     if rollout is not None:
         rule = overtaken(rule, version, running, now_ms)
         return [rule, *after_registration(rule, version, running, declared, now_ms)]
+
     plan = declared.rollout or RolloutPlan()
     rule = started(rule, version, plan, declared.origin, now_ms).with_rollout(may_skip=True)
     return [begun(rule, running, now_ms)]
@@ -76,15 +80,15 @@ def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
 
 def _unmeasured(rule: RoutingRule, version: str) -> RoutingRule:
     """Return the rule in which an accepted version has the label "not measured"."""
-    others = (each for each in rule.unmeasured if each != version and each in rule.accepted)
+    others = (other for other in rule.unmeasured if other != version and other in rule.accepted)
     return replace(rule, unmeasured=(*others, version))
 
 
 def _forgetting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
     return replace(
         rule,
-        accepted=tuple(each for each in rule.accepted if each not in versions),
-        rejected=tuple(each for each in rule.rejected if each not in versions),
+        accepted=tuple(version for version in rule.accepted if version not in versions),
+        rejected=tuple(version for version in rule.rejected if version not in versions),
     )
 
 
@@ -95,7 +99,7 @@ def started(
     # Two rollouts must differ in their start time, even within one millisecond.
     started_ms = max(now_ms, rule.rollout.started_ms + 1 if rule.rollout else 0)
     rollout = Rollout(version, plan=plan, since_ms=now_ms, started_ms=started_ms, origin=origin)
-    unmeasured = tuple(each for each in rule.unmeasured if each != version)
+    unmeasured = tuple(other for other in rule.unmeasured if other != version)
     return replace(_forgetting(rule, [version]), rollout=rollout, unmeasured=unmeasured)
 
 
@@ -115,6 +119,7 @@ def overtaken(rule: RoutingRule, version: str, running: Running, now_ms: int) ->
     rollout = rule.active_rollout
     if rollout is None or rollout.version == version:
         return rule
+
     why = f"Version {version} has overtaken version {rollout.version}."
     if rollout.has_failed:
         return in_state(rule, "rolled_back", rollout.why, now_ms, decided_by=rollout.decided_by)
@@ -153,6 +158,7 @@ def in_state(
     rule = rule.with_rollout(
         state=state, why=why[:WHY_CHARS_MAX], label=label, since_ms=now_ms, decided_by=decided_by
     )
+
     if state in ("rolled_back", "aborted"):
         return replace(rule, rejected=(*rule.rejected, version)[-REMEMBERED:])
     if state != "completed":

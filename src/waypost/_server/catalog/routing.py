@@ -43,6 +43,7 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
     author = catalog.services.author
     before = rules.get(service)
     rule = rule_after(catalog, command)
+
     if catalog.identities.is_enforced and author.is_anonymous_client:
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
     if command.cas not in (None, 0 if before is None else before.revision):
@@ -63,6 +64,7 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
             f"The registry already has {RULES_MAX} splits and rollouts. Remove those of a retired "
             "service with 'waypost split NAME --remove'.",
         )
+
     if rule and (rollout := rule.active_rollout) and not rollout.has_begun:
         # Only the catalog can tell without a race whether the version has already registered.
         running = _running(catalog, service)
@@ -76,6 +78,7 @@ def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
     """Return the rule that a command would leave."""
     if command.cas is not None:
         return command.rule
+
     service = command.service
     before = catalog.rule_of(service)
     if command.rule is not None:
@@ -111,9 +114,10 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
         return
     if catalog.applied.rerouted.count(service) >= _CHANGES_PER_ENTRY_MAX:
         return
+
     running = _running(catalog, service, without=instance.id)
-    for each in rollouts.after_registration(rule, version, running, declared, catalog.now_ms):
-        _store(catalog, service, each, Author())
+    for next_rule in rollouts.after_registration(rule, version, running, declared, catalog.now_ms):
+        _store(catalog, service, next_rule, Author())
 
 
 def review_canaries(catalog: Catalog) -> None:
@@ -127,6 +131,7 @@ def review_canaries(catalog: Catalog) -> None:
         for service in catalog.applied.changed
         if service in rules and (rollout := rules[service].active_rollout) and rollout.may_skip
     }
+
     # Only the changed instances are read, so that a large service is scanned just once.
     for change in catalog.applied.entry.unpacked(waiting) if waiting else ():
         service = change.record.instance.service
@@ -134,7 +139,7 @@ def review_canaries(catalog: Catalog) -> None:
         if record and is_pickable(record) and record.instance.version == waiting.get(service):
             version = waiting.pop(service)
             usable = filter(is_resolvable, catalog.records(service))
-            is_alone = all(each.instance.version == version for each in usable)
+            is_alone = all(other.instance.version == version for other in usable)
             rule = rollouts.after_first_health(rules[service], catalog.now_ms, is_alone=is_alone)
             _store(catalog, service, rule, Author())
 
@@ -157,11 +162,13 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
     else:
         rule = rules[service] = replace(rule, revision=catalog.revision)
     announce(catalog, service)
+
     after = (rule or RoutingRule()).for_history()
     if by.is_node and replace(before, revision=after.revision) == after:
         return  # Only the bookkeeping has changed, which moves no calls.
     if after.rollout == before.rollout and not after.active_rollout:
         after = replace(after, rollout=None)  # The change is not about that earlier rollout.
+
     time_ms = applied.entry.wall_ms or catalog.now_ms
     catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, rule and after))
     if by.is_node:

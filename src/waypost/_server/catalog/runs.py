@@ -32,12 +32,14 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     if not table.program_kind(name):
         message = f"No worker or job {name!r} is declared. Run 'waypost apply' with its file."
         return Refused(Rejected.code, message)
+
     running, ended = split_runs(catalog, name)
-    if any((each.id, each.session) == (command.id, command.session) for each in running):
+    if any((other.id, other.session) == (command.id, command.session) for other in running):
         return 0
+
     # Without its session, a lost run keeps its place in the order.
-    ended = [replace(each, session="") for each in ended if each.id != command.id]
-    running = [each for each in running if each.id != command.id]
+    ended = [replace(other, session="") for other in ended if other.id != command.id]
+    running = [other for other in running if other.id != command.id]
     if command.session and len(running) >= REPLICAS_MAX:
         message = f"The registry records only {REPLICAS_MAX} running copies of {name!r}."
         return Refused(Rejected.code, message)

@@ -436,6 +436,7 @@ def _dump(catalog: Catalog, chunk_bytes: int, *, with_history: bool) -> Iterator
     try:
         payloads = _captured(catalog, *captured, with_history)
         yield b""
+
         frames: list[bytes] = []
         size = 0
         checksum = 0
@@ -444,12 +445,14 @@ def _dump(catalog: Catalog, chunk_bytes: int, *, with_history: bool) -> Iterator
             checksum = crc32(data, checksum)
             frames += (len(data).to_bytes(4, "big"), checksum.to_bytes(4, "big"), data)
             size += len(data) + _HEADER_BYTES
+
             if size >= chunk_bytes:
                 chunk = b"".join(frames)
                 for start in range(0, size, _CHUNK_BYTES_MAX):
                     yield chunk[start : start + _CHUNK_BYTES_MAX]
                 frames.clear()
                 size = 0
+
         if frames:
             yield b"".join(frames)
     finally:
@@ -474,16 +477,19 @@ def _captured(
     lock_sessions = catalog.lock_sessions
     events = catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
+
     checked = checks.instances.copy()
     of_nodes = checks.nodes.copy()
     entries = nodes.entries.copy()
     restores = [(catalog.restored_as, catalog.restored_ms)] if catalog.restored_as else []
     table_rows = len(checked) + len(of_nodes) + len(entries) + len(restores)
+
     plain_tables: list[Iterable[_Payload]] = []
     for frame, (table_of, rows_per_frame) in _PLAIN_TABLES.items():
         table = table_of(catalog).copy()
         table_rows += len(table)
         plain_tables.append(map(frame, _batches(table.items(), rows_per_frame)))
+
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -502,6 +508,7 @@ def _captured(
         nodes.revision,
         origins.mark,
     )
+
     return chain(
         [head],
         _access_frames(catalog),
@@ -520,7 +527,7 @@ def _captured(
 def _rerouted_frames(history: RuleHistory) -> Iterable[_Payload]:
     floor = history.floor
     floor_ms = history.floor_ms
-    return (_Rerouted(floor, floor_ms, some) for some in _batches(list(history.changes)))
+    return (_Rerouted(floor, floor_ms, changes) for changes in _batches(list(history.changes)))
 
 
 def _history_frames(history: History) -> Iterable[_Payload]:
@@ -557,6 +564,7 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
         len(lock_sessions) + len(delays) + len(tombstones),
         list(events.latest),
     )
+
     return chain(
         [head],
         (_KeyspaceRows(rows, [], []) for rows in _batches(lock_sessions)),
@@ -586,8 +594,8 @@ def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[_Payload]:
         rows = service.rows.values()
         # Most services fit in one frame, and splitting would cost more than encoding them.
         fits = 0 < len(rows) <= _ROWS_PER_FRAME and sum(map(len, rows)) <= _BYTES_PER_FRAME
-        for some in (rows,) if fits else _split(rows, _record_sizes):
-            yield _Records(service.name, service.revision, _array(some))
+        for batch in (rows,) if fits else _split(rows, _record_sizes):
+            yield _Records(service.name, service.revision, _array(batch))
 
 
 def _check_frames(
@@ -596,8 +604,8 @@ def _check_frames(
     nodes: dict[NodeName, NodeEntry],
 ) -> Iterator[_Payload]:
     checked = (
-        (*key, each.declared, each.why, each.checks, each.is_evicted)
-        for key, each in instances.items()
+        (*key, entry.declared, entry.why, entry.checks, entry.is_evicted)
+        for key, entry in instances.items()
     )
     yield from map(_Checked, _batches(checked, _CHECKED_PER_FRAME))
     yield from map(_NodeChecks, _batches(node_checks.items(), _CHECKED_PER_FRAME))
@@ -660,6 +668,7 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
         if len(rest) + len(chunk) < needed:
             rest += chunk
             continue
+
         data = memoryview(rest + chunk if rest else chunk)
         start = needed = 0
         while len(data) - start >= _HEADER_BYTES:
@@ -668,14 +677,17 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
                 raise _damaged(
                     f"frame {number} declares {size} bytes, but the limit is {FRAME_BYTES_MAX}"
                 )
+
             end = start + _HEADER_BYTES + size
             if end > len(data):
                 needed = end - start
                 break
+
             payload = data[start + _HEADER_BYTES : end]
             checksum = crc32(payload, checksum)
             if checksum != int.from_bytes(data[start + 4 : start + 8], "big"):
                 raise _damaged(f"the checksum of frame {number} does not match")
+
             try:
                 if number == 0:
                     _require_format(payload)
@@ -684,6 +696,7 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
                 raise _damaged(f"frame {number} cannot be decoded ({error})") from error
             start = end
             number += 1
+
         rest = bytearray(data[start:])
     if rest:
         raise _damaged(f"it is truncated in frame {number}")
@@ -691,13 +704,13 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
 
 def _require_format(first_frame: memoryview) -> None:
     try:
-        found = _format_decoder.decode(first_frame)
+        head = _format_decoder.decode(first_frame)
     except msgspec.ValidationError:
         raise _damaged("its header is missing") from None
-    if found.magic != MAGIC:
-        raise _damaged(f"it starts with {found.magic!r} instead of {MAGIC!r}")
-    if found.format != FORMAT:
-        raise unsupported_format("The snapshot", found.format, FORMAT)
+    if head.magic != MAGIC:
+        raise _damaged(f"it starts with {head.magic!r} instead of {MAGIC!r}")
+    if head.format != FORMAT:
+        raise unsupported_format("The snapshot", head.format, FORMAT)
 
 
 class _Loader:
@@ -762,23 +775,25 @@ class _Loader:
         catalog = self._catalog
         if head is None:
             raise _damaged("it is empty")
+
         catalog.services = services = ServiceTable(self._services)
-        found = (
+        counts = (
             len(self._services),
             services.instance_count,
             len(catalog.sessions),
             len(catalog.origins),
         )
         declared = (head.services, head.instances, head.sessions, head.clients)
-        if found != declared:
+        if counts != declared:
             raise _damaged(
-                f"the counts of services, instances, sessions and clients are {found}, but its "
+                f"the counts of services, instances, sessions and clients are {counts}, but its "
                 f"header declares {declared}"
             )
         if self._table_rows != head.table_rows:
             raise _damaged(
                 f"it has {self._table_rows} table rows, but its header declares {head.table_rows}"
             )
+
         services.silent = self._silent
         self._check_keyspace(is_declared=head.has_keyspace)
         self._check_access()
@@ -794,6 +809,7 @@ class _Loader:
                 f"The snapshot has cluster version {head.cluster_version}, but this build supports "
                 f"versions up to {NEWEST}. Upgrade Waypost."
             )
+
         self._head, catalog = head, self._catalog
         catalog.version, catalog.wall_ms = head.cluster_version, head.wall_ms
         catalog.origins.mark = head.expiry_revision
@@ -829,6 +845,7 @@ class _Loader:
         if service is None:
             service = self._services[payload.service] = ServiceEntry(payload.service)
             service.revision = payload.revision
+
         name = service.name
         find = self._catalog.sessions.find
         for record in payload.records:
@@ -906,10 +923,10 @@ class _Loader:
         keyspace = self._keyspace
         if is_declared != (keyspace is not None):
             raise _damaged("its header and its keyspace contradict each other")
-        found = len(self._catalog.keys), self._keyspace_rows
-        if keyspace is not None and found != (keyspace.pairs, keyspace.rows):
+        counts = len(self._catalog.keys), self._keyspace_rows
+        if keyspace is not None and counts != (keyspace.pairs, keyspace.rows):
             raise _damaged(
-                f"the counts of keys and keyspace rows are {found}, but the keyspace header "
+                f"the counts of keys and keyspace rows are {counts}, but the keyspace header "
                 f"declares {(keyspace.pairs, keyspace.rows)}"
             )
 
@@ -920,6 +937,7 @@ class _Loader:
             raise _damaged("some of its identities are missing")
         if access.owned != len(self._catalog.owners.owned):
             raise _damaged("some of its owners are missing")
+
         self._catalog.trust = access.trust
         table.revision, table.is_enforced = access.revision, access.is_enforced
         table.recount()

@@ -304,6 +304,7 @@ class Catalog:
         of_node = self.checks.find(("", ""), node, check_id)
         if of_node is not None and (among is None or among("")):
             return of_node
+
         keys = self.checks.owners(node, check_id)
         services = filter(among, {service for service, _ in keys})
         ranks = {service: self.nodes.rank(node, service) for service in services}
@@ -329,7 +330,7 @@ class Catalog:
         if service is not None:
             return service.revision > revision
         entries = self.history.entries(revision, name)
-        return revision < self.history.floor or any(name in each.services() for each in entries)
+        return revision < self.history.floor or any(name in entry.services() for entry in entries)
 
     # Snapshots and transactions
 
@@ -341,7 +342,7 @@ class Catalog:
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
         sessions = Capture(
-            {n: each for n, each in enumerate(self.sessions.shards) if each}, _listed
+            {n: shard for n, shard in enumerate(self.sessions.shards) if shard}, _listed
         )
         self.services.captures.append(services)
         self.sessions.captures.append(sessions)

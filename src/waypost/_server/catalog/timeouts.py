@@ -29,7 +29,11 @@ def review(catalog: Catalog) -> None:
 def _has_replacement(catalog: Catalog, name: ServiceName) -> bool:
     service = catalog.services.by_name[name]
     rule = catalog.routing(name)
-    others = (service[each] for each in service if each not in catalog.checks.timed_out[name])
+    others = (
+        service[instance_id]
+        for instance_id in service
+        if instance_id not in catalog.checks.timed_out[name]
+    )
     # After a restore, a suspect would take all calls from the instances that were healthy.
     return any(
         is_pickable(record) or is_unconfirmed(record)

@@ -94,14 +94,15 @@ def transact(catalog: Catalog, command: Transact) -> Outcome:
     operations = command.operations
     if len(operations) > OPERATIONS_MAX:
         return _encoder.encode(Transacted([], [(OPERATIONS_MAX, Miss("too-large"))]))
-    draft, done = _attempt(catalog, operations)
-    if not done.missed:
+
+    draft, transacted = _attempt(catalog, operations)
+    if not transacted.missed:
         draft.commit()
-        for each in operations:
-            if isinstance(each, CatalogOperation):
-                result = _operate(catalog, each, 0)
-                assert not isinstance(result, Miss), (each, result)
-    return _encoder.encode(done)
+        for operation in operations:
+            if isinstance(operation, CatalogOperation):
+                result = _operate(catalog, operation, 0)
+                assert not isinstance(result, Miss), (operation, result)
+    return _encoder.encode(transacted)
 
 
 def rehearse(catalog: Catalog, operations: list[Operation]) -> Transacted:
@@ -115,10 +116,11 @@ def _attempt(catalog: Catalog, operations: list[Operation]) -> tuple[Draft, Tran
     Node, service and check operations run on a copy-on-write view, so the catalog is not modified.
     """
     draft = Draft(catalog)
-    others = [each for each in operations if isinstance(each, CatalogOperation)]
+    others = [operation for operation in operations if isinstance(operation, CatalogOperation)]
     target = catalog if all(map(is_read, others)) else catalog.overlaid()
+
     pairs: list[Pair] = []
-    found: list[TransactionEntry] = []
+    entries: list[TransactionEntry] = []
     missed: list[tuple[int, Miss]] = []
     for number, operation in enumerate(operations):
         result: list[Pair] | TransactionEntry | Miss | None
@@ -126,13 +128,15 @@ def _attempt(catalog: Catalog, operations: list[Operation]) -> tuple[Draft, Tran
             result = _operate(target, operation, len(pairs))
         else:
             result = draft.operate(operation)
+
         if isinstance(result, Miss):
             missed.append((number, result))
         elif isinstance(result, TransactionEntry):
-            found.append(result)
+            entries.append(result)
         elif result is not None:
             pairs += result
-    return draft, Transacted([], missed) if missed else Transacted(pairs, missed, found)
+
+    return draft, Transacted([], missed) if missed else Transacted(pairs, missed, entries)
 
 
 def _operate(
@@ -158,17 +162,20 @@ def _operate(
 
 
 def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
-    given = operation.entry
-    name = given.name
+    entry = operation.entry
+    name = entry.name
     before = catalog.nodes.entries.get(name)
     if before is None and _has_node(catalog, name, is_server=operation.is_server):
         before = NodeEntry(name, revision=IMPLIED_REVISION)
+
     if operation.verb == "get":
         return before or Miss("missing")
     if _is_stale(operation, before):
         return Miss("stale")
+
     if operation.verb == "set":
-        return _missed(put_node(catalog, PutNode(given))) or catalog.nodes.entries[name]
+        return _missed(put_node(catalog, PutNode(entry))) or catalog.nodes.entries[name]
+
     for key in catalog.nodes.on(name):
         deregister(catalog, Deregister(*key))
     # Ignore the result of drop_node. It fails only if the node has no entry and no checks, in which
@@ -178,38 +185,45 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
 
 
 def _on_service(catalog: Catalog, operation: OnService) -> Record | Miss | None:
-    given = operation.instance
+    instance = operation.instance
     before = _held_on(catalog, operation.node, operation.ids)
+
     if operation.verb == "get":
         return before or Miss("missing")
     if _is_stale(operation, before):
         return Miss("stale")
+
     if operation.verb == "delete":
         if before is not None:
             deregister(catalog, Deregister(before.instance.service, before.instance.id))
         return None
-    if given is None or not _has_node(catalog, operation.node, is_server=operation.is_server):
+
+    if instance is None or not _has_node(catalog, operation.node, is_server=operation.is_server):
         return Miss("no-node")
-    if before is not None and before.instance.service == given.service:
-        given = msgspec.structs.replace(given, id=before.instance.id)
+    if before is not None and before.instance.service == instance.service:
+        instance = msgspec.structs.replace(instance, id=before.instance.id)
     elif before is not None:
         deregister(catalog, Deregister(before.instance.service, before.instance.id))
-    miss = _missed(register(catalog, Register(given)))
-    return miss or catalog.services.record((given.service, given.id))
+
+    miss = _missed(register(catalog, Register(instance)))
+    return miss or catalog.services.record((instance.service, instance.id))
 
 
 def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
-    given = operation.check
+    check = operation.check
     node = operation.node
-    before = catalog.check_on(node, given.id)
+    before = catalog.check_on(node, check.id)
+
     if operation.verb == "get":
         return before or Miss("missing")
     if _is_stale(operation, before):
         return Miss("stale")
+
     if operation.verb == "delete":
         if before is not None:
             _drop(catalog, before)
         return None
+
     if not _has_node(catalog, node, is_server=operation.is_server):
         return Miss("no-node")
     owner = "", "", node
@@ -218,14 +232,16 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
         if record is None:
             return Miss("no-service")
         owner = record.instance.service, record.instance.id, ""
+
     if before is not None and (before.service, before.id, before.node) != owner:
         _drop(catalog, before)
     # If the registry runs the existing check itself, keep the check's probe settings and update
     # only its name and notes.
     if before is not None and before.check.kind != "manual":
-        given = msgspec.structs.replace(before.check, name=given.name, notes=given.notes)
-    put = PutCheck(*owner, given, operation.status, operation.output)
-    return _missed(put_check(catalog, put)) or catalog.check_on(node, given.id)
+        check = msgspec.structs.replace(before.check, name=check.name, notes=check.notes)
+
+    put = PutCheck(*owner, check, operation.status, operation.output)
+    return _missed(put_check(catalog, put)) or catalog.check_on(node, check.id)
 
 
 def _drop(catalog: Catalog, state: CheckState) -> None:
@@ -239,9 +255,9 @@ def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:
 
 def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
     """Find the instance on a node that has one of the given ids."""
-    keys = [key for each in ids for key in catalog.nodes.with_id(node, each)]
-    found = min(keys, key=lambda key: (catalog.nodes.rank(node, key[0]), key), default=None)
-    return None if found is None else catalog.services.record(found)
+    keys = [key for instance_id in ids for key in catalog.nodes.with_id(node, instance_id)]
+    first = min(keys, key=lambda key: (catalog.nodes.rank(node, key[0]), key), default=None)
+    return None if first is None else catalog.services.record(first)
 
 
 def _is_stale(operation: CatalogOperation, before: NodeEntry | Record | CheckState | None) -> bool:

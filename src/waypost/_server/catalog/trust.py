@@ -51,6 +51,7 @@ def rotate_secret(catalog: Catalog, command: RotateSecret) -> Outcome:
     trust = catalog.trust
     if trust.previous or trust.fingerprint not in ("", command.previous):
         return _OTHER_SECRET
+
     for key, node in trust.admitted.items():
         if key not in command.node_keys:
             dismiss_node(catalog, DismissNode(key, node.name, command.epoch))
@@ -63,7 +64,9 @@ def finish_rotation(catalog: Catalog, _: FinishRotation) -> Outcome:
 
 def put_invite(catalog: Catalog, command: PutInvite) -> Outcome:
     now_ms = catalog.now_ms
-    invites = {key: each for key, each in catalog.trust.invites.items() if each.until_ms > now_ms}
+    invites = {
+        key: invite for key, invite in catalog.trust.invites.items() if invite.until_ms > now_ms
+    }
     if len(invites) >= INVITES_MAX:
         return Refused(
             Rejected.code,
@@ -82,11 +85,13 @@ def admit_node(catalog: Catalog, command: AdmitNode) -> Outcome:
             "This node was removed from the cluster. Empty its data directory before it "
             "joins again.",
         )
+
     invites = dict(trust.invites)
     if command.invite:
         if refused := trust.refusal_of(command, catalog.now_ms):
             return refused
         invites[command.invite] = replace(invites[command.invite], node_key=key)
+
     node = trust.admitted.get(key, AdmittedNode(command.name, 0, bool(command.invite)))
     node = replace(node, nid=node.nid or command.nid)
     return _change(catalog, invites=invites, admitted={**trust.admitted, key: node})

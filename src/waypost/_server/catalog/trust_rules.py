@@ -61,6 +61,7 @@ def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
         )
     if refused := refusal_of_rule(rule, rules | {rule.name: rule}):
         return refused
+
     store_rule(catalog, rule)
     if before is not None:
         purge_revoked(catalog, PurgeRevoked())
@@ -104,6 +105,7 @@ def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
             Rejected.code,
             f"The trust rule {command.name!r} does not exist. Run 'waypost list trust-rules'.",
         )
+
     catalog.declarations.sources.pop(("trust", command.name), None)
     remove_rule(catalog, command.name)
     purge_revoked(catalog, PurgeRevoked())
@@ -126,16 +128,18 @@ def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
         owned = catalog.owners.resources_of(name)
         # Sessions come last, because ending one would remove all of its instances at once.
         ordered = chain(
-            (each for each in owned if each[0] != SESSION),
-            (each for each in owned if each[0] == SESSION),
+            (resource for resource in owned if resource[0] != SESSION),
+            (resource for resource in owned if resource[0] == SESSION),
         )
         resources = list(islice(ordered, room))
         end_resources(catalog, name, resources)
+
         if len(resources) == len(owned):
             table.drop(name)
             purged.add(name)
         if (room := room - len(resources) - 1) <= 0:
             break
+
     catalog.origins.drop_outcomes(purged)
     if purged and not table.revoked:  # This scans all connections, so do it only once.
         access_changed(catalog)
@@ -144,7 +148,11 @@ def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
 
 def _identities_of(catalog: Catalog, rule: str) -> list[Identity]:
     identities = catalog.identities.by_name.values()
-    return [each for each in identities if rule_name_of(each.name) == rule and not each.is_revoked]
+    return [
+        identity
+        for identity in identities
+        if rule_name_of(identity.name) == rule and not identity.is_revoked
+    ]
 
 
 def _revoked(catalog: Catalog, identity: Identity) -> Identity:
@@ -179,12 +187,12 @@ def _under_new_rule(
         return known.get(key) or known.setdefault(key, _verdict(rule, name, claims))
 
     def reviewed(tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
-        verdicts = ((each, verdict_for(each.claims)) for each in tokens)
+        verdicts = ((token, verdict_for(token.claims)) for token in tokens)
         return tuple(
-            each
+            token
             if verdict == "accepted" and rule.audience == before.audience
-            else ending_by(each, catalog.now_ms)
-            for each, verdict in verdicts
+            else ending_by(token, catalog.now_ms)
+            for token, verdict in verdicts
             if verdict != "refused"
         )
 
@@ -194,11 +202,12 @@ def _under_new_rule(
         valid, expired = reviewed(valid), reviewed(expired)
         if not (valid or expired):
             return _revoked(catalog, identity)
+
     generation = catalog.next_serial()
     # A subject that the rule no longer accepts may have a certificate, even without a stored token.
     stamp = catalog.stamp() if may_widen(rule, before) else identity.stamp
     changed = Identity(identity.name, grants, generation, valid, expired, stamp=stamp)
-    has_ended = any(each.until_ms <= catalog.now_ms for each in valid)
+    has_ended = any(token.until_ms <= catalog.now_ms for token in valid)
     return with_expiry(catalog, changed) if has_ended else changed
 
 

@@ -20,6 +20,7 @@ def varint(value: int) -> bytes:
     value &= (1 << 64) - 1
     if value < 0x80:
         return bytes((value,))
+
     out = bytearray()
     while value >= 0x80:
         out.append(value & 0x7F | 0x80)
@@ -65,6 +66,7 @@ class FieldValues:
         """Decode a message. Set ``fields_max`` for untrusted input to bound the parsing time."""
         self._integers: dict[int, int] = {}
         self._octets: dict[int, list[bytes]] = {}
+
         at = 0
         end = len(encoded)
         while at < end:
@@ -73,6 +75,7 @@ class FieldValues:
                     "The protobuf message has too many fields. Check that the port is correct."
                 )
             fields_max -= 1
+
             key, at = _varint_at(encoded, at)
             kind = key & 7
             if kind == _VARINT:
@@ -100,8 +103,8 @@ class FieldValues:
 
     def octets(self, field: int) -> bytes:
         """Return a bytes, string or message field, or empty bytes if it is absent."""
-        found = self._octets.get(field)
-        return found[-1] if found else b""
+        values = self._octets.get(field)
+        return values[-1] if values else b""
 
     def repeated(self, field: int) -> list[bytes]:
         """Return all values of a repeated bytes, string or message field."""
@@ -117,6 +120,7 @@ def _varint_at(encoded: bytes, at: int) -> tuple[int, int]:
                 "The protobuf message has a truncated or overlong varint. Check that the "
                 "port is correct."
             )
+
         byte = encoded[at]
         at += 1
         value |= (byte & 0x7F) << shift

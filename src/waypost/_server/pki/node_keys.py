@@ -71,7 +71,7 @@ class NodeKeys:
         self.were_stored = self.present is not None
         """True if the node has restarted with the secret of an earlier run."""
         self.previous = next(iter(self._read(_PREVIOUS)), None)
-        self.staged = {each.fingerprint: each for each in self._read(f"{_STAGED}{'?' * 32}")}
+        self.staged = {secret.fingerprint: secret for secret in self._read(f"{_STAGED}{'?' * 32}")}
         self._retired = {path.name.removeprefix(_RETIRED) for path in self._paths(f"{_RETIRED}*")}
         self.given: ClusterSecret | None = None
         """The secret from ``--secret-file``, if the cluster is not using that secret yet."""
@@ -118,7 +118,7 @@ class NodeKeys:
     @property
     def trusted(self) -> list[ClusterSecret]:
         """The secrets that peers may authenticate with, starting with the current secret."""
-        return [each for each in (self.present, *self.staged.values()) if each is not None]
+        return [secret for secret in (self.present, *self.staged.values()) if secret is not None]
 
     def was_used(self, fingerprint: str) -> bool:
         """Return True if the fingerprint belongs to a secret that has been rotated out."""
@@ -251,13 +251,16 @@ class NodeKeys:
                 context.num_tickets = 0
                 context.sni_callback = self._choose_certificate
                 self._by_server_name[name] = context
+
         # Start each handshake with the context that most of them need, because a switch is slow.
         contexts = iter(self._by_server_name.values())
         self._for_unknown_names, self.accepts = next(contexts, None), next(contexts, None)
+
         if self.present is not None:
             context = self._context(ssl.PROTOCOL_TLS_CLIENT, self.present, self.trusted)
             context.set_ecdh_curve("prime256v1")
             self.dials = {"ssl": context, "server_hostname": self.present.peer_name}
+
         for listener in self.on_change:
             listener()
 
@@ -278,8 +281,9 @@ class NodeKeys:
         context.fingerprint = secret.fingerprint
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # Nodes are identified by key, not by address.
-        for each in trusted:
-            context.load_verify_locations(cadata=each.certificate.decode())
+
+        for authority in trusted:
+            context.load_verify_locations(cadata=authority.certificate.decode())
         certificate = node_certificate(self._name, self.own_key, secret.registry_key)
         load_chain(context, key_pem(self.own_key), certificate.public_bytes(Encoding.PEM))
         return context
@@ -348,6 +352,7 @@ def peer_credentials(transport: asyncio.BaseTransport) -> PeerCredentials:
     shown = None if tls is None else tls.getpeercert(binary_form=True)
     if not shown:
         return PeerCredentials()
+
     certificate = x509.load_der_x509_certificate(shown)
     key = certificate.public_key()
     fingerprint = registry_of_node(certificate)

@@ -29,6 +29,7 @@ def _write_temporary(path: Path, content: bytes) -> Path:
     """Write the content to a temporary file next to ``path``, sync it, and return its path."""
     for folder in (path.parent.parent, path.parent):
         folder.mkdir(0o700, parents=True, exist_ok=True)
+
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
     file = open_file(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)
     try:

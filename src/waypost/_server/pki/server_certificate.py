@@ -99,6 +99,7 @@ class SignedByRegistry:
         names = frozenset(self._names())
         if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFETIME_S / 2:
             return shown
+
         key = generate_key()
         present = self._keys.present
         previous = self._keys.previous
@@ -111,12 +112,13 @@ class SignedByRegistry:
             begins - datetime.timedelta(seconds=_BACKDATE_S),
             begins + datetime.timedelta(seconds=LIFETIME_S),
         )
+
         chain = [certificate]
         # Some clients may still trust only the previous CA, so include the new CA certificate
         # signed by the previous CA.
         if previous is not None:
             chain.append(registry_certificate(present.registry_key, previous.registry_key))
-        pem = b"".join(each.public_bytes(Encoding.PEM) for each in chain)
+        pem = b"".join(link.public_bytes(Encoding.PEM) for link in chain)
         return Shown(key_pem(key), pem, names, now_s, now_s + LIFETIME_S)
 
 
@@ -136,8 +138,10 @@ class UsersFiles:
                 "--tls-cert and --tls-key.",
                 field="tls-cert",
             ) from None
+
         if shown and (key, chain) == (shown.key, shown.chain):
             return shown
+
         try:
             first = x509.load_pem_x509_certificate(chain)
         except ValueError:
@@ -201,6 +205,7 @@ class ServerCertificate:
                 "the --tls-cert file."
             )
             return [NodeProblem("CredentialEnding", "error", message, "certificate")]
+
         message = self._last_error
         if left_s <= WARN_S:
             when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"

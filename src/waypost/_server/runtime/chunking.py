@@ -123,14 +123,14 @@ async def json_array(items: Iterable[bytes], start: bytes = b"[", end: bytes = b
 
 def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
     """Combine small parts of a body into larger chunks to reduce the number of writes."""
-    held: list[bytes] = []
+    pending: list[bytes] = []
     size = 0
     for part in parts:
-        held.append(part)
+        pending.append(part)
         size += len(part)
         if size >= CHUNK_BYTES:
-            yield b"".join(held)
-            held.clear()
+            yield b"".join(pending)
+            pending.clear()
             size = 0
-    if held:
-        yield b"".join(held)
+    if pending:
+        yield b"".join(pending)

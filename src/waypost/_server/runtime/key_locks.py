@@ -28,6 +28,7 @@ class KeyLocks:
                 await self._wait(key)
         else:
             self._waiting[key] = None
+
         try:
             await work()
         finally:

@@ -164,7 +164,7 @@ class Problems:
     def critical(self) -> NodeProblem | None:
         """Return the first problem that makes the node unready, or None if the node is ready."""
         problems = _collect(self._readiness)
-        return next((each for each in problems if each.severity == "critical"), None)
+        return next((problem for problem in problems if problem.severity == "critical"), None)
 
     def recent(self, now_ns: int) -> list[ProblemEvent]:
         """Return the latest events that were logged, the oldest first."""
@@ -178,13 +178,18 @@ class Problems:
         if now_ns < self._log_at_ns:
             return
         self._log_at_ns = now_ns + LOG_EVERY_NS
-        current = {(e.kind, e.subject, e.service): e for e in reversed(self.current())}
+
+        current = {
+            (problem.kind, problem.subject, problem.service): problem
+            for problem in reversed(self.current())
+        }
         for key, problem in current.items():
             if key in self._seen and key not in self._logged:
                 self._logged[key] = problem
                 self._recent.append((now_ns, False, problem))
                 step = problem.command and f" Run: {problem.command}"
                 log.warning("%s: %s%s", problem.kind, problem.message, step)
+
         for key in self._logged.keys() - current.keys() - self._seen:
             problem = self._logged.pop(key)
             self._recent.append((now_ns, True, problem))
@@ -224,6 +229,7 @@ def per_service(
         text = message.format(f"{name} {notes[name]}".strip(), argument)
         command = f"waypost describe {argument}"
         yield NodeProblem(kind, severity, text, subject, name, command, scope="clients")
+
     if others := names[NAMES_MAX:]:
         text = message.partition(".")[0].format(listed(others)) + "."
         command = "waypost list services --namespace /"

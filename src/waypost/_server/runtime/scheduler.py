@@ -100,11 +100,13 @@ class Scheduler:
             return True
         if self._is_spent:
             return False
+
         if not self._is_scheduled:
             # The loop may have iterated any number of times since the slice began. Start a new
             # slice, and schedule ``_iterate`` so that only one begins in this iteration.
             self._schedule()
             self._begin_slice()
+
         left_s = self._until_cpu_s - thread_time()
         self._check_at_s = perf_counter() + left_s
         self._is_spent = left_s <= 0
@@ -187,10 +189,10 @@ _schedulers: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Scheduler]()
 def scheduler() -> Scheduler:
     """Return the scheduler of the running event loop."""
     loop = asyncio.get_running_loop()
-    found = _schedulers.get(loop)
-    if found is None:
-        found = _schedulers[loop] = Scheduler()
-    return found
+    existing = _schedulers.get(loop)
+    if existing is None:
+        existing = _schedulers[loop] = Scheduler()
+    return existing
 
 
 class Wakeup(asyncio.Future[None]):

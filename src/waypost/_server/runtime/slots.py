@@ -27,6 +27,7 @@ class Slots:
         """Wait for a slot. The caller must release it, unless this call is canceled."""
         if self._limit.take(account):
             return
+
         granted = asyncio.get_running_loop().create_future()
         self._waiting.push(account, (account, granted))
         try:

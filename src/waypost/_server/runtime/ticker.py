@@ -69,6 +69,7 @@ class Ticker:
         now_s = self._loop.time()
         gap_s = now_s - self._awake_s
         self._awake_s = now_s
+
         # A stall may have begun at any time during the sleep, so a long one counts as the whole
         # gap. A short one does not, or no lease would ever expire on a busy node.
         is_long = gap_s - TICK_S > STALL_S

@@ -83,12 +83,14 @@ class Wakeups:
         self._timer, self._next_s = None, -inf
         until_s = asyncio.get_running_loop().time() + EARLY_S
         self._scheduler.measure()
-        for callback in [each for each, at_s in self._deadlines_s.items() if at_s <= until_s]:
+
+        for callback in [waiting for waiting, at_s in self._deadlines_s.items() if at_s <= until_s]:
             try:
                 if self._deadlines_s.pop(callback, None) is not None:
                     callback()
             except Exception as error:  # noqa: BLE001 - the other callbacks must still run
                 report_to_loop(error)
+
         self._next_s = inf
         self._set_timer()
 

@@ -100,8 +100,8 @@ class CheckTable:
 
     def own(self, key: InstanceKey) -> States:
         """Return an instance's own checks, excluding those of its node."""
-        held = self.instances.get(key)
-        return () if held is None else held.checks
+        checked = self.instances.get(key)
+        return () if checked is None else checked.checks
 
     def has_failed(self, key: InstanceKey) -> bool:
         """Return the value of ``Record.has_failed_check`` for an instance."""
@@ -141,6 +141,7 @@ class CheckTable:
         if not checked.checks and not of_node:
             self.store(key, None)
             return checked.declared, checked.why
+
         states = (*checked.checks, *of_node)
         before = self.instances.get(key)
         heard = [state for state in states if not state.is_silent]
@@ -154,6 +155,7 @@ class CheckTable:
         checked = self.instances.get(key)
         if checked is None or checked.is_evicted:
             return None
+
         # The node's checks come first, because a silent agent explains the others.
         for state in (*self.of_node(checked.node), *checked.checks):
             if state.is_silent:
@@ -173,6 +175,7 @@ class CheckTable:
         """Replace an instance's entry, or remove it if ``checked`` is None."""
         if self.changed is not None and self.own(key) != (checked.checks if checked else ()):
             self.changed[key] = None
+
         before = self.instances.get(key)
         if before is not None:
             self.versions.pop(before.node, None)
@@ -180,6 +183,7 @@ class CheckTable:
             discard_from(self.timed_out, *key)
             for place in _places(before):
                 discard_from(self._owners, place, key)
+
         if checked is not None:
             self.versions.pop(checked.node, None)
             self.instances[key] = checked

@@ -90,7 +90,9 @@ class IdentityTable:
     @property
     def has_namespaces(self) -> bool:
         """Whether any identity or trust rule has a default namespace."""
-        return self._with_namespace > 0 or any(r.grants.namespace for r in self.rules.values())
+        return self._with_namespace > 0 or any(
+            rule.grants.namespace for rule in self.rules.values()
+        )
 
     def copy(self) -> "IdentityTable":
         """Return a table that can change without affecting this one."""
@@ -109,14 +111,17 @@ class IdentityTable:
             calls_of(identity),
         )
         self.callers_version = version if is_same else object()
+
         self.by_name[identity.name] = identity
         if identity.is_revoked:
             self.revoked.add(identity.name)
+
         for credential in identity.credentials:
             self.by_token_hash[credential.sha256] = identity.name
         for credential in identity.expired:
             self.by_expired_hash[credential.sha256] = identity.name
-        if ends_ms := [each.until_ms for each in identity.credentials if each.until_ms]:
+
+        if ends_ms := [token.until_ms for token in identity.credentials if token.until_ms]:
             self._ends_ms[identity.name] = min(ends_ms)
         if identity.expired:
             oldest_ms = min(map(_latest_ms, identity.expired))

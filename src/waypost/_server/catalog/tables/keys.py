@@ -112,15 +112,15 @@ class KeyTable:
 
     def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
         """Return the pairs under a prefix in short lists, which later changes do not affect."""
-        found: list[list[Pair]] = []
+        parts: list[list[Pair]] = []
         for number in range(max(0, bisect_right(self._starts, prefix) - 1), len(self._chunks)):
             chunk = self._chunks[number]
             low = bisect_left(chunk, prefix, key=_key_of)
             high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))
-            found.append(chunk[low:high])
+            parts.append(chunk[low:high])
             if high < len(chunk):
                 break
-        return found
+        return parts
 
     def held_by(self, holder: str) -> list[str]:
         """Return the sorted keys that a lock session holds."""
@@ -163,6 +163,7 @@ class KeyTable:
         self.revision = pair.revision
         key = pair.key
         self.size += _size(pair)
+
         number = bisect_right(self._starts, key) - 1
         if number < 0:
             if not self._chunks:
@@ -170,6 +171,7 @@ class KeyTable:
                 self._starts.append(key)
             number = 0
             self._starts[0] = key
+
         chunk = self._own(number)
         at = bisect_left(chunk, key, key=_key_of)
         if at < len(chunk) and chunk[at].key == key:
@@ -177,9 +179,11 @@ class KeyTable:
             chunk[at] = pair
         else:
             chunk.insert(at, pair)
+
         self._by_key[key] = pair
         if pair.holder:
             self._held.setdefault(pair.holder, {})[key] = None
+
         if len(chunk) > _CHUNK_MAX:
             half = len(chunk) // 2
             self._chunks[number : number + 1] = [chunk[:half], chunk[half:]]
@@ -197,6 +201,7 @@ class KeyTable:
         gone = self._cut_out(prefix)
         if not gone:
             return []
+
         self.revision = revision
         low = bisect_left(self._tombstone_keys, prefix)
         high = low
@@ -204,6 +209,7 @@ class KeyTable:
             del self._tombstones[self._tombstone_keys[high]]
             high += 1
         del self._tombstone_keys[low:high]
+
         if prefix:
             self._add_tombstone(prefix, revision)
         else:
@@ -230,6 +236,7 @@ class KeyTable:
                 number += 1
             if high < len(chunk):
                 break
+
         for pair in gone:
             self._forget(pair)
         return gone

@@ -114,4 +114,4 @@ def depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:
     On a machine with an agent, ``ALIVE`` is stored as a bound reference, so it counts.
     """
     checks = (*lock_session.node_checks, *lock_session.service_checks)
-    return [each for each in checks if each != ALIVE]
+    return [reference for reference in checks if reference != ALIVE]

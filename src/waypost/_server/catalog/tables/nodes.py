@@ -100,7 +100,7 @@ class NodeTable:
         """Record that an instance of a service is about to be added to a node."""
         known = self.arrivals.get(name)
         if known is None:
-            present = sorted({each for each, _ in self.each_on(name)})[:ARRIVALS_MAX]
+            present = sorted({other for other, _ in self.each_on(name)})[:ARRIVALS_MAX]
             known = Arrivals(0 if present else revision, tuple(present))
         if service not in known.services and len(known.services) < ARRIVALS_MAX:
             known = Arrivals(known.revision, (*known.services, service))
@@ -140,13 +140,14 @@ class NodeTable:
         service, instance_id = key
         if before:
             left = self._on[before]
-            others = tuple(each for each in left.pop(instance_id) if each != service)
+            others = tuple(other for other in left.pop(instance_id) if other != service)
             if others:
                 left[instance_id] = others
             elif not left:
                 del self._on[before]
                 self.arrivals.pop(before, None)
                 self.note_name(before)
+
         if node:
             there = self._on.setdefault(node, {})
             if not there:

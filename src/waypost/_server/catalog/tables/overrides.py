@@ -71,17 +71,17 @@ class OverrideTable:
     def values_after(self, command: Override) -> OperatorValues:
         """Return the values that an instance would have after a command."""
         defaults = {field: getattr(NO_VALUES, field) for field in command.reset}
-        held = replace(self.values_of((command.service, command.id)), **defaults)
-        given = command.values
-        flag = held if given.enabled is None else given
+        stored = replace(self.values_of((command.service, command.id)), **defaults)
+        requested = command.values
+        flag = stored if requested.enabled is None else requested
         return OperatorValues(
-            held.weight if given.weight is None else given.weight,
+            stored.weight if requested.weight is None else requested.weight,
             flag.enabled,
-            held.meta | given.meta,
+            stored.meta | requested.meta,
             flag.why if flag.enabled is False else "",
             flag.is_down and flag.enabled is False,
-            (held.is_lasting or given.is_lasting) and flag.enabled is False,
-            held.is_inherited and given.enabled is None and held.enabled is False,
+            (stored.is_lasting or requested.is_lasting) and flag.enabled is False,
+            stored.is_inherited and requested.enabled is None and stored.enabled is False,
         )
 
 
@@ -91,9 +91,11 @@ def overridden(provided: Register, values: OperatorValues) -> Register:
     health = provided.health
     why = provided.why
     cause = provided.cause
+
     # The metadata is the only place where an operator can set a weight through the Eureka API.
     weights = values.weight, weight_in(values.meta), instance.weight
-    weight = next((each for each in weights if each is not None), None)
+    weight = next((candidate for candidate in weights if candidate is not None), None)
+
     if values.enabled is False:
         health = "draining"
         why = maintenance_why(values.why)
@@ -103,5 +105,6 @@ def overridden(provided: Register, values: OperatorValues) -> Register:
         health = "passing"
         why = ""
         cause = ""
+
     instance = replace(instance, weight=weight, meta=instance.meta | values.meta)
     return Register(instance, provided.session, health, why, cause)

@@ -110,11 +110,13 @@ class OwnerTable:
         if before is not _NOTHING and before.owner != owner:
             self.release(resource)
             before = _NOTHING
+
         if before is _NOTHING:
             if owner not in self.totals:
                 self.totals[owner] = Share(owner)
                 self._resources[owner] = {}
             self._resources[owner][resource] = None
+
         total = self.totals[owner]
         # Reuse one string object for the owner name in all entries, to save memory.
         share.owner = total.owner
@@ -133,12 +135,14 @@ class OwnerTable:
     def _count(self, own: Share, kind: str, before: Share, after: Share) -> None:
         """Update the total of an identity and of its tenant for a change of one resource."""
         own.change(before, after)
+
         tenant = tenant_of(own.owner)
         if tenant != own.owner:
             total = self._rule_totals[tenant] = self._rule_totals.get(tenant) or Share(tenant)
             total.change(before, after)
             if not (total.bytes or total.instances or total.checks):
                 del self._rule_totals[tenant]
+
         if kind in _CAPPED:
             added = (before is _NOTHING) - (after is _NOTHING)
             change = after.bytes - before.bytes if kind == KEY else added
@@ -178,6 +182,7 @@ class OwnerTable:
                 instances -= before.instances
                 checks -= before.checks
                 size -= before.bytes
+
         return (
             (instances > 0 and self._beyond(owner, "instances", instances, quota.instances))
             or (checks > 0 and self._beyond(owner, "checks", checks, quota.checks))
@@ -188,12 +193,12 @@ class OwnerTable:
     def _beyond(self, owner: str, what: str, wants: int, limit: int) -> Refused | None:
         """Return a refusal unless an identity has room for more of one field of its quota."""
         tenant = tenant_of(owner)
-        held = getattr(self.totals.get(owner, _NOTHING), what)
-        has = held if tenant == owner else getattr(self.total_of_tenant(tenant), what)
+        own = getattr(self.totals.get(owner, _NOTHING), what)
+        has = own if tenant == owner else getattr(self.total_of_tenant(tenant), what)
         if has + wants > limit:
             return _refusal(tenant, f"{has} {what} and requested {wants} more", what, limit)
-        if tenant != owner and wants > fair_room(limit - has, held):
-            return _refusal(owner, f"{held} {what} and requested {wants} more", what, limit)
+        if tenant != owner and wants > fair_room(limit - has, own):
+            return _refusal(owner, f"{own} {what} and requested {wants} more", what, limit)
         return None
 
 

@@ -112,6 +112,7 @@ class ServiceTable:
         """
         if service.revision != record.revision:
             self._begin_change(service, record.revision)
+
         instance_id = record.instance.id
         kind: ChangeKind = "changed"
         if before is None:
@@ -119,10 +120,12 @@ class ServiceTable:
             if not service.rows:
                 self.by_name[service.name] = service
             self.instance_count += 1
+
         if record.suspect:
             self.silent[service.name, instance_id] = None
         elif self.silent:
             self.silent.pop((service.name, instance_id), None)
+
         service.rows[instance_id] = row = pack(record)
         self.changes.append((service.name, kind, self.author, row))
 
@@ -138,6 +141,7 @@ class ServiceTable:
         latest = self.by_name[instance.service].rows[instance.id]
         if row == latest:
             return
+
         # Limit the search, because a node's check can change any number of instances in one write.
         for index in range(len(changes) - 2, -1, -1)[:COMMANDS_PER_WRITE_MAX]:
             name, kind, author, earlier = changes[index]

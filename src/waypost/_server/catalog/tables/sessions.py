@@ -102,12 +102,14 @@ class SessionTable:
         shard = self.shards[number]
         before = shard.get(session.id)
         shard[session.id] = session
+
         if before is None:
             self._count += 1
         elif before.node == session.node:
             return
         else:
             del self._by_node[before.node][number][session.id]
+
         of_node = self._by_node.get(session.node)
         if of_node is None:
             of_node = self._by_node[session.node] = [{} for _ in range(SHARDS)]
@@ -174,10 +176,10 @@ def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Ro
     """
     names = iter(session.held)
     packed_id = pack(session.id)
-    found: dict[InstanceKey, Row] = {}
+    rows: dict[InstanceKey, Row] = {}
     for key in zip(names, names, strict=True):
         service = services.by_name.get(key[0])
         row = None if service is None else service.rows.get(key[1])
         if row is not None and packed_id in row:
-            found[key] = row
-    return found
+            rows[key] = row
+    return rows

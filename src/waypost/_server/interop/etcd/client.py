@@ -234,11 +234,13 @@ class EtcdClient:
         """
         number = self._current
         token = await self._authenticated()
+
         # Watch is a bidirectional streaming RPC, but only one request is sent, so it can be called
         # as a server-streaming RPC.
         to_stream: grpc.UnaryStreamMultiCallable[bytes, bytes]
         to_stream = (await self._channel(number)).unary_stream(rpc.WATCH)
         call = to_stream(request, metadata=_metadata(token))
+
         try:
             async with contextlib.aclosing(_messages_of(call)) as messages:
                 async for encoded in messages:
@@ -304,9 +306,11 @@ class EtcdClient:
             self._failed_logins = 0
         self._logged_in_s = math.inf
         await asyncio.sleep(LOGIN.wait_ms(self._failed_logins, random()) / 1000)
+
         number = self._current
         request = rpc.authenticate_request(settings.user, settings.password)
         call, response = await self._attempt(number, rpc.AUTHENTICATE, request, "")
+
         # An unreachable endpoint has done no work, so the next endpoint can be tried immediately.
         self._failed_logins += call.code().name != "UNAVAILABLE"
         if call.code().name != "OK":
@@ -336,6 +340,7 @@ class EtcdClient:
         """
         to_call: grpc.UnaryUnaryMultiCallable[bytes, bytes]
         to_call = (await self._channel(number)).unary_unary(method)
+
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         timeout_s = min(max(CALL_S, _CALL_FACTOR * self._recent_slowest_s(began_s)), CALL_S_MAX)
@@ -349,11 +354,13 @@ class EtcdClient:
                 loop.call_soon_threadsafe(ended.set)
 
         call.add_done_callback(notify)
+
         try:
             await ended.wait()
         except asyncio.CancelledError:
             call.cancel()
             raise
+
         now_s = loop.time()
         self._slowest_s = max(self._recent_slowest_s(now_s), now_s - began_s)
         self._slowest_at_s = now_s
@@ -378,6 +385,7 @@ class EtcdClient:
         except (OSError, UnicodeError) as error:
             self._fail_over(number)
             raise TimedOut(f"Cannot resolve the name of {self._shown(number)} ({error}).") from None
+
         if number not in self._channels:
             options = (*_OPTIONS, ("grpc.default_authority", join_host_port(host, port)))
             self._channels[number] = (
@@ -420,6 +428,7 @@ class EtcdClient:
         code = call.code().name
         message = call.details() or code
         where = self._shown(number)
+
         if code == "OUT_OF_RANGE":
             raise Compacted
         if code == "RESOURCE_EXHAUSTED":

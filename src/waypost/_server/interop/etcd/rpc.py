@@ -177,9 +177,9 @@ def txn(compares: list[bytes], success: list[bytes], failure: list[bytes]) -> by
     """Encode a transaction that runs ``success`` if all comparisons hold, else ``failure``."""
     return b"".join(
         (
-            *(message(1, each) for each in compares),
-            *(message(2, each) for each in success),
-            *(message(3, each) for each in failure),
+            *(message(1, comparison) for comparison in compares),
+            *(message(2, operation) for operation in success),
+            *(message(3, operation) for operation in failure),
         )
     )
 
@@ -213,7 +213,7 @@ def authenticate_request(user: str, password: str) -> bytes:
 def parse_range(encoded: bytes) -> RangeResponse:
     """Parse a ``RANGE`` response."""
     values = FieldValues(encoded)
-    kvs = [_key_value(each) for each in values.repeated(2)]
+    kvs = [_key_value(kv) for kv in values.repeated(2)]
     return RangeResponse(_header(values), kvs, bool(values.integer(3)))
 
 
@@ -221,9 +221,9 @@ def parse_txn(encoded: bytes) -> TxnResponse:
     """Parse a ``TXN`` response."""
     values = FieldValues(encoded)
     ranges = [
-        parse_range(each)
+        parse_range(response)
         for operation in values.repeated(3)
-        for each in FieldValues(operation).repeated(1)
+        for response in FieldValues(operation).repeated(1)
     ]
     return TxnResponse(_header(values), bool(values.integer(2)), ranges)
 
@@ -236,7 +236,7 @@ def parse_watch(encoded: bytes) -> WatchResponse:
         canceled=bool(values.integer(4)),
         compact_revision=values.integer(5),
         cancel_reason=values.octets(6).decode(errors="replace"),
-        events=[_event(each) for each in values.repeated(11)],
+        events=[_event(event) for event in values.repeated(11)],
     )
 
 
@@ -262,7 +262,7 @@ def parse_raft_index(encoded: bytes) -> tuple[ResponseHeader, int]:
 
 def parse_alarms(encoded: bytes) -> list[int]:
     """Return the alarm types in an ``ALARM`` response (1 for NOSPACE, 2 for CORRUPT)."""
-    return [FieldValues(each).integer(2) for each in FieldValues(encoded).repeated(2)]
+    return [FieldValues(alarm).integer(2) for alarm in FieldValues(encoded).repeated(2)]
 
 
 def parse_token(encoded: bytes) -> str:
