@@ -763,7 +763,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "L2",
         "silent-providers-are-evicted-together",
         "waypost._server.catalog.eviction",
-        "return self._counts[version, False] >= self._counts[version, True]",
+        "return heard >= silent",
         "return True",
         ("simulate",),
     ),

@@ -91,7 +91,8 @@ def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:
     """End the tokens that machines hold of departed programs. Return True if there were any."""
     holders = dict[str, set[_Holder]]()
     for departure in departures:
-        holder = (departure.holder, True) if departure.holder else (departure.machine, False)
+        is_delegated = bool(departure.holder)
+        holder = (departure.holder or departure.machine, is_delegated)
         holders.setdefault(departure.program, set()).add(holder)
 
     has_ended = False

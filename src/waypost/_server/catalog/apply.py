@@ -8,7 +8,7 @@ timestamp applied so far, so the system clock is never read.
 
 from collections.abc import Callable
 from types import MethodType
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, cast, get_type_hints
 
 from waypost._protocol.native.commands import (
     ActFor,
@@ -83,11 +83,13 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     if batch.wall_ms:
         catalog.wall_ms = batch.wall_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
-    catalog.applied = applied = Applied(entry=entry)
+    applied = Applied(entry=entry)
+    catalog.applied = applied
 
     if catalog.identities.revision and batch.wall_ms and wall_before_ms:
         downtime.follow_clock(catalog, before_ms, wall_before_ms)
-    catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
+    catalog.services.changes = entry.changes
+    catalog.services.changed = applied.changed
 
     # Bind the catalog with MethodType, which is faster to call than functools.partial.
     run_part = MethodType(_run_part, catalog)
@@ -101,7 +103,9 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         crashes.review(catalog)
 
     if entry.changes:
-        catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
+        # ``changed`` also lists the services of which only the routing has changed.
+        services = entry.services() if applied.rerouted else applied.changed
+        catalog.history.add(entry, services)
     if applied.touched is not None and catalog.owners.owned:
         release_removed_keys(catalog, applied.touched.keys)
     return applied
@@ -113,7 +117,8 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
     Its commands are refused if its identity was changed or revoked after it was authorized.
     """
     outcomes: list[Outcome] = []
-    if commands and type(acts_for := commands[0]) is ActFor:
+    acts_for = commands[0] if commands else None
+    if type(acts_for) is ActFor:
         refused = catalog.identities.change_of(acts_for)
         commands = commands[1:]
         protocol = protocol or acts_for.protocol
@@ -208,7 +213,13 @@ _HANDLERS: Final[tuple[_Handler, ...]] = (
     restores.mark_restored,
     _raise_version,
 )
-COMMANDS: Final[dict[type, _Handler]] = {
-    [*get_type_hints(handler).values()][1]: handler for handler in _HANDLERS
-}
-"""The handler of each command type, which is the type of the handler's second parameter."""
+
+
+def _command_type(handler: _Handler) -> type:
+    """Return the type of a handler's second parameter."""
+    _, command_type, *_ = get_type_hints(handler).values()
+    return cast("type", command_type)
+
+
+COMMANDS: Final[dict[type, _Handler]] = {_command_type(handler): handler for handler in _HANDLERS}
+"""The handler of each command type."""

@@ -72,25 +72,7 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             "name or --name.",
         )
 
-    owner = command.service, "" if record is None else command.id, command.node
-    output = cut_output(command.output)
-    now_ms = catalog.now_ms
-    state = before or CheckState(
-        *owner, command.check, "critical", output, now_ms, catalog.revision
-    )
-    if state.check != command.check:
-        state = replace(state, check=command.check)
-    if command.status:
-        since_ms = state.since_ms if state.status == command.status else now_ms
-        state = replace(
-            state,
-            status=command.status,
-            output=output,
-            since_ms=since_ms,
-            is_silent=False,
-            has_timed_out=False,
-            has_failed=False,
-        )
+    state = _state_after(catalog, command, before)
 
     if state != before:
         _set_state(catalog, command.node, record, states, state)
@@ -102,6 +84,32 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
     if before is not None:
         checks.reported_at(catalog.revision)[_key(command, command.check.id)] = True
     return 0
+
+
+def _state_after(catalog: Catalog, command: PutCheck, before: CheckState | None) -> CheckState:
+    """Return the state of a check that a command adds or redefines."""
+    output = cut_output(command.output)
+    now_ms = catalog.now_ms
+
+    state = before
+    if state is None:
+        instance_id = "" if command.node else command.id
+        owner = command.service, instance_id, command.node
+        state = CheckState(*owner, command.check, "critical", output, now_ms, catalog.revision)
+    if state.check != command.check:
+        state = replace(state, check=command.check)
+    if not command.status:
+        return state
+
+    return replace(
+        state,
+        status=command.status,
+        output=output,
+        since_ms=state.since_ms if state.status == command.status else now_ms,
+        is_silent=False,
+        has_timed_out=False,
+        has_failed=False,
+    )
 
 
 def drop_check(catalog: Catalog, command: DropCheck) -> Outcome:
@@ -153,19 +161,18 @@ def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
     if not catalog.restored_as or state.check.kind not in SIGNS_OF_LIFE or is_agent_session(state):
         return []
 
-    keys = [(state.service, state.id)]
     if state.node:
-        keys = [
-            key
-            for key in catalog.nodes.on(state.node)
-            if not any(own.check.kind in SIGNS_OF_LIFE for own in catalog.checks.own(key))
-        ]
+        keys = [key for key in catalog.nodes.on(state.node) if not _has_sign_of_life(catalog, key)]
+    else:
+        keys = [(state.service, state.id)]
 
-    return [
-        record
-        for record in map(catalog.services.record, keys)
-        if is_unconfirmed(record) and not record.session
-    ]
+    records = map(catalog.services.record, keys)
+    return [record for record in records if is_unconfirmed(record) and not record.session]
+
+
+def _has_sign_of_life(catalog: Catalog, key: InstanceKey) -> bool:
+    """Return True if one of an instance's own checks shows whether it is running."""
+    return any(state.check.kind in SIGNS_OF_LIFE for state in catalog.checks.own(key))
 
 
 # Effects of instance and node commands on checks

@@ -38,21 +38,27 @@ def note_removal(catalog: Catalog, last: Record) -> None:
 
 def dismiss(catalog: Catalog, key: InstanceKey) -> None:
     """Forget the crash of an instance, because a client has deregistered the instance since."""
-    if (crash := catalog.crashes.get(key[0])) is not None and crash.id == key[1]:
-        del catalog.crashes[key[0]]
+    service, instance_id = key
+    crash = catalog.crashes.get(service)
+    if crash is not None and crash.id == instance_id:
+        del catalog.crashes[service]
 
 
 def review(catalog: Catalog) -> None:
     """Forget the crashes that are repaired or too old after a log entry, and enforce the limit."""
     crashes = catalog.crashes
-    since_ms = catalog.now_ms - CRASH_MS
     for name, kind, _, row in catalog.applied.entry.changes:
         if name in crashes and kind != "down":
             record = unpack(row)
-            if is_pickable(record) and record.instance.id in catalog.services.by_name.get(name, ()):
+            is_still_registered = record.instance.id in catalog.services.by_name.get(name, ())
+            if is_pickable(record) and is_still_registered:
                 del crashes[name]
-    for name in list(takewhile(lambda name: crashes[name].at_ms <= since_ms, crashes)):
+
+    since_ms = catalog.now_ms - CRASH_MS
+    too_old = list(takewhile(lambda name: crashes[name].at_ms <= since_ms, crashes))
+    for name in too_old:
         del crashes[name]
+
     if len(crashes) > CRASHES_MAX:
         # Every tenant keeps its latest crashes. The spare room makes this step rare.
         ranked = in_turns(reversed(crashes), lambda name: crashes[name].owner)

@@ -7,6 +7,7 @@ Only they can change or prune it. An admin may act for any identity, and take en
 that already has the wanted value keeps its source, so applying an export changes nothing.
 """
 
+from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -51,6 +52,8 @@ Every node monitors a declared service and exports its metrics, which costs more
 """
 _RUNS_BYTES: Final = 64 << 10
 """The further bytes that a worker or a job counts, which covers all its runs in ASCII."""
+_GROWTH: Final = {"add": 1, "change": 0, "remove": -1}
+"""The effect on the number of entries, for each action that changes an entry's value."""
 
 
 class Applicant(NamedTuple):
@@ -112,7 +115,7 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
             if service and isinstance(wanted, DeclaredService) and wanted.mtls is not None:
                 mtls = "enforced" if name in catalog.enforced else "optional"
                 service = replace(service, mtls=mtls)
-            return service and service.as_written
+            return None if service is None else service.as_written
         case "workers":
             return catalog.declarations.workers.get(name)
         case "jobs":
@@ -122,47 +125,77 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
             return None if identity is None else identity.grants
         case "trust":
             rule = catalog.identities.rules.get(name)
-            return rule and replace(rule.as_added, claims=tuple(sorted(set(rule.globs))))
+            if rule is None:
+                return None
+            return replace(rule.as_added, claims=tuple(sorted(set(rule.globs))))
 
 
 def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryChange] | Refused:
     """Return the effect of a command on its entries and on the stale ones, or a refusal."""
-    sources = catalog.declarations.sources
     wanted = command.entries()
     changes = list[EntryChange]()
-
     for key, entry in wanted.items():
-        if not may_declare(applicant.grants, key):
-            return _refused(key, Refused(Denied.code, _needed_grant(key)))
-        written = entry.as_written if isinstance(entry, DeclaredService) else entry
-        source = sources.get(key)
-        before = stored_entry(catalog, key, entry)
-        if command.takes_over and source is not None and not applicant.may_take(source):
-            return _refused(key, _conflict(command, source, applicant))
-        is_taken = command.takes_over and source is not None and source.name != command.source
-        if is_taken and (refusal := _refusal_of_deployed(catalog, key)):
-            return refusal
-        is_own = source is not None and source.name == command.source and applicant.acts_for(source)
-        action: EntryAction = "add" if before is None else "change"
-        if written == before:
-            action = (
-                "take" if command.takes_over and source != applicant.source_of(command) else "keep"
-            )
-        elif source is not None and not (is_own or command.takes_over):
-            return _refused(key, _conflict(command, source, applicant))
-        changes.append(EntryChange(*key, action, None if is_own and action != "take" else source))
+        change = _plan_entry(catalog, command, applicant, key, entry)
+        if isinstance(change, Refused):
+            return change
+        changes.append(change)
 
-    stale = (key for key, source in sources.items() if source.name == command.source)
-    for key in sorted(key for key in stale if key not in wanted):
-        # One source declares the services of several namespaces, but its other entries only once.
-        is_in_namespace = sources[key].namespace == command.namespace
-        if (is_in_namespace or key[0] not in NAMED_KINDS) and may_declare(applicant.grants, key):
-            is_own = is_in_namespace and applicant.acts_for(sources[key])
-            action = "remove" if is_own and command.prunes else "stale"
-            changes.append(EntryChange(*key, action, None if is_own else sources[key]))
+    changes += _plan_stale(catalog, command, applicant, wanted)
 
     refused = _refusal_of_names(catalog, changes) or _refusal_of_result(catalog, command, changes)
     return refused or changes
+
+
+def _plan_entry(
+    catalog: Catalog, command: Apply, applicant: Applicant, key: EntryKey, entry: Entry
+) -> EntryChange | Refused:
+    """Return the effect of a command on one of its entries, or a refusal."""
+    if not may_declare(applicant.grants, key):
+        return _refused(key, Refused(Denied.code, _needed_grant(key)))
+
+    source = catalog.declarations.sources.get(key)
+    if command.takes_over and source is not None:
+        if not applicant.may_take(source):
+            return _refused(key, _conflict(command, source, applicant))
+        if source.name != command.source and (refusal := _refusal_of_deployed(catalog, key)):
+            return refusal
+
+    before = stored_entry(catalog, key, entry)
+    written = entry.as_written if isinstance(entry, DeclaredService) else entry
+    is_own = source is not None and source.name == command.source and applicant.acts_for(source)
+    action: EntryAction
+    if written == before:
+        is_taken = command.takes_over and source != applicant.source_of(command)
+        action = "take" if is_taken else "keep"
+    elif source is None or is_own or command.takes_over:
+        action = "add" if before is None else "change"
+    else:
+        return _refused(key, _conflict(command, source, applicant))
+
+    other_source = None if is_own and action != "take" else source
+    return EntryChange(*key, action, other_source)
+
+
+def _plan_stale(
+    catalog: Catalog, command: Apply, applicant: Applicant, wanted: Container[EntryKey]
+) -> Iterator[EntryChange]:
+    """Yield the effect of a command on the entries that its source no longer has."""
+    sources = catalog.declarations.sources
+    of_source = [key for key, source in sources.items() if source.name == command.source]
+    for key in sorted(of_source):
+        if key in wanted or not may_declare(applicant.grants, key):
+            continue
+
+        # One source declares the services of several namespaces, but its other entries only once.
+        kind, _ = key
+        source = sources[key]
+        is_in_namespace = source.namespace == command.namespace
+        if kind in NAMED_KINDS and not is_in_namespace:
+            continue
+
+        is_own = is_in_namespace and applicant.acts_for(source)
+        action: EntryAction = "remove" if is_own and command.prunes else "stale"
+        yield EntryChange(*key, action, None if is_own else source)
 
 
 def _refusal_of_deployed(catalog: Catalog, key: EntryKey) -> Refused | None:
@@ -239,11 +272,12 @@ def _refusal_of_result(
 
     removed_first = sorted(changes, key=lambda change: change.action != "remove")
     for change in removed_first:
-        if change.action not in ("add", "change", "remove"):
+        growth = _GROWTH.get(change.action)
+        if growth is None:
             continue
+
         name = change.name
         refused = None
-        growth = (change.action == "add") - (change.action == "remove")
         if change.kind == "trust":
             if growth < 0:
                 del rules[name]
@@ -252,7 +286,8 @@ def _refusal_of_result(
         elif change.kind == "identities":
             if growth < 0 or not command.identities[name].admin:
                 demoted.append(name)
-            if (identity_count := identity_count + growth) > IDENTITIES_MAX and growth > 0:
+            identity_count += growth
+            if identity_count > IDENTITIES_MAX and growth > 0:
                 refused = identities.TOO_MANY
         elif not catalog.isolates_tenants:
             count += growth
@@ -280,15 +315,23 @@ def _refusal_of_result(
 def charges(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share]:
     """Return the quota usage of the declarations that an identity's command writes or prunes."""
     changes = plan(catalog, command, applicant_of(catalog, name))
+    if isinstance(changes, Refused):
+        return {}
+
     wanted = command.entries()
     shares = dict[Resource, Share]()
-    for change in [] if isinstance(changes, Refused) else changes:
+    for change in changes:
         if change.is_write and change.kind in NAMED_KINDS:
-            entry = wanted.get(change.key)
-            fixed = _DECLARATION_BYTES + (0 if change.kind == "services" else _RUNS_BYTES)
-            size = 0 if entry is None else fixed + len(msgspec.msgpack.encode(entry))
+            size = _charged_bytes(change, wanted.get(change.key))
             shares[_resource(change.key)] = Share(name, bytes=size)
     return shares
+
+
+def _charged_bytes(change: EntryChange, entry: Entry | None) -> int:
+    if entry is None:
+        return 0
+    size = _DECLARATION_BYTES + len(msgspec.msgpack.encode(entry))
+    return size if change.kind == "services" else size + _RUNS_BYTES
 
 
 def _resource(key: EntryKey) -> Resource:
@@ -299,7 +342,8 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
     author = catalog.services.author
     sources = catalog.declarations.sources
     applicant = applicant_of(catalog, author.name)
-    if isinstance(planned := plan(catalog, command, applicant), Refused):
+    planned = plan(catalog, command, applicant)
+    if isinstance(planned, Refused):
         return planned
 
     changes = [change for change in planned if change.is_write]
@@ -359,9 +403,9 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
 def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
     """Create an identity without a token, or change its grants and keep its tokens."""
     generation = catalog.next_serial()
-    before = catalog.identities.by_name.get(name) or Identity(
-        name, grants, 0, stamp=catalog.stamp()
-    )
+    before = catalog.identities.by_name.get(name)
+    if before is None:
+        before = Identity(name, grants, 0, stamp=catalog.stamp())
     catalog.identities.put(replace(before, grants=grants, generation=generation))
     review_holders(catalog, before)
 
@@ -372,10 +416,12 @@ def _remove(catalog: Catalog, key: EntryKey) -> None:
         case "services":
             with recording_call_settings(catalog, name):
                 del catalog.declarations.services[name]
-        case "workers" | "jobs":
-            table = catalog.declarations
-            del (table.workers if kind == "workers" else table.jobs)[name]
-            table.runs.pop(name, None)
+        case "workers":
+            del catalog.declarations.workers[name]
+            catalog.declarations.runs.pop(name, None)
+        case "jobs":
+            del catalog.declarations.jobs[name]
+            catalog.declarations.runs.pop(name, None)
         case "identities" if name in IMPLIED:  # Deleting it would restore its default grants.
             _set_grants(catalog, name, Grants())
         case "identities":

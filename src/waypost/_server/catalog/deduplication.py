@@ -22,6 +22,7 @@ Invariants:
 - A duplicate changes nothing, including the order of the windows.
 """
 
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, starmap, takewhile
@@ -88,6 +89,9 @@ The outcome is None for a multi-command write or a refusal, whose outcomes are s
 may be evicted earlier.
 """
 FIELDS: Final = 3
+"""The number of items that one write has in a ``Window``."""
+_SEQ: Final = 0
+_REVISION: Final = 1
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 _Key = TypeVar("_Key")
 Run = Callable[[list[Command], str], list[Outcome]]
@@ -174,12 +178,13 @@ class Origins:
             client = origin.client
             seq = origin.seq
             window = windows.get(client)
+            # ``window[-FIELDS]`` is the client's highest sequence number so far.
             if window is None or is_read or seq <= window[-FIELDS]:  # type: ignore[operator]
                 revision, results = self._apply_slow_path(index, part, origin, protocol, run)
                 if revision != index:
                     repeated[len(outcomes)] = revision
             else:
-                del windows[client]
+                del windows[client]  # Move the client to the end of the order.
                 windows[client] = window
                 results = run(part, protocol)
                 window.extend((seq, index, self._save(client, seq, results)))
@@ -193,14 +198,15 @@ class Origins:
         mark = self.mark
 
         def is_idle(client: str) -> bool:
-            return max(_column(windows[client], 1)) < mark
+            return max(_column(windows[client], _REVISION)) < mark
 
         def is_old(write: tuple[str, int]) -> bool:
-            window = windows.get(write[0])
-            if window is None or write[1] < cast("int", window[0]):
+            client, seq = write
+            window = windows.get(client)
+            if window is None or seq < cast("int", window[_SEQ]):
                 return True
-            revisions = dict(zip(_column(window, 0), _column(window, 1), strict=True))
-            return revisions.get(write[1], 0) < mark
+            revisions = dict(zip(_column(window, _SEQ), _column(window, _REVISION), strict=True))
+            return revisions.get(seq, 0) < mark
 
         for client in list(takewhile(is_idle, islice(windows, _EXPIRED_MAX))):
             del windows[client]
@@ -222,10 +228,10 @@ class Origins:
         Their windows stay until they expire. The identity may be created again in the meantime, and
         a retry must not take effect a second time.
         """
-        for write in list(self._bulk):
-            identity, slash, _ = write[0].partition("/")
+        for client, seq in list(self._bulk):
+            identity, slash, _ = client.partition("/")
             if slash and identity in identities:
-                self._drop_bulk(write)
+                self._drop_bulk((client, seq))
 
     def _apply_slow_path(
         self,
@@ -245,19 +251,22 @@ class Origins:
         seqs = cast("list[int]", fields[::FIELDS])
 
         if seq in seqs:
-            _, revision, outcome = fields[FIELDS * seqs.index(seq) :][:FIELDS]
+            start = FIELDS * seqs.index(seq)
+            _, revision, outcome = fields[start : start + FIELDS]
             if outcome is not None:
                 return cast("Revision", revision), [outcome]
             retained = self._bulk.get((client, seq))
             if retained is None:
                 return index, _too_old(origin, part)
-            return cast("Revision", revision), _decode_outcomes(retained[1])
+            _, packed = retained
+            return cast("Revision", revision), _decode_outcomes(packed)
+
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
 
         results = run(part, protocol)
-        at = FIELDS * sum(other < seq for other in seqs)
-        fields[at:at] = seq, index, self._save(client, seq, results)
+        start = FIELDS * bisect_left(seqs, seq)
+        fields[start:start] = (seq, index, self._save(client, seq, results))
         self._windows.pop(client, None)
         self._windows[client] = deque(fields, _FULL)
 
@@ -276,12 +285,9 @@ class Origins:
             return outcome
 
         if Refused in map(type, outcomes):
-            outcomes[:] = (
-                Refused(result.code, shortened(result.message))
-                if type(result) is Refused
-                else result
-                for result in outcomes
-            )
+            for position, result in enumerate(outcomes):
+                if type(result) is Refused:
+                    outcomes[position] = Refused(result.code, shortened(result.message))
 
         self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
         self._trim()
@@ -298,14 +304,16 @@ class Origins:
         self._bulk_bytes[_identity_of(client)] += len(packed) + _BULK_WRITE_BYTES
 
     def _drop_bulk(self, write: tuple[str, int]) -> None:
-        (count, packed), identity = self._bulk.pop(write), _identity_of(write[0])
+        client, _ = write
+        count, packed = self._bulk.pop(write)
+        size = len(packed) + _BULK_WRITE_BYTES
         self._bulk_count -= count + _BULK_WRITE
-        self._bulk_size -= len(packed) + _BULK_WRITE_BYTES
-        add_count(self._bulk_bytes, identity, -(len(packed) + _BULK_WRITE_BYTES))
+        self._bulk_size -= size
+        add_count(self._bulk_bytes, _identity_of(client), -size)
 
     def _trim(self) -> None:
         while self._bulk_count > self._bulk_max or self._bulk_size > BULK_BYTES_MAX:
-            for oldest in _oldest(self._bulk, self._bulk_bytes, lambda key: _identity_of(key[0])):
+            for oldest in _oldest(self._bulk, self._bulk_bytes, _identity_of_write):
                 self._drop_bulk(oldest)
 
 
@@ -315,7 +323,13 @@ def _column(window: Window, field: int) -> Iterator[int]:
 
 def _identity_of(client: str) -> str:
     """Return the identity that ``Principal`` has prefixed to a client id, or "" if none."""
-    return client[: max(client.find("/"), 0)]
+    identity, slash, _ = client.partition("/")
+    return identity if slash else ""
+
+
+def _identity_of_write(write: tuple[str, int]) -> str:
+    client, _ = write
+    return _identity_of(client)
 
 
 def _oldest(
@@ -329,14 +343,20 @@ def _oldest(
 
     if (tenant := _dominant(by_tenant)) is not None:
         own = Counter({name: size for name, size in usage.items() if tenant_of(name) == tenant})
-        evicted = own.keys() if (subject := _dominant(own)) is None else {subject}
+        subject = _dominant(own)
+        evicted = own.keys() if subject is None else {subject}
         keys = (key for key in table if identity_of(key) in evicted)
-    return list(islice(keys, len(table) // _FORGOTTEN_SHARE or 1))
+
+    count = max(1, len(table) // _FORGOTTEN_SHARE)
+    return list(islice(keys, count))
 
 
 def _dominant(usage: Counter[str]) -> str | None:
-    most, party = max(zip(usage.values(), usage, strict=True), default=(0, ""))
-    return party if most * _DOMINANT_SHARE > usage.total() else None
+    """Return the party that dominates a table, if there is one. The name decides a tie."""
+    if not usage:
+        return None
+    party = max(usage, key=lambda name: (usage[name], name))
+    return party if usage[party] * _DOMINANT_SHARE > usage.total() else None
 
 
 def _too_old(origin: Origin, part: list[Command]) -> list[Outcome]:

@@ -62,9 +62,8 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
             )
             token = replace(token, downtime=downtime)
 
-        if is_set_back and token.downtime and wall_ms >= token.downtime.began_wall_ms - _EARLIER_MS:
-            until_ms = min(token.downtime.until_wall_ms - wall_ms + now_ms, token.latest_ms)
-            token = replace(token, until_ms=max(token.until_ms, until_ms))
+        if is_set_back:
+            token = _with_time_returned(token, now_ms, wall_ms)
         return token
 
     is_changed = False
@@ -84,3 +83,14 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
         table.revision = catalog.revision
         table.recount()
         catalog.applied.has_new_access = True
+
+
+def _with_time_returned(token: Credential, now_ms: int, wall_ms: int) -> Credential:
+    """Return a token that lasts until the corrected wall clock reaches its original deadline."""
+    downtime = token.downtime
+    if downtime is None or wall_ms < downtime.began_wall_ms - _EARLIER_MS:
+        return token
+
+    left_ms = downtime.until_wall_ms - wall_ms
+    until_ms = min(now_ms + left_ms, token.latest_ms)
+    return replace(token, until_ms=max(token.until_ms, until_ms))

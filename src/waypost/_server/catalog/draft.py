@@ -111,8 +111,9 @@ class Draft:
             return
 
         pairs = {pair.key: pair for pair in known if pair.key not in changed}
-        new = changed.values()
-        pairs.update((pair.key, pair) for pair in new if pair and pair.key.startswith(prefix))
+        for pair in changed.values():
+            if pair is not None and pair.key.startswith(prefix):
+                pairs[pair.key] = pair
         for key in sorted(pairs):
             yield pairs[key]
 
@@ -174,11 +175,11 @@ class Draft:
                     return Miss("too-large")
             return pairs
 
-        pair_or_none = self._find(operation.key)
-        if pair_or_none is None:
-            empty = Pair(operation.key, b"", 0, 0, "", 0, 0)
+        stored = self._find(operation.key)
+        if stored is None:
+            empty = Pair(operation.key, b"", 0, 0, "", created=0, revision=0)
             return [empty] if operation.may_miss else Miss("missing")
-        return [pair_or_none] if len(pair_or_none.value) <= room else Miss("too-large")
+        return [stored] if len(stored.value) <= room else Miss("too-large")
 
 
 def put_key(catalog: Catalog, command: PutKey) -> Outcome:

@@ -43,6 +43,7 @@ class Census:
     def __init__(self, rule: RoutingRule | None) -> None:
         self._rule = rule or RoutingRule()
         self._counts = Counter[tuple[str | None, bool]]()
+        """The number of instances, by their version and by whether they are silent."""
         self._largest_heard: tuple[int, float] | None = None
         self.size = 0
 
@@ -60,12 +61,15 @@ class Census:
 
     def is_half_heard(self, record: Record) -> bool:
         version = self._version_of(record)
-        return self._counts[version, False] >= self._counts[version, True]
+        heard = self._counts[version, False]
+        silent = self._counts[version, True]
+        return heard >= silent
 
     def has_heard_larger_share(self, record: Record) -> bool:
         return self._largest_heard is not None and self._largest_heard > self._share_of(record)
 
     def _version_of(self, record: Record) -> str | None:
+        """Return an instance's version, or None if all accepted versions count as one."""
         rule = self._rule
         version = record.instance.version
         return version if rule.shares or not rule.accepts(version) else None
@@ -74,7 +78,8 @@ class Census:
         """Return a value that orders the versions by their shares."""
         rule = self._rule
         version = record.instance.version
-        return -tier_of(rule, version), rule.shares.get(version, float(rule.accepts(version)))
+        default_share = 1.0 if rule.accepts(version) else 0.0
+        return -tier_of(rule, version), rule.shares.get(version, default_share)
 
 
 class Case(msgspec.Struct, frozen=True):
@@ -102,41 +107,49 @@ TABLE: Final = (
     TableRow(
         "Another instance has registered its address since it was last heard",
         _EVICT,
-        lambda c: c.has_lost_address,
+        lambda case: case.has_lost_address,
     ),
-    TableRow("Its login was revoked", _EVICT, lambda c: c.is_revoked),
+    TableRow("Its login was revoked", _EVICT, lambda case: case.is_revoked),
     TableRow(
-        "It was heard less than one lease ago", _KEEP, lambda c: c.silent_ms < c.silence.lease_ms
+        "It was heard less than one lease ago",
+        _KEEP,
+        lambda case: case.silent_ms < case.silence.lease_ms,
     ),
     TableRow(
         "It is the service's only usable instance, and its own TTL check has expired",
         _EVICT,
-        lambda c: c.silence.source == "ttl" and c.service.size == 1 and is_resolvable(c.record),
+        lambda case: (
+            case.silence.source == "ttl" and case.service.size == 1 and is_resolvable(case.record)
+        ),
     ),
-    TableRow("It is starting, draining or critical", _EVICT, lambda c: not is_resolvable(c.record)),
+    TableRow(
+        "It is starting, draining or critical", _EVICT, lambda case: not is_resolvable(case.record)
+    ),
     # Providers renew at different times, so those that lose the registry together fall silent up to
     # one lease apart.
     TableRow(
         "It was heard less than two leases ago",
         _KEEP,
-        lambda c: c.silent_ms < 2 * c.silence.lease_ms,
+        lambda case: case.silent_ms < 2 * case.silence.lease_ms,
     ),
     TableRow(
         "Its version has at least as many heard instances as silent ones",
         _EVICT,
-        lambda c: c.service.is_half_heard(c.record),
+        lambda case: case.service.is_half_heard(case.record),
     ),
     TableRow(
         "A version with a larger share has a heard instance",
         _EVICT,
-        lambda c: c.service.has_heard_larger_share(c.record),
+        lambda case: case.service.has_heard_larger_share(case.record),
     ),
     TableRow(
         "It comes from a backup, and the service has a heard instance",
         _EVICT,
-        lambda c: c.silence.source == "restore" and c.service.has_heard,
+        lambda case: case.silence.source == "restore" and case.service.has_heard,
     ),
-    TableRow("It has been silent for the hold time", _EVICT, lambda c: c.silent_ms >= c.hold_ms),
+    TableRow(
+        "It has been silent for the hold time", _EVICT, lambda case: case.silent_ms >= case.hold_ms
+    ),
     TableRow("Otherwise", _KEEP, lambda _: True),
 )
 

@@ -47,28 +47,34 @@ def names_of(write: Sequence[Command]) -> set[str]:
 
 def describe_loss(payloads: Iterable[bytes | memoryview]) -> list[str]:
     """Return a line for each kind of write in the entries that a recovery discards."""
-    counts = Counter(
-        _describe(write) for payload in payloads for write in decode_batch(payload).parts
-    )
+    counts = Counter[str]()
+    for payload in payloads:
+        counts.update(map(_describe, decode_batch(payload).parts))
     return [f"A recovery discards {count} x {text}." for text, count in counts.items()]
 
 
 def _describe(write: Sequence[Command]) -> str:
     author = "a node or an unauthenticated client"
     if write and isinstance(first := write[0], ActFor):
-        author = first.name + (first.address and f" at {first.address}")
+        author = f"{first.name} at {first.address}" if first.address else first.name
         write = write[1:]
     return f"{_some(map(_label, write))} by {author}"
 
 
 def _label(command: Command) -> str:
+    """Return the type of a command, with its subject if it has one, as in "Register:billing"."""
+    kind = type(command).__name__
     inner = command.register if isinstance(command, RegisterChecked) else command
     named = inner.instance if isinstance(inner, Register) else inner
-    subjects = (getattr(named, field, "") for field in ("service", "key", "name", "source"))
-    return type(command).__name__ + next((f":{subject}" for subject in subjects if subject), "")
+
+    for field in ("service", "key", "name", "source"):
+        if subject := getattr(named, field, ""):
+            return f"{kind}:{subject}"
+    return kind
 
 
 def _some(texts: Iterable[str]) -> str:
     unique = list(dict.fromkeys(texts))
     more = len(unique) - _LISTED_MAX
-    return ", ".join(unique[:_LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
+    listed = ", ".join(unique[:_LISTED_MAX])
+    return f"{listed} and {more} more" if more > 0 else listed

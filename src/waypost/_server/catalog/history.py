@@ -146,7 +146,8 @@ class History:
 
     def begin_after(self, revision: Revision, at_ms: int) -> None:
         """Record that the changes up to the given revision and time are no longer available."""
-        self.floor, self.floor_ms = max(self.floor, revision), max(self.floor_ms, at_ms)
+        self.floor = max(self.floor, revision)
+        self.floor_ms = max(self.floor_ms, at_ms)
         self.revision = max(self.revision, revision)
 
     def add(self, entry: EntryChanges, services: dict[ServiceName, None]) -> None:
@@ -159,7 +160,8 @@ class History:
         self._latest_count += len(entry.changes)
 
         is_long = self._latest_count * _BLOCKS >= self._changes_max
-        if is_long or len(self._latest_packed) * _BLOCKS >= BYTES_MAX:
+        is_large = len(self._latest_packed) * _BLOCKS >= BYTES_MAX
+        if is_long or is_large:
             self._close_block()
 
     def _close_block(self) -> None:
@@ -177,7 +179,8 @@ class History:
 
         self.latest = []
         self._latest_services = {}
-        self._latest_count, self._latest_packed = 0, bytearray(_LIST_HEAD.size)
+        self._latest_count = 0
+        self._latest_packed = bytearray(_LIST_HEAD.size)
         self.add_block(block)
 
     def add_block(self, block: Block) -> None:
@@ -188,13 +191,16 @@ class History:
         self._count += block.count
         self._size += block.size
 
-        while blocks and (
-            self._count - blocks[0].count >= self._changes_max or self._size > BYTES_MAX
-        ):
+        while blocks and self._is_overfull():
             oldest = blocks.popleft()
             self._count -= oldest.count
             self._size -= oldest.size
             self.begin_after(oldest.revision, oldest.at_ms)
+
+    def _is_overfull(self) -> bool:
+        """Return True if the oldest block must be dropped."""
+        count_without_oldest = self._count - self.blocks[0].count
+        return count_without_oldest >= self._changes_max or self._size > BYTES_MAX
 
     def since(
         self, service: ServiceName, revision: Revision, until: Revision | None = None
@@ -217,7 +223,8 @@ class History:
 
         If ``service`` is not empty, entries that do not change that service may be omitted.
         """
-        latest = self.latest.copy() if not service or service in self._latest_services else []
+        needs_latest = not service or service in self._latest_services
+        latest = self.latest.copy() if needs_latest else []
         entries = _entries(self.blocks_after(after, service), latest)
         return (entry for entry in entries if entry.revision > after)
 
@@ -249,20 +256,22 @@ class History:
         checksum = _checksums([service]) if service else b""
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
 
-        for block in blocks[bisect_left(blocks, before, key=attrgetter("revision")) :: -1]:
-            if checksum in block.services:
-                entries = (
-                    _entries_mentioning(service, block)
-                    if service
-                    else _decompress(block.entries)[::-1]
-                )
-                yield from (entry for entry in entries if entry.revision < before)
+        newest = bisect_left(blocks, before, key=attrgetter("revision"))
+        for block in reversed(blocks[: newest + 1]):
+            if checksum not in block.services:
+                continue
+            if service:
+                entries = _entries_mentioning(service, block)
+            else:
+                entries = reversed(_decompress(block.entries))
+            yield from (entry for entry in entries if entry.revision < before)
 
     def blocks_after(self, revision: Revision, service: ServiceName = "") -> list[Block]:
         """Return the blocks that may have changes after a revision, for one service or for all."""
         checksum = _checksums([service]) if service else b""
         later = takewhile(lambda block: block.revision > revision, reversed(self.blocks))
-        return [block for block in later if checksum in block.services][::-1]
+        newest_first = [block for block in later if checksum in block.services]
+        return newest_first[::-1]
 
 
 def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryChanges]:
@@ -294,12 +303,16 @@ def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryCha
 def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:
     """Yield the items of a MessagePack array whose bytes contain ``part``, last item first."""
     items = _split(packed)[::-1]
+    # For each item, the distance from its first byte to the end of the array.
+    distances = list(accumulate(map(len, items)))
+    start = len(packed) - distances[-1]
     end = len(packed)
-    from_end = list(accumulate(map(len, items)))
-    while (at := packed.rfind(part, len(packed) - from_end[-1], end)) >= 0:
-        number = bisect_left(from_end, len(packed) - at)
+
+    # Search backward, and continue before the item that contains each match.
+    while (position := packed.rfind(part, start, end)) >= 0:
+        number = bisect_left(distances, len(packed) - position)
         yield items[number]
-        end = len(packed) - from_end[number]
+        end = len(packed) - distances[number]
 
 
 def _checksums(services: Iterable[ServiceName]) -> bytes:

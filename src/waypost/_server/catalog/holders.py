@@ -48,11 +48,9 @@ def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = Fal
         if name not in still_granted and name in table.by_name:
             _end(catalog, name, lambda token: token.is_delegated and token.holder == before.name)
 
-    if (
-        after is not None
-        and not may_have_holders(after.grants)
-        and any(token.holder for token in after.credentials + after.expired)
-    ):
+    if after is None or may_have_holders(after.grants):
+        return
+    if any(token.holder for token in after.credentials + after.expired):
         _end(catalog, after.name, lambda token: bool(token.holder))
 
 

@@ -96,69 +96,121 @@ def act_for(_: Catalog, command: ActFor) -> Outcome:
 
 
 def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
-    table = catalog.identities
+    before = catalog.identities.by_name.get(command.name)
+    if before is None:
+        return _create_identity(catalog, command)
+    return _change_identity(catalog, command, before)
+
+
+def _create_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     name = command.name
-    before = table.by_name.get(name)
-    credentials, expired = ((), ()) if before is None else (before.credentials, before.expired)
-    is_known = not command.sha256 or any(token.sha256 == command.sha256 for token in credentials)
-    lifetime_ms = command.lifetime_ms or (before.lifetime_ms if before and is_known else 0)
-    has_lifetime = before is None or lifetime_ms == before.lifetime_ms
-    if before is not None and before.grants == command.grants and is_known and has_lifetime:
-        return 0
-
-    if before is not None and command.previous not in (None, before.grants):
-        return Refused(
-            Rejected.code, f"The grants of {name!r} have changed in the meantime. Try again."
-        )
-    if before is not None and not command.replaces:
-        what = "a different expiry" if is_known else "a different token"
-        what = what if before.grants == command.grants else "different grants"
-        return Refused(
-            Rejected.code,
-            f"The identity {name!r} already exists with {what}. To change it, pass --replace and "
-            "list all of its grants. To only add grants, pass --add.",
-        )
-
-    if before is None and len(table.by_name) >= IDENTITIES_MAX:
+    if len(catalog.identities.by_name) >= IDENTITIES_MAX:
         return TOO_MANY
-    if before is None and not command.sha256 and name not in WITHOUT_TOKEN:
+    if not command.sha256 and name not in WITHOUT_TOKEN:
         return Refused(Invalid.code, f"The new identity {name!r} requires a token.")
 
-    until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
-    if not is_known:
+    credentials: tuple[Credential, ...] = ()
+    if command.sha256:
+        if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
+            return refused
+        credentials = (Credential(command.sha256, _end_of(catalog, command.lifetime_ms)),)
+
+    generation = catalog.next_serial()
+    identity = Identity(
+        name,
+        command.grants,
+        generation,
+        credentials,
+        lifetime_ms=command.lifetime_ms,
+        stamp=catalog.stamp(),
+    )
+    catalog.identities.put(identity)
+    access_changed(catalog)
+    return 1
+
+
+def _change_identity(catalog: Catalog, command: PutIdentity, before: Identity) -> Outcome:
+    name = command.name
+    credentials = before.credentials
+    expired = before.expired
+    known_hashes = [token.sha256 for token in credentials]
+    has_new_token = bool(command.sha256) and command.sha256 not in known_hashes
+    lifetime_ms = command.lifetime_ms
+    if not lifetime_ms and not has_new_token:
+        lifetime_ms = before.lifetime_ms
+    has_new_lifetime = lifetime_ms != before.lifetime_ms
+
+    if before.grants == command.grants and not has_new_token and not has_new_lifetime:
+        return 0
+    if refused := _refusal_of_change(command, before, has_new_token=has_new_token):
+        return refused
+
+    until_ms = _end_of(catalog, command.lifetime_ms)
+    if has_new_token:
         if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
             return refused
         credentials = (Credential(command.sha256, until_ms),)
         expired = ()
-    elif not has_lifetime:
+    elif has_new_lifetime:
         if not credentials:
             return Refused(
                 Rejected.code,
                 f"The identity {name!r} has no valid token whose expiry could be set. Run "
                 f"'waypost rotate {name}' first.",
             )
-        meant = command.sha256 or credentials[-1].sha256
-        credentials = tuple(
-            Credential(meant, until_ms, holder=token.holder, is_delegated=token.is_delegated)
-            if token.sha256 == meant
-            else ending_by(token, until_ms)
-            for token in credentials
-        )
+        chosen = command.sha256 or credentials[-1].sha256
+        credentials = tuple(_with_new_end(token, chosen, until_ms) for token in credentials)
         expired = tuple(ending_by(token, until_ms) for token in expired)
 
     generation = catalog.next_serial()
-    stamp = before.stamp if before and is_known else catalog.stamp()
+    stamp = catalog.stamp() if has_new_token else before.stamp
     identity = Identity(
         name, command.grants, generation, credentials, expired, lifetime_ms=lifetime_ms, stamp=stamp
     )
-    if last_admin(table, {name}, [identity]):
+    if last_admin(catalog.identities, {name}, [identity]):
         return only_admin(name)
 
-    table.put(identity)
-    if before is not None:
-        review_holders(catalog, before, has_leaked=not is_known)
+    catalog.identities.put(identity)
+    review_holders(catalog, before, has_leaked=has_new_token)
     access_changed(catalog)
     return 1
+
+
+def _refusal_of_change(
+    command: PutIdentity, before: Identity, *, has_new_token: bool
+) -> Refused | None:
+    """Return a refusal if a command would change an identity without meaning to."""
+    name = command.name
+    if command.previous not in (None, before.grants):
+        return Refused(
+            Rejected.code, f"The grants of {name!r} have changed in the meantime. Try again."
+        )
+    if command.replaces:
+        return None
+
+    if before.grants != command.grants:
+        what = "different grants"
+    elif has_new_token:
+        what = "a different token"
+    else:
+        what = "a different expiry"
+    return Refused(
+        Rejected.code,
+        f"The identity {name!r} already exists with {what}. To change it, pass --replace and "
+        "list all of its grants. To only add grants, pass --add.",
+    )
+
+
+def _with_new_end(token: Credential, chosen: bytes, until_ms: int) -> Credential:
+    """Set the expiry of the token with the hash ``chosen``. Any other can only end earlier."""
+    if token.sha256 != chosen:
+        return ending_by(token, until_ms)
+    return Credential(chosen, until_ms, holder=token.holder, is_delegated=token.is_delegated)
+
+
+def _end_of(catalog: Catalog, lifetime_ms: int) -> int:
+    """Return the time at which a new token expires, or 0 if it has no lifetime."""
+    return catalog.now_ms + lifetime_ms if lifetime_ms else 0
 
 
 def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
@@ -166,27 +218,21 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     before = table.by_name.get(command.name)
     if before is None or command.name in WITHOUT_TOKEN:
         return _unknown(command.name)
-    if any(
-        token.sha256 == command.sha256 and not token.holder for token in before.credentials[-1:]
-    ):
+
+    latest = before.credentials[-1] if before.credentials else None
+    if latest is not None and latest.sha256 == command.sha256 and not latest.holder:
         return 0
     if refused := _duplicate_token(catalog, command.sha256, expired_of=command.name):
         return refused
 
-    end_ms = catalog.now_ms + command.others_live_ms
-    older, expired = (
-        tuple(
-            token if token.holder else ending_by(token, end_ms)
-            for token in tokens
-            if command.others_live_ms and token.sha256 != command.sha256
-        )
-        for tokens in (before.credentials, before.expired)
-    )
+    older = _after_rotation(catalog, command, before.credentials)
+    expired = _after_rotation(catalog, command, before.expired)
 
-    until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
+    until_ms = _end_of(catalog, before.lifetime_ms)
     of_holders = [token for token in older if token.holder]
-    ordinary = [token for token in older if not token.holder][-(CREDENTIALS_MAX - 1) :]
-    credentials = (*of_holders, *ordinary, Credential(command.sha256, until_ms))
+    ordinary = [token for token in older if not token.holder]
+    ordinary.append(Credential(command.sha256, until_ms))
+    credentials = (*of_holders, *ordinary[-CREDENTIALS_MAX:])
 
     generation = catalog.next_serial()
     stamp = before.stamp if older else catalog.stamp()  # The certificates end with all old tokens.
@@ -200,6 +246,18 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     return 0
 
 
+def _after_rotation(
+    catalog: Catalog, command: AddCredential, tokens: tuple[Credential, ...]
+) -> tuple[Credential, ...]:
+    """Return the earlier tokens that remain. Those without a holder end with the overlap."""
+    if not command.others_live_ms:
+        return ()
+
+    end_ms = catalog.now_ms + command.others_live_ms
+    others = [token for token in tokens if token.sha256 != command.sha256]
+    return tuple(token if token.holder else ending_by(token, end_ms) for token in others)
+
+
 def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
     table = catalog.identities
     name = command.name
@@ -207,7 +265,8 @@ def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
     writer = table.by_name.get(author)
     is_admin = author == OPERATOR or (writer is not None and writer.grants.admin)
     is_delegated = not is_admin and writer is not None and may(writer, command)
-    if not (is_admin or is_delegated or (catalog.mode == "open" and not table.has_admin)):
+    needs_no_grant = catalog.mode == "open" and not table.has_admin
+    if not (is_admin or is_delegated or needs_no_grant):
         return Refused(
             Denied.code,
             f"Obtaining a token of {name!r} needs a grant. Ask an admin for '--deploy {name}'.",
@@ -234,14 +293,15 @@ def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
         return refused
 
     others = without_tokens(before, is_replaced)
-    if sum(bool(stored.holder) for stored in others.credentials) >= HOLDERS_MAX:
+    of_holders = [stored for stored in others.credentials if stored.holder]
+    if len(of_holders) >= HOLDERS_MAX:
         return Refused(
             Rejected.code,
             f"{HOLDERS_MAX} machines already hold a token of {name!r}. Revoke unused machines, or "
             f"end all tokens with 'waypost rotate {name} --old 0s' and deploy again.",
         )
 
-    until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
+    until_ms = _end_of(catalog, before.lifetime_ms)
     token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
     # The last place belongs to the latest ordinary token. The stamp stays, because a holder must
     # not be able to end the certificates of the others.
@@ -254,11 +314,10 @@ def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
 def ending_by(credential: Credential, end_ms: int) -> Credential:
     """Return a credential that expires at ``end_ms`` at the latest."""
     downtime = credential.downtime
-    return replace(
-        credential,
-        until_ms=min(credential.until_ms or end_ms, end_ms),
-        downtime=downtime and replace(downtime, latest_ms=min(downtime.latest_ms, end_ms)),
-    )
+    if downtime is not None:
+        downtime = replace(downtime, latest_ms=min(downtime.latest_ms, end_ms))
+    until_ms = min(credential.until_ms, end_ms) if credential.until_ms else end_ms
+    return replace(credential, until_ms=until_ms, downtime=downtime)
 
 
 def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
@@ -322,7 +381,8 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
             if room <= 0:
                 continue
             room -= _IDENTITY_TOKENS + len(before.credentials) + len(before.expired)
-        table.put(after := with_expiry(catalog, before))
+        after = with_expiry(catalog, before)
+        table.put(after)
         count += len(before.credentials) - len(after.credentials)
 
     if _drop_idle_workloads(catalog) or due:
@@ -337,10 +397,17 @@ def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
     of_rule = table.expired_by_rule[rule_name_of(identity.name)]
     is_crowded = not fair_room(_TOKENS_MAX - len(table.by_expired_hash), of_rule)
 
-    left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= now_ms)
-    due = [p for p in identity.credentials if 0 < p.until_ms <= now_ms]
-    limit = 1 if is_crowded else EXPIRED_MAX if left else WORKLOAD_TOKENS_MAX
+    left = tuple(token for token in identity.credentials if not 0 < token.until_ms <= now_ms)
+    due = [token for token in identity.credentials if 0 < token.until_ms <= now_ms]
+
+    if is_crowded:
+        limit = 1
+    elif left:
+        limit = EXPIRED_MAX
+    else:
+        limit = WORKLOAD_TOKENS_MAX
     expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
+
     generation = catalog.next_serial() if due else identity.generation
     return replace(identity, generation=generation, credentials=left, expired=expired)
 
@@ -351,7 +418,8 @@ def _retained(
     """Return the ``limit`` latest expired tokens, and those that only downtime has expired."""
     since_ms = now_ms - retained_ms(name)
     recent = [token for token in expired if not token.is_logged_out and since_ms < token.latest_ms]
-    return (*(token for token in recent[:-limit] if token.latest_ms > now_ms), *recent[-limit:])
+    restorable = [token for token in recent[:-limit] if token.latest_ms > now_ms]
+    return (*restorable, *recent[-limit:])
 
 
 def log_in(catalog: Catalog, command: LogIn) -> Outcome:
@@ -380,7 +448,8 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         table.rules[rule.name] = replace(rule, precedents=precedents[-PRECEDENTS_MAX:])
 
     before = table.by_name.get(name)
-    older, expired = ((), ()) if before is None else (before.credentials, before.expired)
+    older = () if before is None else before.credentials
+    expired = () if before is None else before.expired
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.
     generation = before.generation if before and older else catalog.next_serial()
     credentials = (*older, token)
@@ -410,10 +479,10 @@ def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
         )
 
     # An identity with few shared tokens can still renew, so other subjects cannot lock it out.
-    is_few = (
-        sum(bool(stored.claims) == bool(token.claims) for stored in same_kind) < CREDENTIALS_MAX
-    )
-    return "" if token.is_shared and is_few else token_shortage(table, rule)
+    alike = [stored for stored in same_kind if bool(stored.claims) == bool(token.claims)]
+    if token.is_shared and len(alike) < CREDENTIALS_MAX:
+        return ""
+    return token_shortage(table, rule)
 
 
 def identity_shortage(table: IdentityTable, rule: str) -> str:
@@ -442,19 +511,20 @@ def token_shortage(table: IdentityTable, rule: str) -> str:
 
 def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
     table = catalog.identities
-    end_ms = catalog.now_ms + _LOGOUT_MS
-    if (identity := table.by_name.get(command.name)) is not None:
-        credentials = tuple(
-            replace(ending_by(token, end_ms), is_logged_out=True)
-            if token.sha256 == command.sha256
-            else token
-            for token in identity.credentials
-        )
-        table.put(replace(identity, credentials=credentials))
+    identity = table.by_name.get(command.name)
+    if identity is None:
+        return 0
 
-        # Any tenant can log out at a high rate, so do not scan all identities as ``recount`` does.
-        ends = (table.next_end_ms, *(token.until_ms for token in credentials))
-        table.next_end_ms = min(filter(None, ends), default=0)
+    end_ms = catalog.now_ms + _LOGOUT_MS
+    credentials = list(identity.credentials)
+    for position, token in enumerate(credentials):
+        if token.sha256 == command.sha256:
+            credentials[position] = replace(ending_by(token, end_ms), is_logged_out=True)
+    table.put(replace(identity, credentials=tuple(credentials)))
+
+    # Any tenant can log out at a high rate, so do not scan all identities as ``recount`` does.
+    ends_ms = [table.next_end_ms, *(token.until_ms for token in credentials)]
+    table.next_end_ms = min(filter(None, ends_ms), default=0)
     return 0
 
 
@@ -467,7 +537,10 @@ def _drop_idle_workloads(catalog: Catalog) -> bool:
     table = catalog.identities
     before = len(table.by_name)
     for name, identity in list(table.by_name.items()):
-        if identity.credentials or not (rule := rule_name_of(name)):
+        if identity.credentials:
+            continue
+        rule = rule_name_of(name)
+        if not rule:
             continue
         is_retained = identity.expired and 2 * table.identities_by_rule[rule] < _free_count(table)
         if not (is_retained or catalog.owners.owns_any(name)):

@@ -56,8 +56,11 @@ The upper half of the range stays free, so that a client cannot exhaust the coun
 
 def register(catalog: Catalog, command: Register) -> Outcome:
     table = catalog.overrides
-    if not (table.layers or table.hosts) or not (values := overrides.values_for(catalog, command)):
+    has_overrides = table.layers or table.hosts
+    values = overrides.values_for(catalog, command) if has_overrides else None
+    if values is None:
         return _register(catalog, command)
+
     outcome = _register(catalog, overridden(command, values))
     if not isinstance(outcome, Refused):
         overrides.note_registered(catalog, command, values)
@@ -74,8 +77,8 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
         if kind := catalog.declarations.program_kind(instance.service):
             return Refused(
                 Rejected.code,
-                f"The name {instance.service!r} belongs to a {kind}, which has no instances. Register "
-                f"another name, or prune the {kind}.",
+                f"The name {instance.service!r} belongs to a {kind}, which has no instances. "
+                f"Register another name, or prune the {kind}.",
             )
         service = ServiceEntry(instance.service)
 
@@ -92,8 +95,8 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
     if len(service.rows) >= INSTANCES_PER_SERVICE_MAX:
         return Refused(
             Invalid.code,
-            f"The service {instance.service!r} has reached the limit of {INSTANCES_PER_SERVICE_MAX} "
-            "instances. Split it into several services.",
+            f"The service {instance.service!r} has reached the limit of "
+            f"{INSTANCES_PER_SERVICE_MAX} instances. Split it into several services.",
         )
 
     incarnation = instance.incarnation
@@ -212,9 +215,8 @@ def _register_again(
         before.has_failed_check,
     )
 
-    is_start = instance.version != stored.version or (
-        before.health == "draining" and health != "draining"
-    )
+    has_left_drain = before.health == "draining" and health != "draining"
+    is_start = instance.version != stored.version or has_left_drain
     if is_start and instance.service in catalog.routing_rules:
         note_version(catalog, instance)
     catalog.services.put(service, before, record)
@@ -253,9 +255,8 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
         registration = overridden(registration, values)
 
     of_node = checks.of_node(instance.node)
-    health, why = worst(
-        registration.health, registration.why, (s for s in (*states, *of_node) if not s.is_silent)
-    )
+    heard = (state for state in (*states, *of_node) if not state.is_silent)
+    health, why = worst(registration.health, registration.why, heard)
     incarnation = _register(catalog, replace(registration, health=health, why=why))
     if isinstance(incarnation, Refused):
         return incarnation
@@ -395,6 +396,6 @@ def _find(
         return superseded(instance_id, incarnation, current)
     return Refused(
         UnknownInstance.code,
-        f"The instance {instance_id!r} has incarnation {current}, which is older than {incarnation}. "
-        "Use the incarnation returned by the registration, or omit it.",
+        f"The instance {instance_id!r} has incarnation {current}, which is older than "
+        f"{incarnation}. Use the incarnation returned by the registration, or omit it.",
     )

@@ -55,7 +55,8 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
         reference for reference in depends_on(command) if _is_lost(catalog, command.node, reference)
     ]
     if lost:
-        return lost_check(command.node, split_check(lost[0])[1])
+        _, check_id = split_check(lost[0])
+        return lost_check(command.node, check_id)
     if not command.id or table.find(command.id) is not None:
         return Refused(
             Invalid.code, f"The lock session {command.id!r} is already open. Use a different id."

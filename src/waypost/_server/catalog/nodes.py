@@ -28,6 +28,7 @@ from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import NODE
 from waypost.errors import Invalid, Unavailable, UnknownNode
+from waypost.model import Cause
 
 NODES_MAX: Final = 100_000
 """The maximum number of registered nodes.
@@ -94,16 +95,10 @@ def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
         if not record.session and command.host in ("", record.instance.host)
     ]
 
-    is_reaped = catalog.services.author.is_node
+    cause: Cause = "lost" if catalog.services.author.is_node else "removed"
     for record in records[:REMOVED_AT_ONCE]:
         service = catalog.services.by_name[record.instance.service]
-        remove(
-            catalog,
-            service,
-            record,
-            f"machine {name!r} is gone",
-            "lost" if is_reaped else "removed",
-        )
+        remove(catalog, service, record, f"machine {name!r} is gone", cause)
 
     remaining = max(0, len(records) - REMOVED_AT_ONCE)
     if not (remaining or command.host):

@@ -42,7 +42,8 @@ class _Overlay(MutableMapping[K, V]):
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
-        self._count += self.get(key) is None
+        if self.get(key) is None:
+            self._count += 1
         self._own[key] = value
 
     def __delitem__(self, key: K) -> None:
@@ -55,4 +56,5 @@ class _Overlay(MutableMapping[K, V]):
         return self._count
 
     def __iter__(self) -> Iterator[K]:
-        return (key for key, value in {**self._under, **self._own}.items() if value is not None)
+        merged = {**self._under, **self._own}
+        return (key for key, value in merged.items() if value is not None)

@@ -8,7 +8,7 @@ records lead to the same address. No quota covers a copy, so it has no metadata,
 instance. For the same reason, a drain that is inherited from a host ends with its instance.
 """
 
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -56,17 +56,18 @@ COPIES_MAX: Final = 128
 def override(catalog: Catalog, command: Override) -> Outcome:
     outcome = _override(catalog, command)
     if not isinstance(outcome, Refused) and is_generated(command.id):
-        values = replace(command.values, meta={})
-        prefix = f"{command.id}."
-        ids = [
-            instance_id
-            for instance_id in catalog.service(command.service) or ()
-            if instance_id.startswith(prefix)
-        ]
-        for instance_id in ids[:COPIES_MAX]:
-            if primary_id(instance_id) == command.id:
-                _override(catalog, replace(command, id=instance_id, values=values))
+        _copy_to_secondary_ids(catalog, command)
     return outcome
+
+
+def _copy_to_secondary_ids(catalog: Catalog, command: Override) -> None:
+    values = replace(command.values, meta={})
+    prefix = f"{command.id}."
+    service = catalog.service(command.service) or ()
+    candidates = [instance_id for instance_id in service if instance_id.startswith(prefix)]
+    for instance_id in candidates[:COPIES_MAX]:
+        if primary_id(instance_id) == command.id:
+            _override(catalog, replace(command, id=instance_id, values=values))
 
 
 def _override(catalog: Catalog, command: Override) -> Outcome:
@@ -183,7 +184,8 @@ def note_health(catalog: Catalog, layer: Layer, command: SetHealth) -> Register:
 
 def note_removed(catalog: Catalog, key: InstanceKey) -> None:
     """Start the retention period of a removed instance's override, if it has one."""
-    if primary_id(key[1]) != key[1]:
+    _, instance_id = key
+    if primary_id(instance_id) != instance_id:
         _store(catalog, key, NO_VALUES, None)
     elif (layer := catalog.overrides.layers.get(key)) is not None:
         catalog.overrides.layers[key] = replace(layer, provided=None, removed_ms=catalog.now_ms)
@@ -205,11 +207,14 @@ def expire(catalog: Catalog) -> None:
     """Free the overrides whose instances have been gone for too long."""
     gone = catalog.overrides.gone
     excess = 0 if catalog.isolates_tenants else len(gone) - GONE_MAX
-    due = takewhile(
-        lambda item: item[0] < excess or gone[item[1]] + RETAINED_MS <= catalog.now_ms,
-        enumerate(gone),
-    )
-    for place, key in list(islice(due, _EXPIRED_PER_ENTRY)):
+    due = list[InstanceKey]()
+    for key, gone_ms in islice(gone.items(), _EXPIRED_PER_ENTRY):
+        is_excess = len(due) < excess
+        if not is_excess and catalog.now_ms < gone_ms + RETAINED_MS:
+            break
+        due.append(key)
+
+    for place, key in enumerate(due):
         if place < excess or expiry_ms(catalog, key) <= catalog.now_ms:
             _store(catalog, key, NO_VALUES, None)
         else:

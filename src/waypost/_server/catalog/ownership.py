@@ -141,18 +141,22 @@ def _run_within_shares(
 
     keys_before = {key: catalog.keys.find(key) for kind, key in charges if kind == KEY}
     outcome = run(catalog, command)
-    if not isinstance(outcome, Refused):
-        for resource, share in charges.items():
-            if not share.bytes:  # The command has removed the resource.
-                continue
-            # A conditional key write that fails is not reported as a refusal. Update the owner of a
-            # key only if the key actually changed.
-            if resource[0] != KEY or _find(catalog, resource) is not keys_before[resource[1]]:
-                owners.put(resource, share)
-        for setting in settings:
-            _charge_setting(catalog, acts_for, setting)
-        if isinstance(command, DropCheck):
-            _recount(catalog, (NODE, command.node), "")
+    if isinstance(outcome, Refused):
+        return outcome
+
+    for resource, share in charges.items():
+        if not share.bytes:  # The command has removed the resource.
+            continue
+        # A conditional key write that fails is not reported as a refusal. Update the owner of a
+        # key only if the key actually changed.
+        kind, key = resource
+        if kind != KEY or catalog.keys.find(key) is not keys_before[key]:
+            owners.put(resource, share)
+
+    for setting in settings:
+        _charge_setting(catalog, acts_for, setting)
+    if isinstance(command, DropCheck):
+        _recount(catalog, (NODE, command.node), "")
     return outcome
 
 
@@ -170,35 +174,39 @@ def _beyond_share(
     for resource, share in charges.items():
         before = owners.owned.get(resource)
         checks += share.checks - (0 if before is None else before.checks)
-        lock_sessions += resource[0] == LOCK_SESSION
+        kind, _ = resource
+        if kind == LOCK_SESSION:
+            lock_sessions += 1
 
     for setting in settings:
-        if isinstance(setting, OnNode):
-            nodes += setting.entry.name not in catalog.nodes.entries
-        elif isinstance(setting, OnCheck):
-            checks += catalog.check_on(setting.node, setting.check.id) is None
+        if isinstance(setting, OnNode) and setting.entry.name not in catalog.nodes.entries:
+            nodes += 1
+        if isinstance(setting, OnCheck) and not catalog.check_on(setting.node, setting.check.id):
+            checks += 1
 
-    for what, kind, wants, count, limit in (
-        ("checks", "", checks, catalog.checks.count, CHECKS_MAX),
-        (
-            "lock sessions",
-            LOCK_SESSION,
-            lock_sessions,
-            len(catalog.lock_sessions),
-            LOCK_SESSIONS_MAX,
-        ),
-        ("nodes", NODE, nodes, len(catalog.nodes.entries), NODES_MAX),
-    ):
-        if wants <= 0:
-            continue
-        has = owners.held_by_tenant(tenant, kind) if kind else owners.total_of_tenant(tenant).checks
-        if wants > fair_room(limit - count, has):
-            return Refused(
-                Rejected.code,
-                f"{describe(tenant, 'The')} has {has} {what}, which is its share of the "
-                f"registry's limit of {limit}. Remove unused {what}.",
-            )
+    if checks > 0:
+        has = owners.total_of_tenant(tenant).checks
+        if checks > fair_room(CHECKS_MAX - catalog.checks.count, has):
+            return _share_is_used(tenant, "checks", has, CHECKS_MAX)
+
+    if lock_sessions > 0:
+        has = owners.held_by_tenant(tenant, LOCK_SESSION)
+        if lock_sessions > fair_room(LOCK_SESSIONS_MAX - len(catalog.lock_sessions), has):
+            return _share_is_used(tenant, "lock sessions", has, LOCK_SESSIONS_MAX)
+
+    if nodes > 0:
+        has = owners.held_by_tenant(tenant, NODE)
+        if nodes > fair_room(NODES_MAX - len(catalog.nodes.entries), has):
+            return _share_is_used(tenant, "nodes", has, NODES_MAX)
     return None
+
+
+def _share_is_used(tenant: str, what: str, has: int, limit: int) -> Refused:
+    return Refused(
+        Rejected.code,
+        f"{describe(tenant, 'The')} has {has} {what}, which is its share of the "
+        f"registry's limit of {limit}. Remove unused {what}.",
+    )
 
 
 def _settings_of(command: Command) -> list[OnNode | OnService | OnCheck]:
@@ -247,10 +255,12 @@ def _recount(catalog: Catalog, resource: Resource, owner: str) -> None:
     if not owner:
         return
 
-    if resource[0] == NODE:
-        checks = [state.check for state in catalog.checks.of_node(resource[1])]
-        size = len(_encode((resource[1], catalog.nodes.entries.get(resource[1]), checks)))
-        share = Share(owner, 0, len(checks), _ROW_BYTES + size + len(checks) * OUTPUT_BYTES_MAX)
+    kind, name = resource
+    if kind == NODE:
+        checks = [state.check for state in catalog.checks.of_node(name)]
+        encoded = _encode((name, catalog.nodes.entries.get(name), checks))
+        size = _ROW_BYTES + len(encoded) + len(checks) * OUTPUT_BYTES_MAX
+        share = Share(owner, checks=len(checks), bytes=size)
     else:
         checks = [state.check for state in catalog.checks.own(resource)]
         instance = catalog.services.record(resource).instance
@@ -276,14 +286,13 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
         case PutCheck() | DropCheck():
             return _charge_of_check(catalog, name, command)
         case PutKey() | Transact():
-            puts = command.operations if isinstance(command, Transact) else [command]
-            return {
-                (KEY, put.key): Share(
-                    name, bytes=_ROW_BYTES + len(put.key.encode()) + len(put.value)
-                )
-                for put in puts
-                if isinstance(put, PutKey)
-            }
+            operations = command.operations if isinstance(command, Transact) else [command]
+            charges: dict[Resource, Share] = {}
+            for put in operations:
+                if isinstance(put, PutKey):
+                    size = _ROW_BYTES + len(put.key.encode()) + len(put.value)
+                    charges[KEY, put.key] = Share(name, bytes=size)
+            return charges
         case Override():
             values = catalog.overrides.values_after(command)
             key = (command.service, command.id)
@@ -311,13 +320,15 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
 
 
 def _share_of(name: str, instance: Instance) -> Share:
-    return Share(name, 1, 0, _ROW_BYTES + len(_encode(replace(instance, port=0, incarnation=0))))
+    size = _ROW_BYTES + len(_encode(replace(instance, port=0, incarnation=0)))
+    return Share(name, 1, 0, size)
 
 
 def _add_checks(share: Share, checks: Sequence[Check]) -> None:
     """Count an instance's checks with their longest output, because probes have no quota."""
     share.checks += len(checks)
-    share.bytes += sum(map(len, map(_encode, checks))) + len(checks) * OUTPUT_BYTES_MAX
+    for check in checks:
+        share.bytes += len(_encode(check)) + OUTPUT_BYTES_MAX
 
 
 def _charge_of_instance(

@@ -140,7 +140,8 @@ def may(identity: Identity, command: Command | Operation) -> bool:
 
 def needs_identity(commands: list[Command], *, is_enforced: bool) -> bool:
     """Return True if a registry with access control refuses the commands without an identity."""
-    return not (_INTERNAL if is_enforced else _OPEN_UNTIL_ENFORCED).issuperset(map(type, commands))
+    allowed = _INTERNAL if is_enforced else _OPEN_UNTIL_ENFORCED
+    return not allowed.issuperset(map(type, commands))
 
 
 def subject_of(command: Command) -> tuple[str, str] | None:
@@ -187,7 +188,9 @@ def denied(identity: Identity, what: str, option: str = "") -> OperationDenied:
         return OperationDenied(what, f"The registry requires a token to {what}. {NEEDS_TOKEN}")
 
     if rule := rule_name_of(identity.name):
-        fix = f"in the trust rule {rule!r}" + (option and f", with {option}")
+        fix = f"in the trust rule {rule!r}"
+        if option:
+            fix += f", with {option}"
     elif option:
         fix = f"with 'waypost allow {identity.name} --add {option}'"
     else:
@@ -342,7 +345,8 @@ def _may_apply(identity: Identity, command: Apply) -> bool:
 def _aliases(instance: Instance) -> list[str]:
     texts = [instance.meta.get(key, "") for key in sorted(_ALIASES)]
     # Eureka clients compare addresses in uppercase, and an address may have a namespace.
-    names = [written_name(name.strip()) for name in ",".join(texts).upper().lower().split(",")]
+    aliases = ",".join(texts).upper().lower().split(",")
+    names = [written_name(alias.strip()) for alias in aliases]
     return list(filter(None, names))
 
 
@@ -418,8 +422,11 @@ def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck)
 def _may_use_lock_session(identity: Identity, lock_session_id: str) -> bool:
     """Return True if the identity owns the lock session or may use all keys of its namespace."""
     keys = key_patterns(identity.grants.keys, identity.grants.namespace, lock_session_id)
-    if not keys or covers_all(keys, full_key("", namespace_of(lock_session_id))):
-        return bool(keys)
+    if not keys:
+        return False
+    if covers_all(keys, full_key("", namespace_of(lock_session_id))):
+        return True
+
     head = short_key(lock_session_id)[:-_SEAL_DIGITS]
     seal = lock_session_id[-_SEAL_DIGITS:]
     return seal == _seal(identity.name, head)
@@ -428,15 +435,14 @@ def _may_use_lock_session(identity: Identity, lock_session_id: str) -> bool:
 def _covers_key(identity: Identity, patterns: tuple[str, ...], operation: KeyOperation) -> bool:
     is_prefix = isinstance(operation, ReadKey | DropKey) and operation.is_prefix
     full = key_patterns(patterns, identity.grants.namespace, operation.key)
-    return (covers_all if is_prefix else covers)(full, operation.key)
+    return covers_all(full, operation.key) if is_prefix else covers(full, operation.key)
 
 
 def _may_put_key(identity: Identity, command: PutKey) -> bool:
-    return _covers_key(identity, identity.grants.keys, command) and all(
-        _may_use_lock_session(identity, holder)
-        for holder in (command.acquire, command.release)
-        if holder
-    )
+    if not _covers_key(identity, identity.grants.keys, command):
+        return False
+    holders = filter(None, (command.acquire, command.release))
+    return all(_may_use_lock_session(identity, holder) for holder in holders)
 
 
 def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:

@@ -28,7 +28,8 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
     if catalog.restored_as == command.cluster:
         return 0
 
-    catalog.restored_as, catalog.restored_ms = command.cluster, catalog.now_ms
+    catalog.restored_as = command.cluster
+    catalog.restored_ms = catalog.now_ms
 
     count = 0
     for name in catalog.service_names():

@@ -44,7 +44,8 @@ def after_registration(
         return [begun(rule, running, now_ms)]
 
     # A version can run for so long that the rule has forgotten it.
-    if not (declared.automatic and running) or rule.shares or version in running:
+    can_have_canary = declared.automatic and bool(running) and not rule.shares
+    if not can_have_canary or version in running:
         rule = accepting(rule, [version])
         has_skipped = declared.automatic and version not in running
         return [_unmeasured(rule, version) if has_skipped else rule]
@@ -75,7 +76,8 @@ def after_first_health(rule: RoutingRule, now_ms: int, *, is_alone: bool) -> Rou
 def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
     """Return the rule in which some versions are the latest accepted ones."""
     rule = _forgetting(rule, versions)
-    return replace(rule, accepted=(*rule.accepted, *filter(None, versions))[-REMEMBERED:])
+    accepted = (*rule.accepted, *filter(None, versions))
+    return replace(rule, accepted=accepted[-REMEMBERED:])
 
 
 def _unmeasured(rule: RoutingRule, version: str) -> RoutingRule:
@@ -97,7 +99,8 @@ def started(
 ) -> RoutingRule:
     """Return the rule with a new rollout, which waits for the first instance of its version."""
     # Two rollouts must differ in their start time, even within one millisecond.
-    started_ms = max(now_ms, rule.rollout.started_ms + 1 if rule.rollout else 0)
+    earliest_ms = rule.rollout.started_ms + 1 if rule.rollout else 0
+    started_ms = max(now_ms, earliest_ms)
     rollout = Rollout(version, plan=plan, since_ms=now_ms, started_ms=started_ms, origin=origin)
     unmeasured = tuple(other for other in rule.unmeasured if other != version)
     return replace(_forgetting(rule, [version]), rollout=rollout, unmeasured=unmeasured)

@@ -46,7 +46,8 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
 
     if catalog.identities.is_enforced and author.is_anonymous_client:
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
-    if command.cas not in (None, 0 if before is None else before.revision):
+    revision = 0 if before is None else before.revision
+    if command.cas not in (None, revision):
         return Refused(
             Rejected.code, f"The split of {service!r} has changed in the meantime. Try again."
         )
@@ -65,7 +66,8 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
             "service with 'waypost split NAME --remove'.",
         )
 
-    if rule and (rollout := rule.active_rollout) and not rollout.has_begun:
+    rollout = rule.active_rollout if rule else None
+    if rule and rollout and not rollout.has_begun:
         # Only the catalog can tell without a race whether the version has already registered.
         running = _running(catalog, service)
         if rollout.version in running:
@@ -110,7 +112,8 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
     version = instance.version
     rule = catalog.routing_rules[service]
     declared = catalog.declarations.of(service)
-    if not ((declared.automatic or rule.rollout) and rollouts.is_new(rule, version)):
+    has_rollouts = declared.automatic or rule.rollout is not None
+    if not has_rollouts or not rollouts.is_new(rule, version):
         return
     if catalog.applied.rerouted.count(service) >= _CHANGES_PER_ENTRY_MAX:
         return
@@ -126,14 +129,16 @@ def review_canaries(catalog: Catalog) -> None:
     Call this after ``timeouts.review``, which turns the timed-out checks beside them into failures.
     """
     rules = catalog.routing_rules
-    waiting = {
-        service: rollout.version
-        for service in catalog.applied.changed
-        if service in rules and (rollout := rules[service].active_rollout) and rollout.may_skip
-    }
+    waiting: dict[ServiceName, str] = {}
+    for service in catalog.applied.changed:
+        rollout = rules[service].active_rollout if service in rules else None
+        if rollout is not None and rollout.may_skip:
+            waiting[service] = rollout.version
+    if not waiting:
+        return
 
     # Only the changed instances are read, so that a large service is scanned just once.
-    for change in catalog.applied.entry.unpacked(waiting) if waiting else ():
+    for change in catalog.applied.entry.unpacked(waiting):
         service = change.record.instance.service
         record = catalog.find(service, change.record.instance.id)
         if record and is_pickable(record) and record.instance.version == waiting.get(service):
@@ -148,7 +153,8 @@ def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -
     running = Counter[str]()
     for record in catalog.records(service):
         if record.health != "draining" and record.instance.id != without:
-            running[record.instance.version] += is_pickable(record)
+            # A version without healthy instances is listed too.
+            running[record.instance.version] += 1 if is_pickable(record) else 0
     return running
 
 
@@ -170,9 +176,10 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
         after = replace(after, rollout=None)  # The change is not about that earlier rollout.
 
     time_ms = applied.entry.wall_ms or catalog.now_ms
-    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, rule and after))
+    recorded = None if rule is None else after
+    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, recorded))
     if by.is_node:
-        applied.attributed.append((_THE_NODE, [SetRouting(service, rule and after)], [1]))
+        applied.attributed.append((_THE_NODE, [SetRouting(service, recorded)], [1]))
 
 
 @contextmanager

@@ -22,6 +22,7 @@ Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
 _MARK: Final = pack("restore")
+"""The bytes that the row of every unconfirmed instance contains."""
 
 
 class _InstanceHead(msgspec.Struct, array_like=True, gc=False):
@@ -79,6 +80,7 @@ class Records:
         self._names = names
         self._rows = [row for rows in tables for row in rows.values()]
         self._starts = [0, *accumulate(map(len, tables))]
+        """The position in ``_rows`` at which each service starts, followed by the end."""
         self._included: Sequence[int] = range(len(self._names))
         self._count = len(self._rows)
 
@@ -100,7 +102,9 @@ class Records:
     def by_service(self) -> Iterator[tuple[ServiceName, list[Row]]]:
         """Yield each service's name and a new list of its rows, ordered by name."""
         for number in sorted(self._included, key=self._names.__getitem__):
-            yield self._names[number], self._rows[self._starts[number] : self._starts[number + 1]]
+            start = self._starts[number]
+            end = self._starts[number + 1]
+            yield self._names[number], self._rows[start:end]
 
     def only(self, is_wanted: Callable[[ServiceName], bool]) -> "Records":
         """Return the records of the services for which ``is_wanted`` returns True."""

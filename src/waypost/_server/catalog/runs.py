@@ -58,7 +58,10 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     if name in table.workers:
         run = _with_crashes(run, table.runs.get(name, ()))
 
-    (running if command.session else ended).append(run)
+    if command.session:
+        running.append(run)
+    else:
+        ended.append(run)
     table.runs[name] = (*ended[-ENDED_MAX:], *running)
     catalog.applied.ran.append(name)
     return 0
@@ -94,6 +97,10 @@ def split_runs(catalog: Catalog, name: ServiceName) -> tuple[list[Run], list[Run
     running = list[Run]()
     ended = list[Run]()
     for run in catalog.declarations.runs.get(name, ()):
-        (running if run.session and catalog.sessions.find(run.session) else ended).append(run)
+        if run.session and catalog.sessions.find(run.session):
+            running.append(run)
+        else:
+            ended.append(run)
+
     # A lost run counts from its start, so that it cannot hide the success of a quick retry.
     return running, sorted(ended, key=lambda run: run.since_ms)

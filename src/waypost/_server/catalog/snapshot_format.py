@@ -577,7 +577,10 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
 def _session_frames(shards: Iterable[list[Session]]) -> Iterator[_Payload]:
     for shard in shards:
         # A tuple has the same encoding as a ``_SessionRow``, and is faster to build.
-        rows = ((s.id, s.node, s.attachment, s.ttl_ms, s.grace_ms) for s in shard)
+        rows = (
+            (session.id, session.node, session.attachment, session.ttl_ms, session.grace_ms)
+            for session in shard
+        )
         yield from map(_Sessions, _batches(rows))
 
 
@@ -594,7 +597,8 @@ def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[_Payload]:
         rows = service.rows.values()
         # Most services fit in one frame, and splitting would cost more than encoding them.
         fits = 0 < len(rows) <= _ROWS_PER_FRAME and sum(map(len, rows)) <= _BYTES_PER_FRAME
-        for batch in (rows,) if fits else _split(rows, _record_sizes):
+        batches = (rows,) if fits else _split(rows, _record_sizes)
+        for batch in batches:
             yield _Records(service.name, service.revision, _array(batch))
 
 
@@ -643,7 +647,8 @@ def _split(
     left = iter(rows)
     while batch := list(islice(left, _ROWS_PER_FRAME)):
         while sum(sizes_of(batch)) > _BYTES_PER_FRAME:
-            end = bisect_left(list(accumulate(sizes_of(batch))), _BYTES_PER_FRAME) + 1
+            running_sizes = list(accumulate(sizes_of(batch)))
+            end = bisect_left(running_sizes, _BYTES_PER_FRAME) + 1
             yield batch[:end]
             del batch[:end]
         if batch:
@@ -659,6 +664,7 @@ def _pair_sizes(pairs: list[Pair]) -> Iterable[int]:
 
 
 def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
+    """Split a stream of chunks into frames, verify their checksums, and decode them."""
     checksum = 0
     number = 0
     rest = bytearray()
@@ -670,7 +676,8 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
             continue
 
         data = memoryview(rest + chunk if rest else chunk)
-        start = needed = 0
+        start = 0
+        needed = 0
         while len(data) - start >= _HEADER_BYTES:
             size = int.from_bytes(data[start : start + 4], "big")
             if size > FRAME_BYTES_MAX:
@@ -688,18 +695,23 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
             if checksum != int.from_bytes(data[start + 4 : start + 8], "big"):
                 raise _damaged(f"the checksum of frame {number} does not match")
 
-            try:
-                if number == 0:
-                    _require_format(payload)
-                yield _decoder.decode(payload)
-            except msgspec.DecodeError as error:
-                raise _damaged(f"frame {number} cannot be decoded ({error})") from error
+            yield _decode_frame(number, payload)
             start = end
             number += 1
 
         rest = bytearray(data[start:])
     if rest:
         raise _damaged(f"it is truncated in frame {number}")
+
+
+def _decode_frame(number: int, payload: memoryview) -> _Payload:
+    try:
+        if number == 0:
+            _require_format(payload)
+        decoded: _Payload = _decoder.decode(payload)
+    except msgspec.DecodeError as error:
+        raise _damaged(f"frame {number} cannot be decoded ({error})") from error
+    return decoded
 
 
 def _require_format(first_frame: memoryview) -> None:
@@ -810,15 +822,21 @@ class _Loader:
                 f"versions up to {NEWEST}. Upgrade Waypost."
             )
 
-        self._head, catalog = head, self._catalog
-        catalog.version, catalog.wall_ms = head.cluster_version, head.wall_ms
+        self._head = head
+        catalog = self._catalog
+        catalog.version = head.cluster_version
+        catalog.revision = head.revision
+        catalog.now_ms = head.now_ms
+        catalog.wall_ms = head.wall_ms
+        catalog.serial = head.serial
         catalog.origins.mark = head.expiry_revision
-        catalog.revision, catalog.now_ms, catalog.serial = head.revision, head.now_ms, head.serial
-        catalog.checks.revision, catalog.nodes.revision = head.checks_revision, head.nodes_revision
+        catalog.checks.revision = head.checks_revision
+        catalog.nodes.revision = head.nodes_revision
 
     def _take_rerouted(self, payload: _Rerouted) -> None:
         history = self._catalog.rule_history
-        history.floor, history.floor_ms = payload.floor, payload.floor_ms
+        history.floor = payload.floor
+        history.floor_ms = payload.floor_ms
         for change in payload.changes:
             history.add(change)
 
@@ -896,8 +914,10 @@ class _Loader:
         if isinstance(payload, _Keyspace):
             if self._keyspace is not None:
                 raise _damaged("it contains a second keyspace")
-            self._keyspace, events = payload, self._catalog.events
-            keys.revision, keys.forgotten = payload.revision, payload.forgotten
+            self._keyspace = payload
+            events = self._catalog.events
+            keys.revision = payload.revision
+            keys.forgotten = payload.forgotten
             lock_sessions.revision = payload.lock_sessions_revision
             events.count = payload.events_fired
             events.latest.extend(payload.events)
@@ -939,7 +959,8 @@ class _Loader:
             raise _damaged("some of its owners are missing")
 
         self._catalog.trust = access.trust
-        table.revision, table.is_enforced = access.revision, access.is_enforced
+        table.revision = access.revision
+        table.is_enforced = access.is_enforced
         table.recount()
 
 

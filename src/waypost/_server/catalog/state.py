@@ -308,10 +308,16 @@ class Catalog:
         keys = self.checks.owners(node, check_id)
         services = filter(among, {service for service, _ in keys})
         ranks = {service: self.nodes.rank(node, service) for service in services}
-        for _, key in sorted((ranks[key[0]], key) for key in keys if key[0] in ranks):
+        candidates = [(service, instance_id) for service, instance_id in keys if service in ranks]
+        ranked = sorted(
+            (ranks[service], service, instance_id) for service, instance_id in candidates
+        )
+
+        for _, service, instance_id in ranked:
             # The check index may still list an instance that is being removed from the node. Use
             # the node index to confirm that the instance is still on the node.
-            if key in self.nodes.with_id(node, key[1]):
+            key = (service, instance_id)
+            if key in self.nodes.with_id(node, instance_id):
                 return self.checks.find(key, "", check_id)
         return None
 
@@ -341,9 +347,9 @@ class Catalog:
         called.
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
-        sessions = Capture(
-            {n: shard for n, shard in enumerate(self.sessions.shards) if shard}, _listed
-        )
+        shards = {number: shard for number, shard in enumerate(self.sessions.shards) if shard}
+        sessions = Capture(shards, _listed)
+
         self.services.captures.append(services)
         self.sessions.captures.append(sessions)
         self.origins.is_read = self.keys.is_read = True
@@ -364,11 +370,18 @@ class Catalog:
         The view does not include keys or lock sessions.
         """
         copy = Catalog(self.history, version=self.version)
-        copy.revision, copy.now_ms, copy.serial = self.revision, self.now_ms, self.serial
-        copy.services, copy.sessions = self.services.overlaid(), self.sessions
-        copy.identities, copy.trust = self.identities, self.trust
-        copy.checks, copy.nodes = self.checks.overlaid(), self.nodes.overlaid()
-        copy.declarations, copy.enforced = self.declarations, self.enforced
+        copy.revision = self.revision
+        copy.now_ms = self.now_ms
+        copy.serial = self.serial
+        copy.sessions = self.sessions
+        copy.identities = self.identities
+        copy.trust = self.trust
+        copy.declarations = self.declarations
+        copy.enforced = self.enforced
+
+        copy.services = self.services.overlaid()
+        copy.checks = self.checks.overlaid()
+        copy.nodes = self.nodes.overlaid()
         copy.overrides = self.overrides.overlaid()
         return copy
 

@@ -29,29 +29,28 @@ def review(catalog: Catalog) -> None:
 def _has_replacement(catalog: Catalog, name: ServiceName) -> bool:
     service = catalog.services.by_name[name]
     rule = catalog.routing(name)
-    others = (
-        service[instance_id]
-        for instance_id in service
-        if instance_id not in catalog.checks.timed_out[name]
-    )
-    # After a restore, a suspect would take all calls from the instances that were healthy.
-    return any(
-        is_pickable(record) or is_unconfirmed(record)
-        for record in others
-        if tier_of(rule, record.instance.version) != REJECTED
-    )
+    timed_out = catalog.checks.timed_out[name]
+    for instance_id in service:
+        if instance_id in timed_out:
+            continue
+
+        record = service[instance_id]
+        is_rejected = tier_of(rule, record.instance.version) == REJECTED
+        # After a restore, a suspect would take all calls from the instances that were healthy.
+        if not is_rejected and (is_pickable(record) or is_unconfirmed(record)):
+            return True
+    return False
 
 
 def _set_silent(catalog: Catalog, name: ServiceName, *, is_silent: bool) -> None:
     # Sort the index, because a node that has loaded a snapshot has it in another order.
     for instance_id in sorted(catalog.checks.timed_out[name]):
         checked = catalog.checks.instances[name, instance_id]
-        states = tuple(
-            replace(state, is_silent=is_silent, revision=catalog.revision)
-            if state.has_timed_out and state.is_silent != is_silent
-            else state
-            for state in checked.checks
-        )
-        if states != checked.checks and not checked.is_evicted:
+        states = list(checked.checks)
+        for position, state in enumerate(states):
+            if state.has_timed_out and state.is_silent != is_silent:
+                states[position] = replace(state, is_silent=is_silent, revision=catalog.revision)
+
+        if tuple(states) != checked.checks and not checked.is_evicted:
             record = catalog.services.record((name, instance_id))
-            set_checked(catalog, record, replace(checked, checks=states))
+            set_checked(catalog, record, replace(checked, checks=tuple(states)))

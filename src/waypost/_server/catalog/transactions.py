@@ -38,7 +38,7 @@ from waypost._server.catalog.instances import deregister, register
 from waypost._server.catalog.nodes import drop_node, put_node
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
-from waypost.model import InstanceId, Record
+from waypost.model import InstanceId, InstanceKey, Record
 from waypost.model._limits import OPERATIONS_MAX
 
 IMPLIED_REVISION: Final = 1
@@ -107,7 +107,8 @@ def transact(catalog: Catalog, command: Transact) -> Outcome:
 
 def rehearse(catalog: Catalog, operations: list[Operation]) -> Transacted:
     """Return the result that a transaction would have, without modifying the catalog."""
-    return _attempt(catalog, operations)[1]
+    _, transacted = _attempt(catalog, operations)
+    return transacted
 
 
 def _attempt(catalog: Catalog, operations: list[Operation]) -> tuple[Draft, Transacted]:
@@ -136,7 +137,9 @@ def _attempt(catalog: Catalog, operations: list[Operation]) -> tuple[Draft, Tran
         elif result is not None:
             pairs += result
 
-    return draft, Transacted([], missed) if missed else Transacted(pairs, missed, entries)
+    if missed:
+        return draft, Transacted([], missed)
+    return draft, Transacted(pairs, missed, entries)
 
 
 def _operate(
@@ -255,9 +258,16 @@ def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:
 
 def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
     """Find the instance on a node that has one of the given ids."""
-    keys = [key for instance_id in ids for key in catalog.nodes.with_id(node, instance_id)]
-    first = min(keys, key=lambda key: (catalog.nodes.rank(node, key[0]), key), default=None)
-    return None if first is None else catalog.services.record(first)
+    candidates = list[tuple[int, InstanceKey]]()
+    for instance_id in ids:
+        for key in catalog.nodes.with_id(node, instance_id):
+            service, _ = key
+            candidates.append((catalog.nodes.rank(node, service), key))
+    if not candidates:
+        return None
+
+    _, first = min(candidates)
+    return catalog.services.record(first)
 
 
 def _is_stale(operation: CatalogOperation, before: NodeEntry | Record | CheckState | None) -> bool:
@@ -265,11 +275,11 @@ def _is_stale(operation: CatalogOperation, before: NodeEntry | Record | CheckSta
 
     A revision of 0 means that the object does not exist, in which case a conditional delete fails.
     """
+    if operation.cas < 0:
+        return False
     revision = 0 if before is None else before.revision
-    requested = operation.cas
-    return requested >= 0 and (
-        requested != revision or (operation.verb == "delete" and not revision)
-    )
+    deletes_nothing = operation.verb == "delete" and not revision
+    return operation.cas != revision or deletes_nothing
 
 
 def _missed(outcome: Outcome) -> Miss | None:

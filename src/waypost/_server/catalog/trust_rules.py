@@ -40,7 +40,7 @@ from waypost._server.catalog.identities import (
     with_expiry,
 )
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.ownership import SESSION
+from waypost._server.catalog.tables.ownership import SESSION, Resource
 from waypost.errors import Invalid, Rejected
 
 PURGE_MAX: Final = 500
@@ -127,23 +127,27 @@ def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
     for name in sorted(table.revoked):
         owned = catalog.owners.resources_of(name)
         # Sessions come last, because ending one would remove all of its instances at once.
-        ordered = chain(
-            (resource for resource in owned if resource[0] != SESSION),
-            (resource for resource in owned if resource[0] == SESSION),
-        )
+        others = (resource for resource in owned if not _is_session(resource))
+        ordered = chain(others, filter(_is_session, owned))
         resources = list(islice(ordered, room))
         end_resources(catalog, name, resources)
 
         if len(resources) == len(owned):
             table.drop(name)
             purged.add(name)
-        if (room := room - len(resources) - 1) <= 0:
+        room -= len(resources) + 1  # The identity itself counts too.
+        if room <= 0:
             break
 
     catalog.origins.drop_outcomes(purged)
     if purged and not table.revoked:  # This scans all connections, so do it only once.
         access_changed(catalog)
     return 0
+
+
+def _is_session(resource: Resource) -> bool:
+    kind, _ = resource
+    return kind == SESSION
 
 
 def _identities_of(catalog: Catalog, rule: str) -> list[Identity]:
@@ -184,22 +188,25 @@ def _under_new_rule(
 
     def verdict_for(claims: Claims) -> str:
         key = tuple(claims.items())
-        return known.get(key) or known.setdefault(key, _verdict(rule, name, claims))
+        if key not in known:
+            known[key] = _verdict(rule, name, claims)
+        return known[key]
 
     def reviewed(tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
-        verdicts = ((token, verdict_for(token.claims)) for token in tokens)
-        return tuple(
-            token
-            if verdict == "accepted" and rule.audience == before.audience
-            else ending_by(token, catalog.now_ms)
-            for token, verdict in verdicts
-            if verdict != "refused"
-        )
+        remaining = list[Credential]()
+        for token in tokens:
+            verdict = verdict_for(token.claims)
+            if verdict == "accepted" and rule.audience == before.audience:
+                remaining.append(token)
+            elif verdict != "refused":
+                remaining.append(ending_by(token, catalog.now_ms))
+        return tuple(remaining)
 
     valid = identity.credentials
     expired = identity.expired
     if _conditions(before) != _conditions(rule) and (valid or expired):
-        valid, expired = reviewed(valid), reviewed(expired)
+        valid = reviewed(valid)
+        expired = reviewed(expired)
         if not (valid or expired):
             return _revoked(catalog, identity)
 

@@ -121,10 +121,13 @@ class CheckTable:
 
     def overlaid(self) -> "CheckTable":
         copy = CheckTable()
-        copy.instances, copy.nodes = overlay(self.instances), overlay(self.nodes)
-        copy.revisions, copy._owners = overlay(self.revisions), overlay(self._owners, overlay)
+        copy.instances = overlay(self.instances)
+        copy.nodes = overlay(self.nodes)
+        copy.revisions = overlay(self.revisions)
+        copy._owners = overlay(self._owners, overlay)
         copy.timed_out = overlay(self.timed_out, overlay)
-        copy.revision, copy.count = self.revision, self.count
+        copy.revision = self.revision
+        copy.count = self.count
         return copy
 
     def declare(
@@ -159,21 +162,27 @@ class CheckTable:
         # The node's checks come first, because a silent agent explains the others.
         for state in (*self.of_node(checked.node), *checked.checks):
             if state.is_silent:
-                check = state.check
-                lease_ms = check.ttl_ms or check.interval_ms + check.probe_timeout_ms
-                is_ttl = check.kind == "ttl" and not state.node
-                heard_ms = state.since_ms - lease_ms
-                if is_ttl and (session := agent_session(self.of_node(checked.node))):
-                    # The provider could not renew before its agent returned.
-                    heard_ms = max(heard_ms, session.since_ms)
-                if state.has_timed_out:
-                    return Silence("timeout", heard_ms, lease_ms)
-                return Silence("ttl" if is_ttl else "check", heard_ms, lease_ms)
+                return self._silence_from(state, checked.node)
         return None
+
+    def _silence_from(self, state: CheckState, node: NodeName) -> Silence:
+        """Return the silence that one silent check reports for an instance on ``node``."""
+        check = state.check
+        lease_ms = check.ttl_ms or (check.interval_ms + check.probe_timeout_ms)
+        is_ttl = check.kind == "ttl" and not state.node
+        heard_ms = state.since_ms - lease_ms
+        if is_ttl and (session := agent_session(self.of_node(node))):
+            # The provider could not renew before its agent returned.
+            heard_ms = max(heard_ms, session.since_ms)
+
+        if state.has_timed_out:
+            return Silence("timeout", heard_ms, lease_ms)
+        return Silence("ttl" if is_ttl else "check", heard_ms, lease_ms)
 
     def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
         """Replace an instance's entry, or remove it if ``checked`` is None."""
-        if self.changed is not None and self.own(key) != (checked.checks if checked else ()):
+        states = () if checked is None else checked.checks
+        if self.changed is not None and self.own(key) != states:
             self.changed[key] = None
 
         before = self.instances.get(key)
@@ -189,7 +198,8 @@ class CheckTable:
             self.instances[key] = checked
             self.count += len(checked.checks)
             if any(state.has_timed_out for state in checked.checks):
-                self.timed_out.setdefault(key[0], {})[key[1]] = True
+                service, instance_id = key
+                self.timed_out.setdefault(service, {})[instance_id] = True
             for place in _places(checked):
                 self._owners.setdefault(place, {})[key] = True
         elif before is not None:
@@ -208,7 +218,10 @@ class CheckTable:
 
 
 def _places(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
-    return [(checked.node, state.check.id) for state in checked.checks] if checked.node else []
+    """Return the keys under which the index ``_owners`` lists an instance."""
+    if not checked.node:
+        return []
+    return [(checked.node, state.check.id) for state in checked.checks]
 
 
 def find_state(states: States, check_id: str) -> CheckState | None:

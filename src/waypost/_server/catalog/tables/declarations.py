@@ -64,7 +64,9 @@ class DeclarationTable:
 
     def program_kind(self, name: ServiceName) -> Literal["worker", "job"] | None:
         """Return the kind of a declared program that is no service, or None for any other name."""
-        return "worker" if name in self.workers else "job" if name in self.jobs else None
+        if name in self.workers:
+            return "worker"
+        return "job" if name in self.jobs else None
 
     def plan_of(self, name: ServiceName) -> RolloutPlan:
         """Return the declared plan of a service, or else the default plan."""

@@ -106,11 +106,12 @@ class IdentityTable:
         before = self.by_name.get(identity.name)
         version = self.callers_version
         self.drop(identity.name)
-        is_same = before and (before.stamp, calls_of(before)) == (
-            identity.stamp,
-            calls_of(identity),
+        has_same_calls = (
+            before is not None
+            and before.stamp == identity.stamp
+            and calls_of(before) == calls_of(identity)
         )
-        self.callers_version = version if is_same else object()
+        self.callers_version = version if has_same_calls else object()
 
         self.by_name[identity.name] = identity
         if identity.is_revoked:
@@ -145,7 +146,9 @@ class IdentityTable:
         return self.by_token_hash.get(sha256) or self.by_expired_hash.get(sha256)
 
     def _count(self, identity: Identity, sign: int) -> None:
-        self._with_namespace += sign * bool(identity.grants.namespace)
+        """Add an identity to the counters if ``sign`` is 1, and subtract it if ``sign`` is -1."""
+        if identity.grants.namespace:
+            self._with_namespace += sign
         if rule := rule_name_of(identity.name):
             self.identities_by_rule[rule] += sign
             self.tokens_by_rule[rule] += sign * len(identity.credentials)
@@ -169,10 +172,15 @@ class IdentityTable:
     def log_out(self, name: str, session: ConsoleSession, wall_ms: int) -> None:
         """Record a logout, and forget the identities whose ended sessions have all expired."""
         oldest_ms = wall_ms - _CLOCK_SKEW_MS
-        self.logouts = {
-            who: ended for who, ended in self.logouts.items() if ended[-1][0] > oldest_ms
-        }
-        self.logouts[name] = tuple(sorted({*self.logouts.get(name, ()), session})[-LOGOUTS_MAX:])
+        logouts: dict[str, tuple[ConsoleSession, ...]] = {}
+        for identity, sessions in self.logouts.items():
+            latest_end_ms, _ = sessions[-1]
+            if latest_end_ms > oldest_ms:
+                logouts[identity] = sessions
+
+        ended = sorted({*logouts.get(name, ()), session})
+        logouts[name] = tuple(ended[-LOGOUTS_MAX:])
+        self.logouts = logouts
 
     def is_logged_out(self, name: str, session: ConsoleSession) -> bool:
         """Return True if a console session of the identity was ended by a logout."""

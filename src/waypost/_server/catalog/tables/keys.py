@@ -113,10 +113,9 @@ class KeyTable:
     def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
         """Return the pairs under a prefix in short lists, which later changes do not affect."""
         parts: list[list[Pair]] = []
-        for number in range(max(0, bisect_right(self._starts, prefix) - 1), len(self._chunks)):
+        for number in range(self._first_chunk_for(prefix), len(self._chunks)):
             chunk = self._chunks[number]
-            low = bisect_left(chunk, prefix, key=_key_of)
-            high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))
+            low, high = _range_under(chunk, prefix)
             parts.append(chunk[low:high])
             if high < len(chunk):
                 break
@@ -139,15 +138,21 @@ class KeyTable:
 
     def nearest(self, prefix: str) -> str:
         """Return the longest leading part of ``prefix`` that is a prefix of an existing key."""
-        number = max(0, bisect_right(self._starts, prefix) - 1)
-        beside = [pair for chunk in self._chunks[number : number + 2] for pair in chunk[:1]]
+        # The answer is shared with a neighbor of ``prefix`` in the order of the keys.
+        number = self._first_chunk_for(prefix)
+        beside = [chunk[0] for chunk in self._chunks[number : number + 2]]
         if number < len(self._chunks):
             chunk = self._chunks[number]
             at = bisect_left(chunk, prefix, key=_key_of)
             beside += chunk[max(0, at - 1) : at + 1]
         return max((_shared(prefix, pair.key) for pair in beside), default="")
 
+    def _first_chunk_for(self, prefix: str) -> int:
+        """Return the number of the first chunk that can have keys under a prefix."""
+        return max(0, bisect_right(self._starts, prefix) - 1)
+
     def _buried_under(self, prefix: str) -> Revision:
+        """Return the revision of the latest tombstone under a prefix, or 0 if there is none."""
         latest = 0
         for at in range(bisect_left(self._tombstone_keys, prefix), len(self._tombstone_keys)):
             key = self._tombstone_keys[at]
@@ -221,19 +226,22 @@ class KeyTable:
         chunks = self._chunks
         starts = self._starts
         gone: list[Pair] = []
-        number = max(0, bisect_right(starts, prefix) - 1)
+        number = self._first_chunk_for(prefix)
         while number < len(chunks):
             chunk = chunks[number]
-            low = bisect_left(chunk, prefix, key=_key_of)
-            high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))
-            if high > low:
-                gone += chunk[low:high]
-                rest = chunk[:low] + chunk[high:]
-                chunks[number : number + 1] = [rest] if rest else []
-                starts[number : number + 1] = [rest[0].key] if rest else []
-                number += bool(rest)
-            else:
+            low, high = _range_under(chunk, prefix)
+            gone += chunk[low:high]
+
+            if low == high:
                 number += 1
+            elif rest := chunk[:low] + chunk[high:]:
+                chunks[number] = rest
+                starts[number] = rest[0].key
+                number += 1
+            else:
+                del chunks[number]
+                del starts[number]
+
             if high < len(chunk):
                 break
 
@@ -292,14 +300,24 @@ class KeyTable:
         self.revision = latest
 
 
+def _range_under(chunk: list[Pair], prefix: str) -> tuple[int, int]:
+    """Return the start and the end of the slice of a chunk whose keys start with ``prefix``."""
+    low = bisect_left(chunk, prefix, key=_key_of)
+    # From ``low`` on, the matching keys come first, so a binary search finds the first other key.
+    high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))
+    return low, high
+
+
 def _shared(one: str, other: str) -> str:
     """Return the longest common prefix of two strings."""
     size = 0
-    while one[size : size + 1] == other[size : size + 1] != "":
+    size_max = min(len(one), len(other))
+    while size < size_max and one[size] == other[size]:
         size += 1
     return one[:size]
 
 
 def _size(pair: Pair) -> int:
     key = pair.key
-    return (len(key) if key.isascii() else len(key.encode())) + len(pair.value) + PAIR_BYTES
+    key_bytes = len(key) if key.isascii() else len(key.encode())
+    return key_bytes + len(pair.value) + PAIR_BYTES

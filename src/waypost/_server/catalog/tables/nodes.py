@@ -113,7 +113,8 @@ class NodeTable:
         """
         names = (*self._capitalised.get(folded, ()), folded)
         known = [name for name in names if name in self.entries or name in self._on]
-        return sorted(sorted(known, reverse=True), key=self._seniority)
+        known.sort(reverse=True)  # This decides between nodes of equal seniority.
+        return sorted(known, key=self._seniority)
 
     def _seniority(self, name: NodeName) -> Revision:
         return -1 if name in self.entries else self.arrivals.get(name, _UNRECORDED).revision
@@ -128,8 +129,10 @@ class NodeTable:
 
     def overlaid(self) -> "NodeTable":
         copy = NodeTable()
-        copy.entries, copy.revision = overlay(self.entries), self.revision
-        copy._on, copy.arrivals = overlay(self._on, overlay), overlay(self.arrivals)
+        copy.entries = overlay(self.entries)
+        copy.revision = self.revision
+        copy._on = overlay(self._on, overlay)
+        copy.arrivals = overlay(self.arrivals)
         return copy
 
     def moved(self, key: InstanceKey, before: NodeName, node: NodeName) -> None:

@@ -55,7 +55,8 @@ class OverrideTable:
 
     def overlaid(self) -> "OverrideTable":
         copy = OverrideTable()
-        copy.layers, copy.gone = overlay(self.layers), overlay(self.gone)
+        copy.layers = overlay(self.layers)
+        copy.gone = overlay(self.gone)
         copy.hosts = self.hosts  # A transaction only reads them.
         return copy
 
@@ -73,15 +74,18 @@ class OverrideTable:
         defaults = {field: getattr(NO_VALUES, field) for field in command.reset}
         stored = replace(self.values_of((command.service, command.id)), **defaults)
         requested = command.values
-        flag = stored if requested.enabled is None else requested
+
+        # The reason and the kind of a drain come from the values that set ``enabled``.
+        deciding = stored if requested.enabled is None else requested
+        is_drained = deciding.enabled is False
         return OperatorValues(
-            stored.weight if requested.weight is None else requested.weight,
-            flag.enabled,
-            stored.meta | requested.meta,
-            flag.why if flag.enabled is False else "",
-            flag.is_down and flag.enabled is False,
-            (stored.is_lasting or requested.is_lasting) and flag.enabled is False,
-            stored.is_inherited and requested.enabled is None and stored.enabled is False,
+            weight=stored.weight if requested.weight is None else requested.weight,
+            enabled=deciding.enabled,
+            meta=stored.meta | requested.meta,
+            why=deciding.why if is_drained else "",
+            is_down=is_drained and deciding.is_down,
+            is_lasting=is_drained and (stored.is_lasting or requested.is_lasting),
+            is_inherited=is_drained and stored.is_inherited and requested.enabled is None,
         )
 
 

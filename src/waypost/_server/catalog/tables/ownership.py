@@ -121,12 +121,14 @@ class OwnerTable:
         # Reuse one string object for the owner name in all entries, to save memory.
         share.owner = total.owner
         self.owned[resource] = share
-        self._count(total, resource[0], before, share)
+        kind, _ = resource
+        self._count(total, kind, before, share)
 
     def release(self, resource: Resource) -> None:
         share = self.owned.pop(resource, None)
         if share is not None:
-            self._count(self.totals[share.owner], resource[0], share, _NOTHING)
+            kind, _ = resource
+            self._count(self.totals[share.owner], kind, share, _NOTHING)
             resources = self._resources[share.owner]
             del resources[resource]
             if not resources:
@@ -138,14 +140,21 @@ class OwnerTable:
 
         tenant = tenant_of(own.owner)
         if tenant != own.owner:
-            total = self._rule_totals[tenant] = self._rule_totals.get(tenant) or Share(tenant)
+            total = self._rule_totals.get(tenant) or Share(tenant)
+            self._rule_totals[tenant] = total
             total.change(before, after)
             if not (total.bytes or total.instances or total.checks):
                 del self._rule_totals[tenant]
 
         if kind in _CAPPED:
-            added = (before is _NOTHING) - (after is _NOTHING)
-            change = after.bytes - before.bytes if kind == KEY else added
+            if kind == KEY:
+                change = after.bytes - before.bytes
+            elif before is _NOTHING:
+                change = 1
+            elif after is _NOTHING:
+                change = -1
+            else:
+                change = 0
             add_count(self._by_kind, (tenant, kind), change)
 
     def overrun(self, name: str, quota: Quota) -> Refused | None:
@@ -183,12 +192,14 @@ class OwnerTable:
                 checks -= before.checks
                 size -= before.bytes
 
-        return (
-            (instances > 0 and self._beyond(owner, "instances", instances, quota.instances))
-            or (checks > 0 and self._beyond(owner, "checks", checks, quota.checks))
-            or (size > 0 and self._beyond(owner, "bytes", size, quota.bytes))
-            or None
-        )
+        refused = None
+        if instances > 0:
+            refused = self._beyond(owner, "instances", instances, quota.instances)
+        if refused is None and checks > 0:
+            refused = self._beyond(owner, "checks", checks, quota.checks)
+        if refused is None and size > 0:
+            refused = self._beyond(owner, "bytes", size, quota.bytes)
+        return refused
 
     def _beyond(self, owner: str, what: str, wants: int, limit: int) -> Refused | None:
         """Return a refusal unless an identity has room for more of one field of its quota."""

@@ -58,7 +58,8 @@ class RuleHistory:
         while self._size > HISTORY_BYTES_MAX:
             oldest = self.changes.popleft()
             self._size -= len(pack(oldest))
-            self.floor, self.floor_ms = oldest.revision, oldest.time_ms
+            self.floor = oldest.revision
+            self.floor_ms = oldest.time_ms
 
     def services_after(self, revision: Revision) -> set[ServiceName] | None:
         """Return the services that have a change after a revision, or None if that is unknown."""

@@ -53,12 +53,13 @@ class ServiceEntry(Mapping[InstanceId, Record]):
 
     def values(self) -> ValuesView[Record]:
         """Decode all records once, so that the result can be iterated repeatedly."""
-        return dict(enumerate(map(unpack, self.rows.values()))).values()
+        return {instance_id: unpack(row) for instance_id, row in self.rows.items()}.values()
 
     def copy(self) -> "ServiceEntry":
         """Return a copy. The rows are immutable, so they can be shared."""
         copy = ServiceEntry(self.name)
-        copy.rows, copy.revision = self.rows.copy(), self.revision
+        copy.rows = self.rows.copy()
+        copy.revision = self.revision
         return copy
 
     def overlaid(self) -> "ServiceEntry":
@@ -81,10 +82,10 @@ class ServiceTable:
     )
 
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
-        self.by_name = by_name = {} if by_name is None else by_name
+        self.by_name = {} if by_name is None else by_name
         self.silent: dict[InstanceKey, None] = {}
         """An index of the suspect instances."""
-        self.instance_count = sum(map(len, by_name.values()))
+        self.instance_count = sum(map(len, self.by_name.values()))
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         self.changes = EntryChanges().changes
         """The changes made so far by the log entry being applied."""
@@ -103,7 +104,8 @@ class ServiceTable:
 
     def record(self, key: InstanceKey) -> Record:
         """Return the record of an instance, which must exist."""
-        return unpack(self.by_name[key[0]].rows[key[1]])
+        name, instance_id = key
+        return unpack(self.by_name[name].rows[instance_id])
 
     def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
         """Store an instance's record, replacing ``before`` if it is not None.
@@ -126,7 +128,8 @@ class ServiceTable:
         elif self.silent:
             self.silent.pop((service.name, instance_id), None)
 
-        service.rows[instance_id] = row = pack(record)
+        row = pack(record)
+        service.rows[instance_id] = row
         self.changes.append((service.name, kind, self.author, row))
 
     def merge_change(self, before: Record) -> None:
@@ -143,7 +146,8 @@ class ServiceTable:
             return
 
         # Limit the search, because a node's check can change any number of instances in one write.
-        for index in range(len(changes) - 2, -1, -1)[:COMMANDS_PER_WRITE_MAX]:
+        newest_first = range(len(changes) - 2, -1, -1)  # The last change has replaced ``before``.
+        for index in newest_first[:COMMANDS_PER_WRITE_MAX]:
             name, kind, author, earlier = changes[index]
             if author is not self.author:
                 return

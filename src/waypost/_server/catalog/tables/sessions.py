@@ -11,6 +11,7 @@ all sessions.
 """
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any
 from zlib import crc32
 
@@ -127,7 +128,7 @@ class SessionTable:
         """Record that an instance is registered with a session."""
         session.held.extend((name, instance_id))
         if len(session.held) > session.held_room:
-            held = [name for key in _held_rows(session, services) for name in key]
+            held = list(chain.from_iterable(_held_rows(session, services)))
             room = max(HELD_ROOM_MIN, 2 * len(held))
             self.put(structs.replace(session, held=held, held_room=room))
 
@@ -177,9 +178,9 @@ def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Ro
     names = iter(session.held)
     packed_id = pack(session.id)
     rows: dict[InstanceKey, Row] = {}
-    for key in zip(names, names, strict=True):
-        service = services.by_name.get(key[0])
-        row = None if service is None else service.rows.get(key[1])
+    for name, instance_id in zip(names, names, strict=True):  # Take two items at a time.
+        service = services.by_name.get(name)
+        row = None if service is None else service.rows.get(instance_id)
         if row is not None and packed_id in row:
-            rows[key] = row
+            rows[name, instance_id] = row
     return rows
