@@ -77,9 +77,10 @@ class FieldValues:
             fields_max -= 1
 
             key, at = _varint_at(encoded, at)
-            kind = key & 7
+            field = key >> 3
+            kind = key & 0b111
             if kind == _VARINT:
-                self._integers[key >> 3], at = _varint_at(encoded, at)
+                self._integers[field], at = _varint_at(encoded, at)
             elif kind == _BYTES:
                 size, at = _varint_at(encoded, at)
                 if at + size > end:
@@ -87,7 +88,7 @@ class FieldValues:
                         "The protobuf message ends in the middle of a field. Check that the port "
                         "is correct."
                     )
-                self._octets.setdefault(key >> 3, []).append(encoded[at : at + size])
+                self._octets.setdefault(field, []).append(encoded[at : at + size])
                 at += size
             elif kind in (_FIXED32, _FIXED64):
                 at += 4 if kind == _FIXED32 else 8
@@ -112,6 +113,7 @@ class FieldValues:
 
 
 def _varint_at(encoded: bytes, at: int) -> tuple[int, int]:
+    """Decode the varint at a position, and return its value and the position after it."""
     value = 0
     shift = 0
     while True:

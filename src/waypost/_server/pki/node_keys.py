@@ -46,6 +46,8 @@ _STAGED: Final = "staged-"
 _RETIRED: Final = "retired-"
 _NODE: Final = "node.pem"
 _OPTIONAL: Final = "reopened"
+_ANY_FINGERPRINT: Final = "?" * 32
+"""The glob pattern of a fingerprint. It does not match the longer name of a temporary file."""
 
 
 class PeerCredentials(NamedTuple):
@@ -67,11 +69,12 @@ class NodeKeys:
         self._disk: ThreadPoolExecutor | None = None
         """The writer thread. Most nodes never need it, so it starts with the first write."""
         self._own: ec.EllipticCurvePrivateKey | None = None
-        self.present = next(iter(self._read(_PRESENT)), None)
+        self.present = self._read_one(_PRESENT)
         self.were_stored = self.present is not None
         """True if the node has restarted with the secret of an earlier run."""
-        self.previous = next(iter(self._read(_PREVIOUS)), None)
-        self.staged = {secret.fingerprint: secret for secret in self._read(f"{_STAGED}{'?' * 32}")}
+        self.previous = self._read_one(_PREVIOUS)
+        staged = self._read(_STAGED + _ANY_FINGERPRINT)
+        self.staged = {secret.fingerprint: secret for secret in staged}
         self._retired = {path.name.removeprefix(_RETIRED) for path in self._paths(f"{_RETIRED}*")}
         self.given: ClusterSecret | None = None
         """The secret from ``--secret-file``, if the cluster is not using that secret yet."""
@@ -226,6 +229,9 @@ class NodeKeys:
     def _read(self, pattern: str) -> list[ClusterSecret]:
         return list(map(_load_secret, self._paths(pattern)))
 
+    def _read_one(self, name: str) -> ClusterSecret | None:
+        return next(iter(self._read(name)), None)
+
     def _write(self, name: str, text: str) -> None:
         if self._folder is not None:
             replace_private(self._folder / name, text.encode())
@@ -239,22 +245,18 @@ class NodeKeys:
     def _changed(self) -> None:
         self._by_server_name = {}
         for secret in filter(None, (*self.trusted, self.previous)):
+            self._by_server_name[secret.peer_name] = self._server_context(secret, self.trusted)
             # The context for client connections gets an empty list of trusted CAs. With a CA
             # loaded, OpenSSL would build and verify the server's certificate chain in every
             # handshake. It would also send the CA certificate, which the client would have to
             # parse.
-            for name, trusted in ((secret.peer_name, self.trusted), (secret.fingerprint, [])):
-                context = self._context(ssl.PROTOCOL_TLS_SERVER, secret, trusted)
-                context.verify_mode = ssl.CERT_OPTIONAL
-                # Disable session resumption, because a resumed session skips certificate
-                # verification.
-                context.num_tickets = 0
-                context.sni_callback = self._choose_certificate
-                self._by_server_name[name] = context
+            self._by_server_name[secret.fingerprint] = self._server_context(secret, [])
 
-        # Start each handshake with the context that most of them need, because a switch is slow.
+        # The first two contexts are those of the first secret, for peers and for clients. Start
+        # each handshake with the one for clients, which most need, because a switch is slow.
         contexts = iter(self._by_server_name.values())
-        self._for_unknown_names, self.accepts = next(contexts, None), next(contexts, None)
+        self._for_unknown_names = next(contexts, None)
+        self.accepts = next(contexts, None)
 
         if self.present is not None:
             context = self._context(ssl.PROTOCOL_TLS_CLIENT, self.present, self.trusted)
@@ -263,6 +265,16 @@ class NodeKeys:
 
         for listener in self.on_change:
             listener()
+
+    def _server_context(
+        self, secret: ClusterSecret, trusted: list[ClusterSecret]
+    ) -> ssl.SSLContext:
+        context = self._context(ssl.PROTOCOL_TLS_SERVER, secret, trusted)
+        context.verify_mode = ssl.CERT_OPTIONAL
+        # Disable session resumption, because a resumed session skips certificate verification.
+        context.num_tickets = 0
+        context.sni_callback = self._choose_certificate
+        return context
 
     def _choose_certificate(self, tls: Any, name: str | None, first: object) -> None:
         """Select the certificate that matches the server name (SNI) in the TLS handshake.
@@ -365,10 +377,12 @@ def require_secret(credentials: PeerCredentials, fingerprint: str) -> None:
     """Raise ``Invalid`` unless both nodes have the same secret, or neither has one."""
     if credentials.fingerprint == fingerprint:
         return
-    raise Invalid(
-        "This cluster requires nodes to authenticate with its secret. Start the node with the "
-        "same --secret-file, or with an invite from 'waypost cluster invite'."
-        if fingerprint
-        else "This cluster does not use a secret yet. Run 'waypost secure' first.",
-        field="secret",
-    )
+
+    if fingerprint:
+        message = (
+            "This cluster requires nodes to authenticate with its secret. Start the node with the "
+            "same --secret-file, or with an invite from 'waypost cluster invite'."
+        )
+    else:
+        message = "This cluster does not use a secret yet. Run 'waypost secure' first."
+    raise Invalid(message, field="secret")

@@ -131,7 +131,8 @@ class UsersFiles:
 
     def newest(self, shown: Shown | None, now_s: float) -> Shown:  # noqa: ARG002
         try:
-            key, chain = self._key.read_bytes(), self._certificate.read_bytes()
+            key = self._key.read_bytes()
+            chain = self._certificate.read_bytes()
         except OSError as error:
             raise Invalid(
                 f"The TLS file {error.filename} cannot be read: {error.strerror}. Check "
@@ -211,10 +212,11 @@ class ServerCertificate:
             when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"
             fix = self._last_error or "Replace the --tls-cert and --tls-key files."
             message = f"The certificate of the TLS ports {when}. {fix}"
+        if not message:
+            return []
+
         severity: Severity = "warning" if left_s > 0 else "error"
-        return (
-            [NodeProblem("CredentialEnding", severity, message, "certificate")] if message else []
-        )
+        return [NodeProblem("CredentialEnding", severity, message, "certificate")]
 
     def _refresh(self) -> None:
         now_s = self._now()

@@ -16,7 +16,8 @@ CHUNK_BYTES: Final = 65_536
 """The target size of a response chunk. It matches asyncio's default write buffer limit."""
 _SORTED_AT_ONCE: Final = 4_096
 """The number of items to sort at a time. Sorting this many items takes about one slice."""
-_LARGE_ROWS, _LARGE_BYTES = 1_000, 256 << 10
+_LARGE_ROWS: Final = 1_000
+_LARGE_BYTES: Final = 256 << 10
 """The number and the total size of rows that the slowest API renders in about 25 ms."""
 _BATCH_BYTES: Final = 16 << 10
 """The total size of the rows in one step, which makes the overhead of a step negligible."""

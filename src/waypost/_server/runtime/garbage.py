@@ -100,7 +100,8 @@ class Collector:
         gc.collect(1)
         self._young_count += 1
         if self._young_count >= _CHECK_EVERY and monotonic() - self._checked_s >= _CHECK_S:
-            self._young_count, self._checked_s = 0, monotonic()
+            self._young_count = 0
+            self._checked_s = monotonic()
             self._check_heap()
         self._young_cpu_s = thread_time()
 
@@ -113,5 +114,6 @@ class Collector:
         ):
             began_s = thread_time()
             gc.collect()
-            self._full_blocks, self._full_s = sys.getallocatedblocks(), thread_time() - began_s
+            self._full_blocks = sys.getallocatedblocks()
+            self._full_s = thread_time() - began_s
             self._full_at_s = monotonic()

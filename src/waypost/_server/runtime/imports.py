@@ -17,8 +17,10 @@ async def import_in_thread(module: str) -> None:
     Raises:
         Unavailable: Another build was installed after the node had started.
     """
-    if _started.setdefault(module, module in sys.modules):
+    is_imported = _started.setdefault(module, module in sys.modules)
+    if is_imported:
         return
+
     try:
         await asyncio.to_thread(import_module, module)
     except RestartNeededError:

@@ -35,8 +35,11 @@ class KeyLocks:
             self._release(key)
 
     async def _wait(self, key: Hashable) -> None:
-        waiting = self._waiting[key] = self._waiting[key] or deque()
-        waiting.append(turn := asyncio.get_running_loop().create_future())
+        waiting = self._waiting[key] or deque()
+        self._waiting[key] = waiting
+        turn = asyncio.get_running_loop().create_future()
+        waiting.append(turn)
+
         try:
             await turn
         except asyncio.CancelledError:
@@ -48,7 +51,8 @@ class KeyLocks:
         """Pass the lock to the oldest waiter, if there is one."""
         waiting = self._waiting[key]
         while waiting:
-            if not (turn := waiting.popleft()).done():
+            turn = waiting.popleft()
+            if not turn.done():
                 turn.set_result(None)
                 return
         del self._waiting[key]

@@ -187,14 +187,14 @@ class Problems:
             if key in self._seen and key not in self._logged:
                 self._logged[key] = problem
                 self._recent.append((now_ns, False, problem))
-                step = problem.command and f" Run: {problem.command}"
+                step = f" Run: {problem.command}" if problem.command else ""
                 log.warning("%s: %s%s", problem.kind, problem.message, step)
 
         for key in self._logged.keys() - current.keys() - self._seen:
             problem = self._logged.pop(key)
             self._recent.append((now_ns, True, problem))
             subject = problem.service or problem.subject
-            log.warning("Resolved %s%s.", problem.kind, subject and f": {subject}")
+            log.warning("Resolved %s%s.", problem.kind, f": {subject}" if subject else "")
         self._seen = set(current)
 
 
@@ -223,7 +223,7 @@ def per_service(
     In ``message``, ``{0}`` stands for a service with its note, and ``{1}`` for its name in a
     command. The problem for the others has only the first sentence.
     """
-    names = sorted(sorted(notes), key=rank)
+    names = sorted(notes, key=lambda name: (rank(name), name))
     for name in names[:NAMES_MAX]:
         argument = command_argument(name)
         text = message.format(f"{name} {notes[name]}".strip(), argument)
@@ -231,7 +231,8 @@ def per_service(
         yield NodeProblem(kind, severity, text, subject, name, command, scope="clients")
 
     if others := names[NAMES_MAX:]:
-        text = message.partition(".")[0].format(listed(others)) + "."
+        first_sentence, _, _ = message.partition(".")
+        text = first_sentence.format(listed(others)) + "."
         command = "waypost list services --namespace /"
         yield NodeProblem(kind, severity, text, subject, command=command, scope="clients")
 

@@ -74,8 +74,9 @@ class Scheduler:
         Reading the CPU time is a system call, which is too slow to make for every request.
         """
         self._iterated_cpu_s: float | None = None
-        self._stalls_s = [0.0, 0.0]
-        """The longest iteration of the previous window and of the current window."""
+        self._stall_s = 0.0
+        """The longest iteration of the current window."""
+        self._previous_stall_s = 0.0
         self._window_end_s = 0.0
         self.on_measured: Callable[[float], None] | None = None
         """A callback for the thread's CPU time, which runs often while the event loop is busy."""
@@ -83,7 +84,7 @@ class Scheduler:
     @property
     def longest_stall_s(self) -> float:
         """An upper bound on the CPU time of any iteration in the last one to two minutes."""
-        return max(self._stalls_s)
+        return max(self._previous_stall_s, self._stall_s)
 
     @property
     def is_busy(self) -> bool:
@@ -92,7 +93,9 @@ class Scheduler:
 
     def reset_stalls(self) -> None:
         """Forget all work that has been done so far."""
-        self._stalls_s, self._iterated_cpu_s = [0.0, 0.0], thread_time()
+        self._stall_s = 0.0
+        self._previous_stall_s = 0.0
+        self._iterated_cpu_s = thread_time()
 
     def has_time(self) -> bool:
         """Return True if the caller may take another step in this iteration."""
@@ -175,9 +178,12 @@ class Scheduler:
         now_s = perf_counter()
         cpu_s = thread_time()
         if now_s > self._window_end_s:
-            self._stalls_s, self._window_end_s = [self._stalls_s[1], 0.0], now_s + STALL_WINDOW_S
+            self._previous_stall_s = self._stall_s
+            self._stall_s = 0.0
+            self._window_end_s = now_s + STALL_WINDOW_S
+
         if self._iterated_cpu_s is not None:
-            self._stalls_s[1] = max(self._stalls_s[1], cpu_s - self._iterated_cpu_s)
+            self._stall_s = max(self._stall_s, cpu_s - self._iterated_cpu_s)
         self._iterated_cpu_s = cpu_s
         if self.on_measured is not None:
             self.on_measured(cpu_s)
@@ -233,5 +239,6 @@ class Wakeup(asyncio.Future[None]):
         if not self.done():
             self.set_result(None)
         if self._resume is not None:
-            (resume, context), self._resume = self._resume, None
+            resume, context = self._resume
+            self._resume = None
             context.run(resume, self)

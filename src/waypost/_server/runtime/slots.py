@@ -42,5 +42,6 @@ class Slots:
     def release(self, account: str) -> None:
         self._limit.add(account, -1)
         while (waiter := self._waiting.pop(self._limit)) is not None:
-            self._limit.add(waiter[0])
-            waiter[1].set_result(None)
+            next_account, granted = waiter
+            self._limit.add(next_account)
+            granted.set_result(None)

@@ -41,7 +41,8 @@ class Ticker:
 
     def start(self) -> None:
         """Schedule the first tick."""
-        self._is_running, self._awake_s = True, self._loop.time()
+        self._is_running = True
+        self._awake_s = self._loop.time()
         self._wakeups.call_within(0, self._on_tick)
 
     def stop(self) -> None:
@@ -74,7 +75,8 @@ class Ticker:
         # gap. A short one does not, or no lease would ever expire on a busy node.
         is_long = gap_s - TICK_S > STALL_S
         if gap_s > STALL_S:
-            self._on_stall(int((gap_s if is_long else gap_s - TICK_S) * 1e9))
+            stall_s = gap_s if is_long else gap_s - TICK_S
+            self._on_stall(int(stall_s * 1e9))
         if is_long:
             self.stalls += 1
             log.warning(

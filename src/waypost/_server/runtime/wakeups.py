@@ -27,7 +27,7 @@ class Wakeups:
     def __init__(self) -> None:
         self._deadlines_s: dict[Callable[[], object], float] = {}
         self._next_s = inf
-        """The earliest deadline, for which ``_timer`` is set."""
+        """The earliest deadline, for which ``_timer`` is set, or -inf until ``_run`` has ended."""
         self._timer: asyncio.Handle | None = None
         self._scheduler = scheduler()
         self._measured_s = 0.0
@@ -63,7 +63,8 @@ class Wakeups:
         now_s = loop.time()
         if now_s + EARLY_S >= self._next_s and self._timer is not None:
             self._timer.cancel()
-            self._timer, self._next_s = None, -inf
+            self._timer = None
+            self._next_s = -inf
             loop.call_soon(self._run, context=Context())
         elif now_s - self._measured_s > EARLY_S:
             self._measured_s = now_s
@@ -74,17 +75,20 @@ class Wakeups:
             return  # ``_run`` sets the timer when it ends.
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._next_s = None, min(self._deadlines_s.values(), default=inf)
+        self._timer = None
+        self._next_s = min(self._deadlines_s.values(), default=inf)
         if self._deadlines_s:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(self._next_s, self._run, context=Context())
 
     def _run(self) -> None:
-        self._timer, self._next_s = None, -inf
+        self._timer = None
+        self._next_s = -inf
         until_s = asyncio.get_running_loop().time() + EARLY_S
         self._scheduler.measure()
 
-        for callback in [waiting for waiting, at_s in self._deadlines_s.items() if at_s <= until_s]:
+        due = [callback for callback, at_s in self._deadlines_s.items() if at_s <= until_s]
+        for callback in due:
             try:
                 if self._deadlines_s.pop(callback, None) is not None:
                     callback()
@@ -101,4 +105,8 @@ _wakeups: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Wakeups]()
 def wakeups() -> Wakeups:
     """Return the shared timer of the running event loop."""
     loop = asyncio.get_running_loop()
-    return _wakeups.get(loop) or _wakeups.setdefault(loop, Wakeups())
+    shared = _wakeups.get(loop)
+    if shared is None:
+        shared = Wakeups()
+        _wakeups[loop] = shared
+    return shared

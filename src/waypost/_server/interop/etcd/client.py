@@ -189,9 +189,10 @@ class EtcdClient:
         await self._call_with_retries(rpc.DELETE, rpc.delete_request(key, end))
 
     async def grant(self, ttl_s: int) -> int:
-        return rpc.parse_lease(await self._call_with_retries(rpc.GRANT, rpc.grant_request(ttl_s)))[
-            0
-        ]
+        """Create a lease, and return its id."""
+        response = await self._call_with_retries(rpc.GRANT, rpc.grant_request(ttl_s))
+        lease, _ = rpc.parse_lease(response)
+        return lease
 
     async def revoke(self, lease: int) -> None:
         """Revoke a lease, which deletes the keys attached to it."""
@@ -252,7 +253,7 @@ class EtcdClient:
                         self._token = ""
                         raise Unavailable(f"etcd canceled the watch ({response.cancel_reason}).")
                     yield response
-            self._is_token_refused(call, token)
+            self._is_token_refused(call, token)  # This discards a token that etcd has refused.
             raise self._translate_error(call, number)
         finally:
             call.cancel()
@@ -312,10 +313,13 @@ class EtcdClient:
         call, response = await self._attempt(number, rpc.AUTHENTICATE, request, "")
 
         # An unreachable endpoint has done no work, so the next endpoint can be tried immediately.
-        self._failed_logins += call.code().name != "UNAVAILABLE"
+        if call.code().name != "UNAVAILABLE":
+            self._failed_logins += 1
         if call.code().name != "OK":
             raise self._translate_error(call, number)
-        self._token, self._logged_in_s = rpc.parse_token(response), loop.time()
+
+        self._token = rpc.parse_token(response)
+        self._logged_in_s = loop.time()
         return self._token
 
     def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:
@@ -343,7 +347,8 @@ class EtcdClient:
 
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        timeout_s = min(max(CALL_S, _CALL_FACTOR * self._recent_slowest_s(began_s)), CALL_S_MAX)
+        wanted_s = _CALL_FACTOR * self._recent_slowest_s(began_s)
+        timeout_s = min(max(CALL_S, wanted_s), CALL_S_MAX)
         call = to_call.future(request, timeout=timeout_s, metadata=_metadata(token))
         ended = asyncio.Event()
 
@@ -364,7 +369,8 @@ class EtcdClient:
         now_s = loop.time()
         self._slowest_s = max(self._recent_slowest_s(now_s), now_s - began_s)
         self._slowest_at_s = now_s
-        return call, call.result() if call.code().name == "OK" else b""
+        response = call.result() if call.code().name == "OK" else b""
+        return call, response
 
     def _recent_slowest_s(self, now_s: float) -> float:
         return self._slowest_s * math.exp2((self._slowest_at_s - now_s) / _CALL_HALF_LIFE_S)
@@ -529,9 +535,11 @@ def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
         raise Invalid(
             "An etcd client certificate and its key must be specified together.", field="etcd"
         )
-    files = [Path(name) if name else None for name in (settings.ca, settings.key, settings.cert)]
+
     try:
-        ca, key, cert = (None if file is None else file.read_bytes() for file in files)
+        ca = _read_optional(settings.ca)
+        key = _read_optional(settings.key)
+        cert = _read_optional(settings.cert)
     except OSError as error:
         raise Invalid(
             f"Cannot read the etcd TLS file {error.filename}: {error}", field="etcd"
@@ -539,3 +547,7 @@ def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
     import grpc
 
     return grpc.ssl_channel_credentials(ca, key, cert)
+
+
+def _read_optional(path: str) -> bytes | None:
+    return Path(path).read_bytes() if path else None

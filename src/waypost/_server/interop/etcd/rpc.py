@@ -188,7 +188,8 @@ def watch_request(key: bytes, end: bytes, start_revision: int, *, puts_only: boo
     """Encode a request to watch [key, end), starting at ``start_revision``."""
     create = octets(1, key) + octets(2, end) + number(3, start_revision)
     # Field 5 is the event filter, and the value 1 (NODELETE) omits delete events.
-    create += chosen(5, 1) if puts_only else b""
+    if puts_only:
+        create += chosen(5, 1)
     return message(1, create)
 
 
@@ -220,11 +221,10 @@ def parse_range(encoded: bytes) -> RangeResponse:
 def parse_txn(encoded: bytes) -> TxnResponse:
     """Parse a ``TXN`` response."""
     values = FieldValues(encoded)
-    ranges = [
-        parse_range(response)
-        for operation in values.repeated(3)
-        for response in FieldValues(operation).repeated(1)
-    ]
+    ranges = list[RangeResponse]()
+    for operation in values.repeated(3):
+        # Field 1 is present only in the response to a read.
+        ranges += map(parse_range, FieldValues(operation).repeated(1))
     return TxnResponse(_header(values), bool(values.integer(2)), ranges)
 
 
@@ -272,16 +272,22 @@ def parse_token(encoded: bytes) -> str:
 
 def _header(response: FieldValues) -> ResponseHeader:
     values = FieldValues(response.octets(1))
-    return ResponseHeader(values.integer(1), values.integer(3), values.integer(4))
+    return ResponseHeader(
+        cluster_id=values.integer(1), revision=values.integer(3), raft_term=values.integer(4)
+    )
 
 
 def _key_value(encoded: bytes) -> KeyValue:
     values = FieldValues(encoded)
     return KeyValue(
-        values.octets(1), values.integer(2), values.integer(3), values.integer(4), values.octets(5)
+        key=values.octets(1),
+        create_revision=values.integer(2),
+        mod_revision=values.integer(3),
+        version=values.integer(4),
+        value=values.octets(5),
     )
 
 
 def _event(encoded: bytes) -> Event:
     values = FieldValues(encoded)
-    return Event(bool(values.integer(1)), _key_value(values.octets(2)))
+    return Event(is_delete=bool(values.integer(1)), kv=_key_value(values.octets(2)))
