@@ -62,6 +62,7 @@ class ClusterVersion:
         """
         if self._node.catalog.version == NEWEST:
             return
+
         if absent := self._absent():
             raise Rejected(
                 f"The cluster version cannot be raised while {', '.join(absent)} cannot be "
@@ -72,12 +73,14 @@ class ClusterVersion:
                 f"Cluster version {NEWEST} is not supported by {', '.join(outdated)}. Upgrade "
                 "Waypost on these nodes, then try again."
             )
+
         unwrap((await write([RaiseVersion(NEWEST)])).outcomes[0])
 
     def problems(self) -> list[NodeProblem]:
         """Describe an upgrade that has been started but not finished."""
         builds = self.builds()
         version = self._node.catalog.version
+
         warning = ""
         if len({build.version for build in builds.values()}) > 1:
             listed = ", ".join(f"{name} runs {build.version}" for name, build in builds.items())
@@ -87,6 +90,7 @@ class ClusterVersion:
                 f"All nodes support cluster version {NEWEST}, but the cluster still uses version "
                 f"{version}. Run 'waypost cluster upgrade' once you no longer need to roll back."
             )
+
         return [NodeProblem("UpgradeUnfinished", "warning", warning)] if warning else []
 
     def _is_upgrade_due(self) -> bool:

@@ -92,10 +92,10 @@ class ConsensusTrace:
             self._note(status, "lost", nid)
 
     def sent(self, messages: tuple[tuple[int, PeerMessage], ...], status: MemberStatus) -> None:
-        for nid, each in messages:
+        for nid, message in messages:
             if (
-                type(each) is InEpoch
-                and type(vote := each.message) is Promise
+                type(message) is InEpoch
+                and type(vote := message.message) is Promise
                 and vote.ok
                 and not vote.pre
             ):
@@ -113,9 +113,11 @@ class ConsensusTrace:
     def progressed(self, write: ConsensusEvent, status: MemberStatus) -> None:
         after_ms = round(monotonic() * 1000 - write.time_ms, 2)
         members = status.epoch.members
+
         for nid, index in (*status.matches, (self._nid, status.durable)):
             if index >= write.index and nid in members:
                 write.on_disk_ms.setdefault(members[nid].name, after_ms)
+
         if write.committed_ms is None and status.commit >= write.index:
             write.committed_ms = after_ms
         if write.committed_ms is not None and (
@@ -128,6 +130,7 @@ class ConsensusTrace:
         event = ConsensusEvent(
             monotonic() * 1000, self._name, kind, number or status.ballot.round, other
         )
+
         last = self.events[-1] if self.events else None
         if last is None or (last.kind, last.round, last.other) != (kind, event.round, other):
             self.events.append(event)

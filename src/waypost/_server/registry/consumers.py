@@ -81,6 +81,7 @@ class Consumer:
                 "fewer candidates.",
                 field="choice",
             )
+
         if self.is_requested:
             self.is_requested, self.sample = False, (monotonic(), _decode_choice(body))
 
@@ -107,6 +108,7 @@ class Consumers:
         """Forget the obsolete lookups, and return those that have lasted, with their accounts."""
         since_s = monotonic() - CALLED_S
         repeated = list[tuple[ServiceName, str]]()
+
         for (service, account), (first_s, last_s) in list(self._lookups.items()):
             if last_s < since_s or service in registered:
                 del self._lookups[service, account]
@@ -123,7 +125,9 @@ class Consumers:
 
     def dependencies(self) -> list[Dependency]:
         counts = Counter(
-            (each.name(), service) for service, some in self.by_service.items() for each in some
+            (consumer.name(), service)
+            for service, consumers in self.by_service.items()
+            for consumer in consumers
         )
         return [Dependency(*pair, count) for pair, count in counts.items()]
 
@@ -137,9 +141,10 @@ class Consumers:
         for each in [each for each in consumers if not each.is_requested][:SAMPLED_CONSUMERS_MAX]:
             each.is_requested = True
             each.request_sample()
-        found = [
+
+        calls = [
             SampledCall(each.name(), round((monotonic() - each.sample[0]) * 1000), each.sample[1])
             for each in consumers
             if each.sample
         ]
-        return sorted(found, key=lambda call: call.age_ms)[:SAMPLED_CONSUMERS_MAX]
+        return sorted(calls, key=lambda call: call.age_ms)[:SAMPLED_CONSUMERS_MAX]

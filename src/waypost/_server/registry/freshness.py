@@ -56,6 +56,7 @@ class Freshness:
         fresh_ns = FOREVER if self._engine is None else self._engine.fresh_ns
         if fresh_ns == FOREVER:
             return 0
+
         # The engine may report an earlier time after an epoch change. The catalog is never rolled
         # back, so the most recent time seen so far remains valid.
         self._fresh_ns = max(self._fresh_ns, fresh_ns)
@@ -84,10 +85,12 @@ class Freshness:
         """Raise ``CutOff`` if the node has lost contact with a quorum."""
         if not self.is_cut_off():
             return
+
         with contextlib.suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(MAJORITY_WAIT_S):
                 await self.barrier()
                 return
+
         raise CutOff(
             f"{self.describe_silence()} It cannot confirm this request, so try another node. "
             "Leases do not expire while the cluster has no quorum."

@@ -366,7 +366,9 @@ GROUPS: Final = {
         Definition("process_max_fds", "gauge", "The limit on open file descriptors."),
     ),
 }
-DEFINITIONS: Final = {each.name: each for group in GROUPS.values() for each in group}
+DEFINITIONS: Final = {
+    definition.name: definition for group in GROUPS.values() for definition in group
+}
 
 
 def metric(name: str, samples: Samples | float) -> Metric:
@@ -386,4 +388,4 @@ class MetricSources:
 
     def collect(self) -> list[Metric]:
         """Return the current metrics of all sources."""
-        return [each for source in self._sources for each in source()]
+        return [family for source in self._sources for family in source()]

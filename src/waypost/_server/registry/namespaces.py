@@ -41,6 +41,7 @@ def short_name(name: str, namespace: str) -> str:
     """Return a client's name for a service. This is the inverse of ``full_name``."""
     if not namespace:
         return name
+
     prefix, _, rest = name.partition("/")
     if prefix.lower() == namespace and full_name(rest, namespace) == f"{prefix.lower()}/{rest}":
         return rest
@@ -81,6 +82,7 @@ def default_namespace(
         namespace = principal.identity.grants.namespace
     elif token and (name := identities.by_token_hash.get(token_hash := sha256_of(token))):
         namespace = identities.by_name[name].grants.namespace
+
     has_own_token = token_hash not in (b"", agent.token_hash)
     return namespace if has_own_token and namespace else agent.namespace or namespace
 
@@ -113,6 +115,7 @@ def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) ->
     """Apply the grants of ``dns`` in the server's namespace, and add its grants for the others."""
     if not (is_enforced or namespace):
         return None
+
     # An agent chooses ``namespace``, so only the namespace of its identity may grant anything.
     own = server.namespace if is_enforced else namespace
     patterns = [
@@ -121,7 +124,8 @@ def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) ->
         else each
         for each in dns.lookups
     ]
-    patterns += [each for each in server.lookups if namespace_of(each) != server.namespace]
+    patterns += [pattern for pattern in server.lookups if namespace_of(pattern) != server.namespace]
     patterns += [] if is_enforced else [f"{own}/*"]
+
     grants = Grants(resolve=tuple(patterns), namespace=namespace)
     return DnsScope(namespace, Identity(DNS, grants, 0))

@@ -73,11 +73,13 @@ class Node:
         self.settings = settings or NodeSettings()
         self.clock = clock
         self.wall_ms = wall_ms
+
         self.catalog = catalog
         self.replica = Replica(catalog, report_to_loop)
         self.problems = Problems(clock())
         self.observers = Observers(catalog, self.problems, clock())
         self.startup = Startup(clock())
+
         self.writes = WriteQueue(
             self.replica, clock, wall_ms, asyncio.get_running_loop(), self._send_frame
         )
@@ -88,6 +90,7 @@ class Node:
         self.restore = Restore(self.writes, clock)
         self.freshness = Freshness(name, clock)
         self.clients = Clients(clock())
+
         self.on_new_access: list[Callable[[], None]] = []
         """Callbacks that run after an identity or the security mode changes."""
         self.on_tick: list[Callable[[], None]] = []
@@ -96,6 +99,7 @@ class Node:
         """Callbacks that run when the node begins to stop, while its peers are still connected."""
         self.peers: PeerNodes
         """The other nodes. They depend on this node, so ``start`` receives them."""
+
         self.liveness = Liveness(
             name,
             self.writes,
@@ -109,6 +113,7 @@ class Node:
         """The sessions that this node keeps alive."""
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""
+
         self.admission = Admission()
         self._engine: Engine | None = None
         self._is_leaving = self.is_stopping = False
@@ -116,6 +121,7 @@ class Node:
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
+
         self.ticker = Ticker(
             lambda: self.problems.guard(self.tick),
             lambda: self.problems.guard(self._check_leases),
@@ -123,6 +129,7 @@ class Node:
         )
         self.sessions.on_due = self._check_leases_at
         self.commands_applied = 0
+
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add_readiness(self.restore.problems)
         if self.audit_trail is not None:
@@ -144,13 +151,16 @@ class Node:
         self.startup = Startup(
             self.startup.started_ns, waits_until_secured, bootstraps_secured, self.revision
         )
+
         self.writes.shut_out = self.settings.shut_out
         if self.settings.shut_out:
             text = "This node refuses some writes. Remove --shut-out once the bug is fixed."
             self.problems.add_permanent(NodeProblem("ComponentDown", "warning", text, "shut-out"))
+
         self.freshness.start(engine)
         if self.audit_trail is not None:
             self.audit_trail.resume(engine.member_status.last)
+
         self.changed()
         self.liveness.reconcile(self.clock())
         self.ticker.start()
@@ -164,12 +174,14 @@ class Node:
         engine = self._engine
         if engine is None:
             return
+
         status = engine.status
         self.native_addresses = status.addresses
         if not status.is_disk_full:
             self.writes.reserve = None
         elif self.writes.reserve is None:
             self.writes.reserve = Reserve(engine.has_room)
+
         if self.writes.changed(engine):
             self.problems.guard(self.liveness.leads, self.clock())
 
@@ -189,6 +201,7 @@ class Node:
         for callback in self.on_stop:
             self.problems.guard(callback)
         self.ticker.stop()
+
         if self._engine is not None:
             self.writes.flush()
             await self.peers.close()
@@ -196,11 +209,12 @@ class Node:
         await self.keys.close()
         if self.audit_trail is not None:
             await asyncio.to_thread(self.audit_trail.close)
-        going = Unavailable(
+
+        stopping = Unavailable(
             "The node is stopping. Use another node, or wait until this node has restarted."
         )
-        self.writes.refuse_all(going)
-        self.freshness.reads.refuse_all(going)
+        self.writes.refuse_all(stopping)
+        self.freshness.reads.refuse_all(stopping)
 
     # The write path
 
@@ -217,6 +231,7 @@ class Node:
             )
         if self.restore.is_pending:
             raise Unavailable(f"{PENDING} Try again in a moment.")
+
         commands, size = self.writes.waiting()
         self.admission.admit(kind, commands, size, requests)
 
@@ -229,10 +244,12 @@ class Node:
         applied = self.replica.committed(index, payload, 0 if self._failure else request_id)
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied)
+
         if not self.problems.guard(self.liveness.applied, applied):
             self.problems.guard(self.liveness.reconcile, self.clock())
         if applied.silenced:
             self.ticker.check_leases_after(0)  # The leader may evict the instances at once.
+
         if applied.attributed and self.audit_trail is not None:
             self.problems.guard(self.audit_trail.applied, index, applied)
         if applied.has_new_access:
@@ -273,6 +290,7 @@ class Node:
         before = self.catalog
         self.catalog = catalog
         self.replica.catalog = catalog
+
         self.observers.restored(before, catalog)
         self._notify_access_change()
         self.problems.guard(self.liveness.reconcile, self.clock())
@@ -354,7 +372,7 @@ class Node:
         origin: str = "",
     ) -> OwnedSession:
         """Start tracking the lease of a session that was attached to this node."""
-        held = self.sessions.attached(
+        owned = self.sessions.attached(
             session,
             attachment,
             ttl_ms=ttl_ms,
@@ -362,16 +380,16 @@ class Node:
             connection=connection,
             now_ns=self.clock(),
         )
-        held.origin = origin
-        return held
+        owned.origin = origin
+        return owned
 
     def owned(self, session: str) -> OwnedSession | None:
         """Return a session that this node owns, or None if the session has moved or is silent."""
-        held = self.sessions.find(session)
+        owned = self.sessions.find(session)
         known = self.catalog.sessions.find(session)
-        if held is None or known is None or known.attachment != held.attachment:
+        if owned is None or known is None or known.attachment != owned.attachment:
             return None
-        return None if held.silent else held
+        return None if owned.silent else owned
 
     def tick(self) -> None:
         """Run the node's periodic work."""
@@ -379,12 +397,15 @@ class Node:
         self.problems.tick(now)
         self.freshness.tick(now)
         self.restore.tick()
+
         self.problems.guard(self._check_leases)
         self.awaited.extend(self.writes.tick(now) / 1e9)
         if self.audit_trail is not None:
             self.problems.guard(self.audit_trail.tick)
+
         if self.clients.is_rebalance_due(now):
             self.clients.rebalance(self.peers, now, is_ready=self.is_ready()[0])
+
         self.observers.tick(now)
         for callback in self.on_tick:
             self.problems.guard(callback)
@@ -414,12 +435,14 @@ class Node:
             return
         if self._is_leaving or self.is_stopping:
             yield NodeProblem("ComponentDown", "critical", "The node is stopping.")
+
         status = self._engine.status
         if self.is_cut_off:
             yield NodeProblem("NoQuorum", "critical", self._describe_cut_off())
         # The "member" role is used with etcd, where nodes can write without a leader.
         elif not status.leader and status.role != "member":
             yield NodeProblem("NoQuorum", "critical", "The cluster has no leader.")
+
         yield from self._engine.problems()
         if hung_reason := self.writes.slow_log.hung_reason:
             yield NodeProblem("ComponentDown", "critical", hung_reason, "disk")
@@ -427,6 +450,7 @@ class Node:
     def _describe_cut_off(self) -> str:
         if self.peers.removal:
             return f"{self.peers.removal} Stop this node and erase its data directory."
+
         text = f"{self.freshness.describe_silence()} Writes fail, and reads may be out of date."
         if self.catalog.mode == "open":
             return text

@@ -69,9 +69,11 @@ class Observers:
                 self._notify(listener, applied.changed)
             if not guard(self.watches.publish, applied.entry, applied.rerouted):
                 self.watches.suspend_all()
+
         self.check_events.applied(index, applied)
         for callback in self.on_applied:
             guard(callback, index, applied)
+
         if applied.touched is not None and not guard(self.key_waits.publish, applied.touched):
             guard(self.key_waits.wake_all)
 
@@ -85,10 +87,12 @@ class Observers:
         names = {*before.services.by_name, *catalog.services.by_name}
         for listener in self.on_services_changed:
             self._notify(listener, {*names, *before.routing_rules, *catalog.routing_rules})
+
         self.responses.replace(catalog)
         self.roles.replace(catalog)
         if not self._guard(self.watches.replace, catalog):
             self.watches.suspend_all()
+
         self.check_events.restored(catalog)
         self._guard(self.key_waits.wake_all)
 
@@ -99,9 +103,11 @@ class Observers:
             for listener, names in missed.items():
                 self._notify(listener, names)
             self.watches.repair()
+
         if now_ns - self._trimmed_ns >= TRIM_NS:
             self._trimmed_ns = now_ns
             trim_name_caches(2 * self._catalog.services.instance_count + _SPARE_NAMES)
+
         if now_ns - self._bookmarked_ns >= BOOKMARK_NS:
             self._bookmarked_ns = now_ns
             self.watches.bookmark()

@@ -59,6 +59,7 @@ class Restore:
         catalog = self._writes.catalog
         if not (self._cluster or catalog.restored_as):
             return False
+
         now_ms = self._writes.cluster_ms(self._clock())
         return self.is_pending or now_ms < catalog.restored_ms + RETURN_MS
 

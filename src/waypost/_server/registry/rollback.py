@@ -38,6 +38,7 @@ class RollbackDetector:
                 self.unconfirmed = None
                 if revision > node.revision:
                     self._reported_until_ns = now_ns + REPORTED_NS
+
         if now_ns < self._reported_until_ns and node.engine.status.engine == "etcd":
             message = (
                 "A client has seen a later revision than etcd contains. If etcd's data was rolled "

@@ -28,7 +28,10 @@ def status_of(
     """
     problems = node.problems.current(with_private=names_clients, shows=shows)
     engine = node.engine.status
-    unready_reason = next((each.message for each in problems if each.severity == "critical"), "")
+    unready_reason = next(
+        (problem.message for problem in problems if problem.severity == "critical"), ""
+    )
+
     return NodeStatus(
         node=node.name,
         version=exact_version(),
@@ -68,5 +71,7 @@ def status_of(
 def _anonymous_grants(catalog: Catalog) -> list[str]:
     table = catalog.identities
     identities = [table.by_name.get(name) or IMPLIED.get(name) for name in WITHOUT_TOKEN]
-    texts = [f"{each.name} may {grants_text(each.grants)}" for each in identities if each]
+    texts = [
+        f"{identity.name} may {grants_text(identity.grants)}" for identity in identities if identity
+    ]
     return texts if table.is_enforced else []

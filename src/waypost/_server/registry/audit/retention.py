@@ -23,6 +23,7 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
     """
     shares, sizes = _classify(_lines(paths))
     allowed = _allowances(sizes, bytes_max)
+
     has_gaps = False
     line = b""
     for share, line in zip(shares, _lines(paths), strict=True):
@@ -32,6 +33,7 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
         else:
             sizes[share] -= len(line)
             has_gaps = has_gaps or target.tell() > 0
+
     return line if has_gaps else b""
 
 
@@ -47,12 +49,14 @@ def _classify(lines: Iterable[bytes]) -> tuple[list[_Share], dict[_Share, int]]:
     shares: list[_Share] = []
     sizes: dict[_Share, int] = {}
     known: dict[_Share, _Share] = {}  # Lines share these tuples, to save memory.
+
     for line in lines:
         content = line.partition(b'"by":"')[2]
         share = content.partition(b'"')[0], hash(content) in seen or b'"refused":' in content
         seen.add(hash(content))
         shares.append(known.setdefault(share, share))
         sizes[share] = sizes.get(share, 0) + len(line)
+
     return shares, sizes
 
 
@@ -62,7 +66,8 @@ def _allowances(sizes: dict[_Share, int], total: int) -> dict[_Share, int]:
     for share, size in sizes.items():
         tenant = tenant_of(share[0].decode(errors="replace"))
         tenants.setdefault((tenant, share[1]), {})[share] = size
-    per_tenant = _fair_share([sum(each.values()) for each in tenants.values()], total)
+
+    per_tenant = _fair_share([sum(subjects.values()) for subjects in tenants.values()], total)
     allowed: dict[_Share, int] = {}
     for subjects in tenants.values():
         allowed |= dict.fromkeys(subjects, _fair_share(subjects.values(), per_tenant))

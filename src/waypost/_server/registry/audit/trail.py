@@ -178,14 +178,15 @@ class AuditTrail:
 
     def saw(self, by: str, what: str, protocol: str, address: str, about: str) -> None:
         """Count an event in the access log."""
-        seen = self._seen.get((by, what))
-        if seen is None:
+        record = self._seen.get((by, what))
+        if record is None:
             time = time_text(self._wall_ms())
-            seen = self._seen[by, what] = _AccessRecord(time, by, protocol, address, what)
-        seen.count += 1
+            record = self._seen[by, what] = _AccessRecord(time, by, protocol, address, what)
+        record.count += 1
+
         about = about[:_ABOUT_CHARS_MAX]
-        if about and len(seen.about) < _ABOUT_MAX and about not in seen.about:
-            seen.about.append(about)
+        if about and len(record.about) < _ABOUT_MAX and about not in record.about:
+            record.about.append(about)
 
     def tick(self) -> None:
         """Pass pending lines to the writer thread.
@@ -199,6 +200,7 @@ class AuditTrail:
             # The access log is written rarely, so check now whether it works again.
             if self._access_log.failure:
                 self._disk.submit(self._access_log.append, [b""])
+
         if (minute := self._wall_ms() // 60_000) != self._minute:
             self._minute = minute
             self._write_access_log()
@@ -213,10 +215,10 @@ class AuditTrail:
             yield NodeProblem("AuditLogFailing", "error", message)
 
     def _write_access_log(self) -> None:
-        seen = list(self._seen.values())
+        records = list(self._seen.values())
         self._seen = {}
-        if seen:
-            self._disk.submit(self._access_log.append, [_encode_lines(seen)])
+        if records:
+            self._disk.submit(self._access_log.append, [_encode_lines(records)])
 
     def close(self) -> None:
         """Flush all pending lines and stop the writer thread."""
@@ -282,6 +284,7 @@ class _LineFiles:
         files = self._files()
         if files and files[-1].stat().st_size <= FILE_BYTES_MAX:
             return files[-1]
+
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
         for older, newer in pairwise(files[: 2 - FILES_MAX]):
             self._merge(older, newer)
@@ -313,6 +316,7 @@ class _LineFiles:
                 if partial:
                     with contextlib.suppress(OSError):  # The file system may be read-only.
                         os.truncate(path, file.tell() - len(partial))
+
             for line in reversed(lines):
                 if (parsed := _parse(line)) is not None:
                     return parsed.revision
@@ -355,14 +359,21 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
     if type(command) is Register and type(outcome) is int:
         # This is a fast path for the most common command. It is about ten times faster than the
         # generic code below. For an instance on a node, both must produce the same line.
-        new = command.instance
-        if not new.node or (new.host and new.port and not new.name):
+        instance = command.instance
+        if not instance.node or (instance.host and instance.port and not instance.name):
             return _Registration(
-                "register", new.service, new.id, new.host, new.port, new.node, command.health
+                "register",
+                instance.service,
+                instance.id,
+                instance.host,
+                instance.port,
+                instance.node,
+                command.health,
             )
+
     fields: dict[str, Any] = {"what": _name_of(type(command))}
     if isinstance(command, Transact):
-        fields["operations"] = [_describe(each, 0) for each in command.operations]
+        fields["operations"] = [_describe(operation, 0) for operation in command.operations]
     elif isinstance(command, Override):
         values = command.values  # Metadata values may contain secrets, so log only the keys.
         named = {
@@ -381,6 +392,7 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
         fields |= _application_fields(command)
     elif isinstance(command, ObtainToken):
         fields["holder"] = command.holder
+
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)
@@ -413,6 +425,7 @@ def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict
             fields["grants"] = _granted(entry)
         case _:
             fields |= {} if entry is None else _fields(entry)
+
     return fields | {"source": source} | ({"taken_from": change.owner.name} if change.owner else {})
 
 
@@ -420,6 +433,7 @@ def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
     if rule is None:
         return {"removed": True}
     fields: dict[str, Any] = {"shares": rule.shares}
+
     if (rollout := rule.rollout) is not None:
         fields |= {"rollout": rollout.version, "state": event_of(rule), "step": rollout.step}
         texts = {"label": rollout.label, "why": rollout.why}
@@ -442,11 +456,12 @@ def _searched_fields(kind: type[msgspec.Struct]) -> list[str]:
 
 
 def _fields(value: msgspec.Struct) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for name in _searched_fields(type(value)):
         inner = getattr(value, name)
         if name in _WITH_FURTHER and inner is not None:
-            found |= _fields(inner)
+            fields |= _fields(inner)
         elif name in _LOGGED_FIELDS and (inner or name in ("is_enforced", "is_drained")):
-            found[name] = _granted(inner) if isinstance(inner, Grants) else inner
-    return found
+            fields[name] = _granted(inner) if isinstance(inner, Grants) else inner
+
+    return fields

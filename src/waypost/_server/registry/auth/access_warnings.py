@@ -42,6 +42,7 @@ class AccessWarnings:
                     earlier.refresh()
                 except Unauthenticated:
                     del self._exposed[other]
+
         self._exposed[name] = principal, address
 
     def problems(self) -> list[NodeProblem]:
@@ -49,26 +50,31 @@ class AccessWarnings:
         node = self._node
         clients = self._clients
         insecure: list[tuple[str, str]] = []
+
         if node.catalog.mode == "mixed":
             fix = "Create a connection string with 'waypost allow'."
             unsecured = filter(clients.is_unsecured, clients.select(lambda _, reason, __: reason))
             insecure += [
-                (f"Some clients are not secured: {each}. {fix}", "unsecured clients")
-                for each in first_lines(map(clients.describe, unsecured))
+                (f"Some clients are not secured: {line}. {fix}", "unsecured clients")
+                for line in first_lines(map(clients.describe, unsecured))
             ]
+
         for name, (principal, address) in self._exposed.items():
             with contextlib.suppress(Unauthenticated):
                 principal.refresh()
                 insecure.append((_exposure(name, address), f"token of {name}"))
+
         if node.keys.previous is not None:
             text = (
                 "The previous fingerprint is still accepted. Give all clients the new fingerprint "
                 "or CA certificate, and then run 'waypost cluster rotate --finish'."
             )
             insecure.append((text, "previous fingerprint"))
+
         ending = [(text, "fingerprint") for text in first_lines(self._old_fingerprints())]
         if not node.is_cut_off:
             ending += [(text, "tokens") for text in first_lines(self._ending_tokens())]
+
         return [
             *(NodeProblem("InsecureAccess", "warning", *each) for each in insecure),
             *(NodeProblem("CredentialEnding", "warning", *each) for each in ending),
@@ -87,12 +93,14 @@ class AccessWarnings:
         """Describe the ending tokens that are an identity's last, or that are still in use."""
         node = self._node
         table = self._node.catalog.identities
+
         for name, ms in tokens_left_ms(node).items():
             if ms < WARN_OF_END_MS:
                 yield (
                     f"The token of {name!r} expires in {format_time_left(ms)}. Run 'waypost "
                     f"rotate {name}' if it is still needed."
                 )
+
         replaced = {
             token.sha256: ms
             for name, identity in (table.by_name.items() if table.next_end_ms else ())
@@ -100,6 +108,7 @@ class AccessWarnings:
             for token in identity.credentials[:-1]
             if 0 < (ms := left_ms(node, token.until_ms)) < WARN_OF_END_MS
         }
+
         if replaced:
             for client in self._clients.select(lambda who, _, __: who and who.sha256 in replaced):
                 yield (
@@ -113,5 +122,6 @@ def _exposure(name: str, address: str) -> str:
     fix = f"Replace it with 'waypost rotate {name} --old 0s --anyway'."
     if rule_name_of(name):
         fix = f"End it with 'waypost revoke {name}', and restart the workload."
+
     sent = f"A token of {name!r} was sent in plaintext by {address}"
     return f"{sent} and may have been intercepted. {fix}"

@@ -142,6 +142,7 @@ class ClientInfo(Holder):
             self._all.clients.remember(self)
         if self._usage is not None:
             self._all.lapsed.add(self)
+
         self.principal = None
         self.is_counted = False
         self.insecure_reason = ""
@@ -151,6 +152,7 @@ class ClientInfo(Holder):
         self.principal = principal
         if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
+
         self.insecure_reason = NO_TOKEN if principal is None else NO_TLS * self.is_exposed
         if self.protocol == HTTP or (self.insecure_reason and self.protocol != NATIVE):
             self._all.clients.remember(self)
@@ -159,9 +161,10 @@ class ClientInfo(Holder):
     def _find_principal(self, token: str, token_hashes: Sequence[bytes]) -> Principal | None:
         node = self._all.node
         table = node.catalog.identities
-        known = [each for each in token_hashes if each in table.by_token_hash]
-        known += [each for each in token_hashes if each in table.by_expired_hash]
+        known = [token_hash for token_hash in token_hashes if token_hash in table.by_token_hash]
+        known += [token_hash for token_hash in token_hashes if token_hash in table.by_expired_hash]
         is_local = not self.is_relayed and is_loopback(self.address)
+
         try:
             if token_hashes and not token:
                 principal: Principal | None = Principal(node.writes, (known or token_hashes)[0])
@@ -176,6 +179,7 @@ class ClientInfo(Holder):
             # Treat the client as anonymous. Third-party clients are often still configured with a
             # token for the registry that they used before Waypost.
             return None
+
         self.require_tls(principal)
         if principal is not None:
             principal.protocol, principal.address = self.protocol, principal.address or self.address
@@ -198,13 +202,16 @@ class ClientInfo(Holder):
         node = self._all.node
         if not self.is_exposed or (mode := node.catalog.mode) == "open":
             return
+
         remedy = self._all.ways_to_tls.get(self.protocol)
         if remedy is None and not node.keys.fingerprint:
             return  # Allow plaintext, because a node without a certificate cannot offer TLS.
+
         if principal is not None and principal.has_token:
             self._all.warnings.exposed(principal, self.address)
         elif mode == "mixed":
             return
+
         # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
         # plaintext first.
         raise Denied(
@@ -331,10 +338,12 @@ class ConnectionTracker(Holdings):
         theirs, ours = (host_of(transport.get_extra_info(end)) for end in ("peername", "sockname"))
         is_near = theirs == ours or is_loopback(theirs)
         is_plain = transport.get_extra_info("ssl_object") is None
+
         client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
         client_info.transport, client_info.fingerprint = transport, fingerprint_of(transport)
         if not is_plain:  # TLS transports buffer eight times as much by default.
             cast("asyncio.WriteTransport", transport).set_write_buffer_limits(WRITE_BUFFER_BYTES)
+
         return client_info
 
     def network_of(self, address: str) -> str:
@@ -353,8 +362,10 @@ class ConnectionTracker(Holdings):
             # On an agent, clients without a token never get more than one tenant's share.
             is_tenant = self._node is not None and not self.is_enforced
             return self.usage_of_account(account_at(self.network_of(address), is_tenant=is_tenant))
+
         if principal.identity.grants.admin:
             return None
+
         who = principal.identity.name
         if who not in self._by_identity:
             self._forget_revoked()
@@ -365,6 +376,7 @@ class ConnectionTracker(Holdings):
         """Return the scheduler's account for a request that is not yet authenticated."""
         if self._node is None or not (identities := self._node.catalog.identities).is_enforced:
             return ""
+
         name = token and identities.by_token_hash.get(_recent_sha256_of(token))
         return name or account_at(self.network_of(address))
 

@@ -72,9 +72,10 @@ class Holder(ABC):
                 try:
                     self._take(usage, what, limit, 1)
                 except Overloaded:
-                    for each, _ in limits[:taken]:
-                        self._give_back(usage, each, 1)
+                    for resource, _ in limits[:taken]:
+                        self._give_back(usage, resource, 1)
                     raise
+
         if self._usage is not None:
             for what, _ in limits:
                 self._give_back(self._usage, what, 1)
@@ -96,6 +97,7 @@ class Holder(ABC):
                     holdings.release_lapsed()
                 elif not holdings.displace(self, usage.account, what, count):
                     raise
+
         if is_address(usage.account):
             self._holdings.displaceable.setdefault((usage.account, what), {})[self] = None
 
@@ -130,6 +132,7 @@ class Holder(ABC):
         usage, before = self._held.get(what) or (self.usage if size > 0 else None, 0)
         if usage is None or not size or self._has_left:
             return
+
         if before + size > 0:
             self._take(usage, what, usage.bytes_max(what), size)
             self._held[what] = usage, before + size
@@ -164,6 +167,7 @@ class Holder(ABC):
         """
         if (transport := cast("asyncio.WriteTransport | None", self.transport)) is None:
             return
+
         if not size:
             if self._unread is not None:
                 self._unread.unread.remove(transport)
@@ -178,6 +182,7 @@ class Holder(ABC):
         """Close the connection and release its resources. Return False if that is not possible."""
         if self.transport is None or (self.refuse is not None and not self.refuse()):
             return False
+
         self.is_dropped = True
         if self.refuse is None:
             cast("asyncio.WriteTransport", self.transport).abort()
@@ -197,6 +202,7 @@ class Holder(ABC):
         # This object may be part of a cycle, and wait minutes for the garbage collector. The TLS
         # state, which is most of a connection's memory, must not wait with it.
         self.transport = None
+
         while self._held:
             what, (usage, size) = self._held.popitem()
             self._give_back(usage, what, size)
@@ -259,8 +265,9 @@ class Holdings:
                 accounts.append(largest)
         if what == UNFINISHED and client.refuse is not None:
             accounts.append(account)
-        for each in accounts:
-            for older in self.displaceable.get((each, what), ()):
+
+        for candidate in accounts:
+            for older in self.displaceable.get((candidate, what), ()):
                 if older is client:
                     break
                 if older.give_way():

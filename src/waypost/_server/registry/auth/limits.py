@@ -124,6 +124,7 @@ class Usage:
         if (resource := resources.get(what)) is None:
             resource = SharedLimit(limit) if is_shared else SharedLimit(per_tenant=limit)
             resources[what] = resource
+
         # Every HTTP request passes here. Below a quarter of the limit, any account has room.
         if (
             count > 0
@@ -132,6 +133,7 @@ class Usage:
         ):
             has_room = resource.room_of_tenant(self._tenant_name) >= count
             raise self._too_many(what, limit, is_own=has_room, is_shared=is_shared)
+
         resource.add(self.account, count)
 
     def give_back(self, what: str, count: int = 1) -> None:
@@ -170,10 +172,12 @@ class Usage:
         own = self._pending
         of_tenant = tenant.pending
         of_all = self._ledger.pending
+
         # Below half of one tenant's limits, nobody can have reached a share.
         if 2 * of_all.commands >= _WAITING_COMMANDS_MAX or 2 * of_all.bytes >= _WAITING_BYTES_MAX:
             self._require_room("pending writes", "commands", _WAITING_COMMANDS_MAX)
             self._require_room("bytes of pending writes", "bytes", _WAITING_BYTES_MAX)
+
         if self._is_subject:
             written = self._written if self._second_ns == tenant.second_ns else 0
             if not fair_room(tenant.writes_left, written):
@@ -182,6 +186,7 @@ class Usage:
             self._second_ns, self._written = tenant.second_ns, written + commands
         elif tenant.writes_left <= 0:
             self._begin_second()
+
         tenant.writes_left -= commands
         own.commands, own.bytes = own.commands + commands, own.bytes + size
         of_tenant.commands, of_tenant.bytes = of_tenant.commands + commands, of_tenant.bytes + size
@@ -191,6 +196,7 @@ class Usage:
         own = self._pending
         of_tenant = self._tenant.pending
         of_all = self._ledger.pending
+
         own.commands, own.bytes = own.commands - commands, own.bytes - size
         of_tenant.commands, of_tenant.bytes = of_tenant.commands - commands, of_tenant.bytes - size
         of_all.commands, of_all.bytes = of_all.commands - commands, of_all.bytes - size
@@ -203,6 +209,7 @@ class Usage:
         )
         if not of_tenant:
             return  # Large writes can overdraw the capacity, which must not stop an idle tenant.
+
         capacity = _WAITING_TENANTS * limit
         share = fair_room(capacity - of_all, of_tenant)
         room = min(share, limit - of_tenant)
@@ -226,11 +233,13 @@ class Usage:
         limit = self.limits.writes
         now_ns = self._ledger.clock()
         due_ns = tenant.second_ns + _SECOND_NS * (limit - min(tenant.writes_left, 0)) // limit
+
         if now_ns < due_ns:
             wait_s = (due_ns - now_ns) / 1e9
             raise self._too_many(
                 "writes per second", limit, is_own=tenant.writes_left > 0, wait_s=wait_s
             )
+
         tenant.second_ns = now_ns
         tenant.writes_left = limit
 
@@ -245,11 +254,13 @@ class Usage:
             problem = f"its share of the {limit} {what} that {tenant} may have on this node"
         else:
             problem = f"its limit of {limit} {what} on this node"
+
         option = {WATCHED: "bytes", "writes per second": "writes"}.get(what, what)
         if option in Limits.__struct_fields__:
             remedy = f"start the nodes with --limit {option}=N"
         else:
             remedy = "raise the node's open-file limit" if what == FILES else "use another node"
+
         party = describe(self.account if is_own else self._tenant_name, "The")
         return Overloaded(
             f"{party} has reached {problem}. Retry later, or {remedy}.", retry_after=wait_s

@@ -57,6 +57,7 @@ class Needs:
     def add(self, action: Action, name: str = "") -> None:
         if len(name) > _NAME_CHARS_MAX:
             return
+
         if action is not RESOLVE:
             if len(self._others) < NEEDS_MAX:
                 self._others[action, name] = None
@@ -73,8 +74,8 @@ class Needs:
         elif isinstance(command, (SetHealth, ReportCheck)):
             self.add(UPDATE, command.service)
         elif isinstance(command, Transact):
-            for each in command.operations:
-                self.add_command(each)
+            for operation in command.operations:
+                self.add_command(operation)
 
     @contextmanager
     def watching(self, services: Collection[ServiceName]) -> Generator[None]:
@@ -91,15 +92,16 @@ class Needs:
 
     def expire(self, now_ns: int, since_ns: int) -> None:
         """Forget the needs that were last recorded before ``since_ns``."""
-        kept = dict.fromkeys(self._latest(), now_ns)
+        remaining = dict.fromkeys(self._latest(), now_ns)
         for need, at_ns in self._earlier.items():
             # The APIs serve an unchanged list from a cache, without a new permission check.
             is_list = need[0] in (LIST, READ_KEYS)
-            if (is_list or at_ns > since_ns) and len(kept) < 2 * NEEDS_MAX:
-                kept.setdefault(need, at_ns)
+            if (is_list or at_ns > since_ns) and len(remaining) < 2 * NEEDS_MAX:
+                remaining.setdefault(need, at_ns)
+
         self.resolved = {}
         self._others = {}
-        self._earlier = kept
+        self._earlier = remaining
 
     def _latest(self) -> list[Need]:
         return [*((RESOLVE, name) for name in self.resolved), *self._others]

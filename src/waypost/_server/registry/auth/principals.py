@@ -194,6 +194,7 @@ class Principal:
             if owner := table.by_expired_hash.get(self.sha256):
                 raise IdentityExpired(owner)
             raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else MISSING_TOKEN)
+
         self.identity = identity if self._role is None else self._role(identity)
         self.is_limited = self._writes.catalog.mode != "open"
         self._acts_for = None
@@ -255,18 +256,21 @@ class Principal:
         usage = self.usage
         whole = [acts_for, *commands]
         part = encode_part(whole)
+
         if usage is not None:
             try:
                 usage.begin_write(len(commands), len(part))
             except Overloaded as error:
                 owner.failed(request_id, error)
                 return
+
         write = _PrincipalWrite(self, commands, len(part), owner, client, protocol, retries)
         origin = None
         if client:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
             # be treated as a duplicate and receive the same rejection as the first attempt.
             origin = Origin(f"{acts_for.name}/{client}{'!' * retries}", request_id)
+
         self._writes.offer(part, write, request_id, origin, protocol, whole if is_decoded else None)
 
     def offer_again(
@@ -439,6 +443,7 @@ def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal
         return Principal(
             node.writes, b"", LOCAL if is_local and LOCAL in identities.by_name else ANYONE
         )
+
     uid = operator_of(token, node.operator_keys)
     return (
         Principal(node.writes, sha256_of(token))

@@ -100,6 +100,7 @@ class SeenClients:
         token_hash = b"" if principal is None else principal.sha256
         name = identity_name(principal)
         key = name, client.address, client.protocol, client.insecure_reason, token_hash
+
         if (known := recent.get(key)) is None:
             # The first use of a newer token at an address shows that the client has switched.
             for older in () if principal is None else principal.identity.credentials:
@@ -109,6 +110,7 @@ class SeenClients:
                     self._drop((*key[:-1], older.sha256))
             if not self._shares.take(name):
                 return
+
         last = known[0] if known else LastRequest()
         last.at_ns = self.clock()
         recent[key] = (last, principal)
@@ -119,11 +121,14 @@ class SeenClients:
         """Keep a native client's lookups, because its next connection starts without a record."""
         if (principal := client.principal) is None:
             return
+
         names = [name for name in principal.needs.resolved if self._node.catalog.service(name)]
         if not names:
             return
+
         if sum(map(len, self.departed.values())) >= _DEPARTED_MAX:
             self._forget_departure()
+
         needs = Needs()
         needs.resolved = dict.fromkeys(names)
         of_tenant = self.departed.setdefault(tenant_of(principal.identity.name), {})
@@ -134,9 +139,11 @@ class SeenClients:
     def connected_ids(self, identities: Container[str]) -> list[str]:
         """Return the ids of the connected native clients that have one of the identities."""
         return [
-            c.client_id
-            for c in self._present
-            if c.client_id and c.principal and c.principal.identity.name in identities
+            client.client_id
+            for client in self._present
+            if client.client_id
+            and client.principal
+            and client.principal.identity.name in identities
         ]
 
     def select(self, is_wanted: Callable[[Principal | None, str, str], object]) -> list[SeenClient]:
@@ -185,26 +192,35 @@ class SeenClients:
             self._shares.add(key[0], -1)
 
     def _collect_dns(self) -> None:
-        own = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS]).grants.namespace
+        dns_namespace = self._node.catalog.identities.by_name.get(
+            DNS, IMPLIED[DNS]
+        ).grants.namespace
         for services, namespace in self.dns_lookups.items():
             # An agent applies the grants of ``dns`` in its own namespace.
             for name in services:
                 is_own = namespace_of(name) == namespace
                 short = name.removeprefix(f"{namespace}/")
-                self._dns.add(RESOLVE, qualified(short, own) if is_own else name)
+                self._dns.add(RESOLVE, qualified(short, dns_namespace) if is_own else name)
         self.dns_lookups.clear()
 
     def _expire(self) -> None:
         now_ns = self.clock()
         if now_ns - self._expired_ns < _EXPIRE_EVERY_NS:
             return
+
         self._expired_ns, since_ns = now_ns, now_ns - RECENT_S * 1_000_000_000
         for key in [key for key, (last, _) in self._recent.items() if last.at_ns <= since_ns]:
             self._drop(key)
+
         self._collect_dns()
         self._dns.expire(now_ns, since_ns)
+
         if self._http_needs:
-            busy = {c.principal.needs for c in self._present if c.protocol == HTTP and c.principal}
+            busy = {
+                client.principal.needs
+                for client in self._present
+                if client.protocol == HTTP and client.principal
+            }
             for needs in self._http_needs.values():
                 kept_s = _BLOCKING_S if needs in busy else RECENT_S
                 needs.expire(now_ns, now_ns - kept_s * 1_000_000_000)

@@ -65,11 +65,13 @@ class UnreadResponses:
             self._release(before)
         self._connections[transport] = since_ns, response
         self._readers[response] += 1
+
         has_room = True
         if response not in self._sizes:
             has_room = self._bytes.room(account) > 0
             self._sizes[response] = account, size
             self._bytes.add(account, size)
+
         if (self.total > UNREAD_BYTES_MAX or not has_room) and len(self._sizes) > 1:
             self._close(transport)
 
@@ -107,6 +109,7 @@ def write_to_tls(transport: asyncio.WriteTransport, data: bytes | bytearray) -> 
     if len(data) <= WRITE_BUFFER_BYTES:
         transport.write(data)
         return
+
     view = memoryview(data)
     for start in range(0, len(data), WRITE_BUFFER_BYTES):
         if not transport.is_closing():

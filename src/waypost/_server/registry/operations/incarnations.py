@@ -35,17 +35,18 @@ def prepare_takeover(
 ) -> Register | RegisterChecked:
     """Prepare a registration that may take over the id of another process."""
     register = command if isinstance(command, Register) else command.register
-    given = register.instance
-    if given.incarnation > REQUESTED_MAX and not _is_reached(catalog, given):
-        unnumbered = replace(register, instance=replace(given, incarnation=0))
+    instance = register.instance
+    if instance.incarnation > REQUESTED_MAX and not _is_reached(catalog, instance):
+        unnumbered = replace(register, instance=replace(instance, incarnation=0))
         is_plain = isinstance(command, Register)
         return prepare_takeover(
             catalog, unnumbered if is_plain else replace(command, register=unnumbered)
         )
-    service = None if given.incarnation else catalog.services.by_name.get(given.service)
-    row = None if service is None else service.rows.get(given.id)
-    is_same = row is None or has_address_of(row, given)
-    if row is not None and is_same and catalog.checks.instances and is_generated(given.id):
+
+    service = None if instance.incarnation else catalog.services.by_name.get(instance.service)
+    row = None if service is None else service.rows.get(instance.id)
+    is_same = row is None or has_address_of(row, instance)
+    if row is not None and is_same and catalog.checks.instances and is_generated(instance.id):
         # A provider that has not chosen its id does not expect the checks of an earlier process.
         is_same = unpack(row).session == register.session
     return command if is_same else without_old_checks(catalog, command)
@@ -56,8 +57,8 @@ def without_old_checks(
 ) -> Register | RegisterChecked:
     """Return a command that also replaces the checks of an instance's previous process."""
     if isinstance(command, Register):
-        given = command.instance
-        if catalog.checks.own((given.service, given.id)):
+        instance = command.instance
+        if catalog.checks.own((instance.service, instance.id)):
             return RegisterChecked(command, ())
     return command
 

@@ -123,12 +123,14 @@ class NodeRegistry:
         self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
         """A view without permission checks. Use it only to build caches that all principals share.
         """
+
         self.files = Files()
         self.connection_tracker = ConnectionTracker(
             limits or Limits(), self.files, node.clock, node
         )
         self.backups = Backups()
         self.metrics = MetricSources()
+
         if sites is not None:
             self.metrics.add(sites.metrics)
         node.problems.add(self.cluster_version.problems)
@@ -186,6 +188,7 @@ class NodeRegistry:
         instance = validate_instance(instance)
         if why:
             validate_why(why)
+
         session = _lease_of(instance.service, instance.id) if ttl_ms else ""
         command: Register | RegisterChecked = Register(instance, session, health, why, cause)
         if checks is not None:
@@ -193,6 +196,7 @@ class NodeRegistry:
             validate_fields(command)
         if principal is not None:
             principal.require((command,))
+
         service = node.catalog.services.by_name.get(instance.service)
         row = None if service is None else service.rows.get(instance.id)
         has_new_address = row is None or not has_address_of(row, instance)
@@ -201,28 +205,36 @@ class NodeRegistry:
             command = prepare_takeover(node.catalog, command)
         elif row is not None and has_new_address:
             command = without_old_checks(node.catalog, command)
+
         commands: list[Command] = [command]
-        held = node.owned(session) if session else None
+        owned = node.owned(session) if session else None
         grace_ms = min(suspect_ms, ttl_ms) or ttl_ms
         origin = origin_of(sender, principal)
-        if held is not None and held.ttl_ns == ttl_ms * 10**6 and held.grace_ns == grace_ms * 10**6:
-            held.origin = origin if has_new_address else held.origin
-            node.sessions.renewed(held, node.clock(), origin)
+        if (
+            owned is not None
+            and owned.ttl_ns == ttl_ms * 10**6
+            and owned.grace_ns == grace_ms * 10**6
+        ):
+            owned.origin = origin if has_new_address else owned.origin
+            node.sessions.renewed(owned, node.clock(), origin)
         elif session:
             assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
             # The permission to register with a session includes the permission to attach it.
             commands.insert(0, Attach(session, node.name, ttl_ms, grace_ms))
+
         done = await self._writer.submit(principal, commands)
         # An Attach creates the session even if the registration is rejected, so track its lease.
         if len(commands) == 2:
             attachment = Attachment(unwrap(done.outcomes[0]))
             node.own_session(session, attachment, ttl_ms, grace_ms, None, origin)
+
         try:
             return Registered(
                 done.revision, unwrap(done.outcomes[-1]), instance, row is None, has_new_address
             )
         except UnknownSession:  # Another node has just expired the session.
             self.node.sessions.ended(session)
+
         again = partial(self.register, instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms)
         return await again(health=health, why=why, cause=cause, checks=checks, sender=sender)
 
@@ -235,6 +247,7 @@ class NodeRegistry:
         require(Attach(lease, self.node.name, 0, 0))
         if self.node.is_cut_off:
             await self.node.freshness.require_majority()
+
         try:
             record = self.unfiltered.record(service, instance_id)
         except (UnknownService, UnknownInstance):
@@ -242,6 +255,7 @@ class NodeRegistry:
             # log, and then repeat the lookup.
             await self.node.barrier()
             record = self.unfiltered.record(service, instance_id)
+
         if incarnation:
             validate_incarnation(self.node.catalog, service, instance_id, incarnation)
         if record.session == "":
@@ -251,11 +265,12 @@ class NodeRegistry:
                 f"{service}/{instance_id} is kept alive by its provider's connection and cannot "
                 "be renewed. To renew an instance over HTTP, register it over HTTP."
             )
-        held = self.node.owned(record.session)
+
+        owned = self.node.owned(record.session)
         is_suspect = has_silent_session(record)
         origin = origin_of(sender, PRINCIPAL.get())
-        if held is not None and not is_suspect:
-            self.node.sessions.renewed(held, self.node.clock(), origin)
+        if owned is not None and not is_suspect:
+            self.node.sessions.renewed(owned, self.node.clock(), origin)
         else:
             await self._renew_elsewhere(record.session, origin, is_suspect=is_suspect)
             self.unfiltered.record(service, instance_id)  # An eviction may have come first.
@@ -271,10 +286,12 @@ class NodeRegistry:
         session = node.catalog.sessions.find(lease)
         if session is None:
             raise UnknownSession("The session's lease has expired. Register the instance again.")
+
         if session.node != node.name and not is_suspect:
             with contextlib.suppress(Unavailable, UnknownSession):
                 await node.peers.call_owner(session.node, lease)
                 return
+
         done = await self.write([Attach(lease, node.name, session.ttl_ms, session.grace_ms)])
         attachment = Attachment(unwrap(done.outcomes[0]))
         node.own_session(lease, attachment, session.ttl_ms, session.grace_ms, None, origin)
@@ -287,6 +304,7 @@ class NodeRegistry:
         # incarnation, keep the session, because a newer incarnation may still be using it.
         if not incarnation and self.node.catalog.sessions.find(lease) is not None:
             commands.append(Detach(lease))
+
         done = await self.write(commands)
         unwrap(done.outcomes[0])
         if len(commands) == 2:
@@ -335,6 +353,7 @@ class NodeRegistry:
         revision = self.visible().record(service, instance_id).revision
         watches = self.node.observers.watches
         peers = self.node.peers
+
         remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms, instance_id))
         try:
             # Count the local watchers now. A task would start too late to count a blocking query,
@@ -343,6 +362,7 @@ class NodeRegistry:
             others = await remote
         finally:
             remote.cancel()
+
         return Drained(
             revision,
             own.watchers + others.watchers,
@@ -398,8 +418,11 @@ class NodeRegistry:
         session = self.node.catalog.sessions.find(session_id)
         if session is None:
             return []
-        held = [record.instance for record in self.node.catalog.held(session)]
-        return [Holding(one.service, one.id, one.incarnation) for one in held]
+
+        instances = [record.instance for record in self.node.catalog.held(session)]
+        return [
+            Holding(instance.service, instance.id, instance.incarnation) for instance in instances
+        ]
 
     async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
         """Take a snapshot, and return its revision and the chunks of the snapshot file."""
@@ -408,6 +431,7 @@ class NodeRegistry:
             raise Denied("Taking a snapshot requires an admin token.")
         if consistency == "linearizable":
             await self.node.barrier()
+
         revision, chunks = self.node.dump()
         snap = SnapshotMeta(revision, NO_BALLOT, KIND_BATCH, 0)
         return revision, backup(snap, chunks, cluster=int(self.node.cluster, 16))
@@ -419,6 +443,7 @@ class NodeRegistry:
         peers = self.node.peers
         if request.operation != "status" and not effective_identity(PRINCIPAL.get()).grants.admin:
             raise Denied("Only an admin may change the cluster. Use an admin token.")
+
         if request.operation == "upgrade":
             await node.barrier()
             await self.cluster_version.upgrade(self.write)
@@ -429,6 +454,7 @@ class NodeRegistry:
             revision = node.revision
             engine = status.engine, status.epoch, status.released, status.leader
             return ClusterState(node.name, node.cluster, *engine, revision, revision, [])
+
         return await peers.handle(request)
 
     # The node itself

@@ -100,11 +100,13 @@ class Writer:
             register = command.register if isinstance(command, RegisterChecked) else command
             if isinstance(register, Register):
                 refuse_mtls_key(register.instance.meta)
+
         done: Done = self._loop.create_future()
         if principal is None or not _REGISTERING.issuperset(map(type, commands)):
             self._flush()
             _submit_alone(self._node, principal, commands, PROTOCOL.get(), done)
             return done
+
         key = principal.usage, principal.acts_for, PROTOCOL.get()
         if (combined := self._open.get(key)) is None:
             if not self._open:
@@ -135,13 +137,16 @@ class _Combined:
     def submit(self) -> None:
         node = self._node
         usage = self._usage
-        commands = [command for _, own, _ in self.members for command in own]
+        commands = [
+            command for _, member_commands, _ in self.members for command in member_commands
+        ]
         try:
             part = encode_part([self._acts_for, *commands])
             decoded = decode_part(part)
         except Exception:  # noqa: BLE001
             self._split()  # Only the request with the malformed command must fail.
             return
+
         self._size = len(commands), len(part)
         is_large = (
             len(part) > _COMBINED_BYTES_MAX or sum(map(cost_of, commands)) > _COMBINED_COST_MAX
@@ -149,12 +154,14 @@ class _Combined:
         if is_large or (usage is not None and not usage.is_far_from_limits(*self._size)):
             self._split()
             return
+
         request_id = node.awaited.expect([(done, len(own)) for _, own, done in self.members])
         try:
             node.admit("register", len(self.members))
         except WaypostError as error:
             node.awaited.failed(request_id, error)
             return
+
         if usage is not None:
             usage.begin_write(*self._size)
         node.offer(part, self, request_id, None, self._protocol, decoded)

@@ -62,6 +62,7 @@ class KeyWaits:
             due.update(self._by_topic.get(_LOCK_SESSIONS, ()))
         if touched.events:
             due.update(self._by_topic.get(_EVENTS, ()))
+
         for wake in due:
             wake()
 
@@ -70,6 +71,7 @@ class KeyWaits:
         if len(keys) * len(self._lengths) <= len(self._by_prefix):
             prefixes = {key[:length]: None for length in self._lengths for key in keys}
             return [prefix for prefix in prefixes if prefix in self._by_prefix]
+
         ordered = sorted(keys)
         return [
             prefix

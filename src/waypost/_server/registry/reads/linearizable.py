@@ -73,6 +73,7 @@ class LinearizableReads:
         if self._failure is not None:
             reader.set_exception(self._failure)
             return
+
         self._next.append((self._timers.time() + BARRIER_TIMEOUT_S, reader))
         if self._watchdog is None:
             self._watchdog = self._timers.call_later(BARRIER_TIMEOUT_S, self._expire)
@@ -84,6 +85,7 @@ class LinearizableReads:
         """Complete the reads that waited for this barrier, and request the next barrier."""
         if request_id != self._request_id:
             return
+
         self._request_id = 0
         for _, reader in self._present:
             if not reader.done():
@@ -95,9 +97,11 @@ class LinearizableReads:
         """Retry a failed barrier if the error is temporary. Otherwise, fail the waiting reads."""
         if request_id != self._request_id:
             return
+
         self._request_id = 0
         failed = self._present
         self._present = []
+
         if isinstance(error, Unavailable):
             log.debug("Retrying a linearizable read: %s", error)
             self._next = failed + self._next
@@ -113,6 +117,7 @@ class LinearizableReads:
         _fail(self._present + self._next, error)
         self._present = []
         self._next = []
+
         for timer in (self._starting, self._watchdog):
             if timer is not None:
                 timer.cancel()
@@ -121,6 +126,7 @@ class LinearizableReads:
         """Request a new barrier if reads are waiting and no barrier is in progress."""
         if self._request_id or self._starting is not None or not self._next:
             return
+
         self._present = self._next
         self._next = []
         self._last_request_id -= 1
@@ -139,8 +145,10 @@ class LinearizableReads:
             "members are running and can reach each other, then try again."
         )
         _fail([waiter for waiter in self._present + self._next if waiter[0] <= now], late)
+
         self._present = [waiter for waiter in self._present if not waiter[1].done()]
         self._next = [waiter for waiter in self._next if not waiter[1].done()]
+
         left = [until for until, _ in self._present + self._next]
         self._watchdog = self._timers.call_later(min(left) - now, self._expire) if left else None
 

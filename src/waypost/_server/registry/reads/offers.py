@@ -49,6 +49,7 @@ async def select_in_slices(
         records = matching(map(unpack, batch), query)
         matches += [(record.instance.id, pack(record)) for record in records]
         candidates += map(candidate_of, records)
+
     offers = await in_slices(offers_for(rule, candidates))
     chosen = [
         match
@@ -76,6 +77,7 @@ def sample_of(
             yield
         if records:
             return records[:limit]
+
     matches = list[Row]()
     candidates = list[Candidate]()
     for batch in batches(rows):
@@ -83,6 +85,7 @@ def sample_of(
         matches += map(pack, records) if tag else batch
         candidates += map(candidate_of, records)
         yield
+
     offers = yield from offers_for(rule, candidates)
     room = {version: math.ceil(share * shared_limit) for version, share in offers.shares.items()}
     records = []
@@ -94,8 +97,13 @@ def sample_of(
                 room[candidate.version] = left - 1
                 records.append(unpack(row))
         yield
+
     return records
 
 
 def _tagged(rows: list[Row], tag: str) -> list[Record]:
-    return [r for r in map(unpack, rows) if not tag or tag in map(str.lower, r.instance.tags)]
+    return [
+        record
+        for record in map(unpack, rows)
+        if not tag or tag in map(str.lower, record.instance.tags)
+    ]

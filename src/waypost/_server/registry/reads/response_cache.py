@@ -81,6 +81,7 @@ class ResponseCache:
         rows = self._catalog.rows(service)
         revision = self._catalog.service_revision(service)
         assert rows, "a listed service must have instances"
+
         pickable = 0
         since_ms = list[int]()
         oldest = list[Record]()
@@ -91,6 +92,7 @@ class ResponseCache:
             pickable += sum(map(is_pickable, records))
             since_ms.append(max(record.since_ms for record in records))
             oldest.append(min(records, key=lambda record: record.instance.incarnation))
+
         summary = ServiceSummary(
             service, len(rows), pickable, revision or 0, registered_name(oldest), max(since_ms)
         )
@@ -103,6 +105,7 @@ class ResponseCache:
         catalog = self._catalog
         if not is_large(rows := catalog.rows(service)):
             return list(map(pack, select(map(unpack, rows), query, catalog.routing(service))))
+
         key = service, encode(query)
 
         async def build() -> tuple[list[Row], int]:

@@ -63,16 +63,22 @@ class ServiceRoles(Roles):
         removed = self.removed
         self.queue = []
         self.removed = {}
+
         for position, record in enumerate(map(unpack, rows)):
             self.put(record.instance.id, None if position in removed else record)
             yield
+
         for group in self.decide(rule):
             if group is not None:
                 self.changed_at.pop(group, None)
                 self.changed_at[group] = revision
             yield
+
         if len(self.changed_at) > 2 * len(self.groups):
-            self.changed_at = {g: at for g, at in self.changed_at.items() if g in self.groups}
+            self.changed_at = {
+                group: at for group, at in self.changed_at.items() if group in self.groups
+            }
+
         if self._applied < 0:
             self.began = revision
         self._applied = revision
@@ -99,17 +105,20 @@ class RoleIndex:
         tracked = self._tracked
         if not tracked:
             return
+
         # Only the changes in the history move calls, and only they reach a stream that catches up.
         names = catalog.rule_history.services_after(entry.revision - 1)
         if names is None:
             self.clear()
             return
+
         for name, kind, _, row in entry.changes:
             if (roles := tracked.get(name)) is not None:
                 names.add(name)
                 if kind == "down":
                     roles.removed[len(roles.queue)] = None
                 roles.queue.append(row)
+
         for name in filter(tracked.__contains__, names):
             tracked[name].note(entry.revision, catalog.routing(name))
             size = len(catalog.service(name) or ())
@@ -124,6 +133,7 @@ class RoleIndex:
             roles = ServiceRoles(catalog.rows(name), catalog.routing(name), revision)
             if roles.queue:
                 self._tracked[name] = roles
+
         await roles.update()
         return roles
 
@@ -149,6 +159,7 @@ class RoleIndex:
             later = takewhile(lambda each: each[1] > sent, reversed(roles.changed_at.items()))
             # A change of role waits for the batch with its cause, which may be this batch's rule.
             groups = [group for group, at in later if is_rerouted or at <= batch.revision]
+
         if not groups or (service := self._catalog.services.by_name.get(name)) is None:
             return []
         return list(filter(None, map(service.rows.get, roles.members(groups))))

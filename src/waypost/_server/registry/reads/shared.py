@@ -106,6 +106,7 @@ class SharedResponses:
                 self._builds += 1
                 began, number = version(), self._builds
                 value, size = await build()
+
             now_s = asyncio.get_running_loop().time()
             self._put(key, _Entry(began, value, size + _ENTRY_BYTES, number, now_s))
             return value
@@ -119,6 +120,7 @@ class SharedResponses:
             self._drop(key)
         while self._entries and self._size > BYTES_MAX:
             self._drop(next(iter(self._entries)))
+
         self._entries[key] = entry
         self._size += entry.size
         if self._timer is None:

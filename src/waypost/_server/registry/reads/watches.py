@@ -64,7 +64,7 @@ class ChangeBatch:
     @cached_property
     def anonymous(self) -> "ChangeBatch":
         """A copy of the batch in which the author (``by``) of each change is removed."""
-        changes = [replace(c, by="") if c.by else c for c in self.changes]
+        changes = [replace(change, by="") if change.by else change for change in self.changes]
         return ChangeBatch(self.revision, changes, self.rerouted)
 
 
@@ -247,6 +247,7 @@ class Watches:
         watcher.send_request = send_request = options.send_request
         by_service = self._by_service if watcher.is_active else self._internal
         by_service.setdefault(service, {})[watcher] = None
+
         if since > self._catalog.revision and options.may_be_ahead:
             watcher.sent = since
             reader.send_bookmark(since)
@@ -259,6 +260,7 @@ class Watches:
         # that the client last used a different registry.
         else:
             self._send_snapshot(watcher)
+
         # Until it has applied its first event, a new watcher may use instances from its cache.
         if send_request is not None and self._barriers:
             for barrier in self._barriers:
@@ -286,6 +288,7 @@ class Watches:
     def _suspend(self, watcher: Watcher, error: Exception) -> None:
         if self._crashed is None:
             raise error
+
         self._crashed(f"watcher {type(watcher.reader).__name__}", error)
         if watcher.is_active or watcher in self._internal.get(watcher.service, ()):
             watcher.is_lagging = True
@@ -314,6 +317,7 @@ class Watches:
         by_service = self._by_service if watcher.is_active else self._internal
         watcher.is_active = False
         discard_from(by_service, watcher.service, watcher)
+
         if not (watcher.is_dropped or watcher.is_lagging):
             for barrier in self._barriers:
                 barrier.waiting.discard(watcher)
@@ -325,20 +329,24 @@ class Watches:
         internal = self._internal
         if not clients and not internal:
             return
+
         is_all_watched = ALL in clients or ALL in internal
         names = ChainMap(clients, internal) if internal else clients
         watched = entry.unpacked(None if is_all_watched else names)
         changed: dict[str, list[Change]] = {service: [] for service in rerouted}
         for change in watched:
             changed.setdefault(change.record.instance.service, []).append(change)
+
         batches = {
             service: ChangeBatch(entry.revision, changes, _among(rerouted, service))
             for service, changes in (changed | {ALL: watched}).items()
             if (changes or rerouted) and service in names
         }
+
         for service, batch in batches.items():
             for watcher in list(internal.get(service, ())):
                 self._send(watcher, batch, batch.revision)
+
         for service, batch in batches.items():
             if service in self._next_round:
                 self._next_round[service].append(batch)
@@ -351,10 +359,11 @@ class Watches:
         try:
             while batches := self._next_round[service]:
                 self._next_round[service] = []
-                changes = [change for each in batches for change in each.changes]
-                rerouted = {name for each in batches for name in each.rerouted}
+                changes = [change for queued in batches for change in queued.changes]
+                rerouted = {name for queued in batches for name in queued.rerouted}
                 batch = ChangeBatch(batches[-1].revision, changes, rerouted)
                 first = batches[0].revision
+
                 for watcher in list(self._by_service.get(service, ())):
                     yield
                     if watcher.is_active:
@@ -367,6 +376,7 @@ class Watches:
         if watcher.is_lagging or watcher.reader.is_slow:
             watcher.is_lagging = True
             return
+
         try:
             if watcher.sent < first:
                 watcher.deliver(batch)
@@ -375,6 +385,7 @@ class Watches:
         except Exception as error:  # noqa: BLE001 - the other watchers must continue
             self._suspend(watcher, error)
             return
+
         if self._barriers:
             self._advance_drains(watcher)
 
@@ -402,6 +413,7 @@ class Watches:
         except Exception as error:  # noqa: BLE001 - the other watchers must continue
             self._suspend(watcher, error)
             return
+
         if self._barriers:
             self._advance_drains(watcher)
 
@@ -454,6 +466,7 @@ class Watches:
             counts = [await self._watchers_seen(barrier, timeout_s), *await relayed]
         finally:
             relayed.cancel()
+
         watchers, unseen = map(sum, zip(*counts, strict=True))
         return Confirmations(watchers, unseen, barrier.connections)
 
@@ -462,6 +475,7 @@ class Watches:
             barrier.add(self._by_service.get(name, ()))
         if not barrier.waiting:
             return barrier.total, 0
+
         self._barriers.append(barrier)
         try:
             self._run(self._request_confirmations(barrier))
@@ -483,6 +497,7 @@ class Watches:
     def _bring_up(self, watcher: Watcher) -> None:
         if watcher.sent > self._catalog.revision:
             return
+
         until = self._end_of_step(watcher)
         service = watcher.service
         changes = None if until is None else self._catalog.since(service, watcher.sent, until)
@@ -490,16 +505,19 @@ class Watches:
         if until is None or changes is None or rerouted is None:
             self._send_snapshot(watcher)
             return
+
         latest = _coalesced(changes)
         if len(latest) > 64 and len(latest) > self._size(service):
             self._send_snapshot(watcher)
             return
+
         if latest or _among(rerouted, service):
             # The history omits some changes of rules, so assume one.
             watcher.deliver(ChangeBatch(until, latest, rerouted if service == ALL else (service,)))
         else:
             watcher.sent = until
             watcher.reader.send_bookmark(until)
+
         if watcher.sent < self._catalog.revision:
             watcher.is_lagging = True
             self._run(self._resume_all([watcher]))
@@ -510,6 +528,7 @@ class Watches:
         sizes = list(accumulate(block.size for block in blocks))
         if not sizes or sizes[-1] <= _REPLAYED_BYTES:
             return self._catalog.revision
+
         is_internal = not watcher.is_active  # An internal watcher must never lag.
         if is_internal or sum(block.count for block in blocks) > self._size(watcher.service):
             return None
@@ -520,7 +539,7 @@ class Watches:
         by_name = self._catalog.services.by_name
         if only := watcher.only if watcher.service == ALL else [watcher.service]:
             by_name = {name: by_name[name] for name in only if name in by_name}
-        records = Records(list(by_name), [each.rows for each in by_name.values()])
+        records = Records(list(by_name), [service.rows for service in by_name.values()])
         watcher.reader.send_snapshot(watcher.sent, records)
 
     def _size(self, service: str) -> int:

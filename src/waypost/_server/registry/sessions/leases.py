@@ -172,20 +172,23 @@ class OwnedSessions:
         now_ns: int,
     ) -> OwnedSession:
         """Start tracking a session on this node, and start the session's lease."""
-        held = OwnedSession(session, attachment, ttl_ms * 1_000_000, grace_ms * 1_000_000, now_ns)
-        held.connection = connection
+        owned = OwnedSession(session, attachment, ttl_ms * 1_000_000, grace_ms * 1_000_000, now_ns)
+        owned.connection = connection
+
         before = self._held.get(session)
         if before is not None and before.connection not in (None, connection):
             before.connection.session_moved()
         if before is not None and before.attachment == attachment:
-            held.silent = before.silent  # The leader's report has overtaken the API's handler.
-        self._held[session] = held
+            owned.silent = before.silent  # The leader's report has overtaken the API's handler.
+
+        self._held[session] = owned
         # Later log entries may already have changed the session. Queue the session, so that the
         # next tick compares it with the catalog.
         self._unchecked.append(session)
-        first_ns = min(held.ttl_ns // PINGS_PER_LEASE, _trusted_ns(held))
-        self._push(held, held.last_contact_ns + first_ns)
-        return held
+
+        first_ns = min(owned.ttl_ns // PINGS_PER_LEASE, _trusted_ns(owned))
+        self._push(owned, owned.last_contact_ns + first_ns)
+        return owned
 
     def renewed(self, held: OwnedSession, now_ns: int, origin: str = "") -> None:
         """Record an explicit renewal, which also restores the origin after a restart."""
@@ -207,11 +210,12 @@ class OwnedSessions:
         self._unchecked = []
         for session_id in dict.fromkeys(changed):
             session = find(session_id)
-            held = self._held.get(session_id)
+            owned = self._held.get(session_id)
             if session is not None and session.node != self._me:
                 self.moved(session_id)
-            elif (session and session.attachment) != (held and held.attachment):
+            elif (session and session.attachment) != (owned and owned.attachment):
                 self._left_to_apis.append((now_ns + API_RESPONSE_NS, session_id))
+
         while self._left_to_apis and self._left_to_apis[0][0] <= now_ns:
             _, session_id = self._left_to_apis.popleft()
             self._reconcile(session_id, find(session_id), now_ns)
@@ -228,10 +232,10 @@ class OwnedSessions:
             self._reconcile(session.id, session, now_ns)
 
     def _reconcile(self, session_id: SessionId, session: Session | None, now_ns: int) -> None:
-        held = self._held.get(session_id)
+        owned = self._held.get(session_id)
         if session is None or session.node != self._me:
             self.moved(session_id)
-        elif held is None or held.attachment != session.attachment:
+        elif owned is None or owned.attachment != session.attachment:
             self.attached(
                 session_id,
                 session.attachment,
@@ -243,23 +247,23 @@ class OwnedSessions:
 
     def superseded(self, record: Record, by: int) -> None:
         """Notify the client that registered an instance that a new registration has replaced it."""
-        held = self._held.get(record.session)
-        if held is not None and held.connection is not None:
-            held.connection.superseded(record, by)
+        owned = self._held.get(record.session)
+        if owned is not None and owned.connection is not None:
+            owned.connection.superseded(record, by)
 
     def moved(self, session: str) -> None:
         """Stop tracking a session that has moved or ended, and notify its connection."""
-        held = self._held.pop(session, None)
-        if held is not None and held.connection is not None:
-            held.connection.session_moved()
+        owned = self._held.pop(session, None)
+        if owned is not None and owned.connection is not None:
+            owned.connection.session_moved()
 
     def expired(self, session: str, attachment: Attachment) -> None:
         """Stop tracking a session that has expired, and notify its connection."""
-        held = self._held.get(session)
-        if held is not None and held.attachment == attachment:
+        owned = self._held.get(session)
+        if owned is not None and owned.attachment == attachment:
             del self._held[session]
-            if held.connection is not None:
-                held.connection.session_expired()
+            if owned.connection is not None:
+                owned.connection.session_expired()
 
     def disconnected(
         self,
@@ -272,23 +276,25 @@ class OwnedSessions:
 
         ``on_death`` is called as soon as the provider's port is known to be closed.
         """
-        held = self._held.get(session)
-        if held is None or held.connection is not connection:
+        owned = self._held.get(session)
+        if owned is None or owned.connection is not connection:
             return  # Ignore the disconnect, because this connection no longer owns the session.
+
         # A reset is no sign of life, because it can come from the new owner of the address.
-        held.last_contact_ns = _last_contact(held) if connection.was_reset else now_ns
-        held.connection = None
-        until_ns = now_ns + min(held.grace_ns, held.ttl_ns)
-        is_dead = self.test_port is None or held.grace_ns == 0
-        held.silent = _Silent(
+        owned.last_contact_ns = _last_contact(owned) if connection.was_reset else now_ns
+        owned.connection = None
+
+        until_ns = now_ns + min(owned.grace_ns, owned.ttl_ns)
+        is_dead = self.test_port is None or owned.grace_ns == 0
+        owned.silent = _Silent(
             connection.was_reset, is_dead=is_dead, grace_until_ns=until_ns, on_death=on_death
         )
-        self._check(held, now_ns)
+        self._check(owned, now_ns)
 
     def silenced(self, session: Session, now_ns: int) -> None:
         """Make a client attach again, because the leader has reported its session as silent."""
-        held = self._held.get(session.id)
-        if session.node == self._me and (held is None or held.attachment <= session.attachment):
+        owned = self._held.get(session.id)
+        if session.node == self._me and (owned is None or owned.attachment <= session.attachment):
             self._reconcile(session.id, session, now_ns)
             _fall_silent(self._held[session.id])
 
@@ -297,6 +303,7 @@ class OwnedSessions:
         silent = held.silent
         if self._held.get(held.id) is not held or silent is None or silent.is_dead:
             return
+
         if silent.shows_death(host, state, now_ns):
             self._push(held, max(now_ns, silent.grace_until_ns))
             if silent.on_death is not None:
@@ -304,28 +311,28 @@ class OwnedSessions:
 
     def dismissed(self, connection: SessionConnection, session: str) -> None:
         """Let a session's lease run on after this node has closed its connection."""
-        held = self._held.get(session)
-        if held is not None and held.connection is connection:
-            held.last_contact_ns = _last_contact(held)
-            held.connection = None
+        owned = self._held.get(session)
+        if owned is not None and owned.connection is connection:
+            owned.last_contact_ns = _last_contact(owned)
+            owned.connection = None
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.
 
         The node could not receive renewals during that time.
         """
-        for held in self._held.values():
-            held.last_contact_ns = min(now_ns, _last_contact(held) + for_ns)
-            if held.silent is not None:
-                held.silent.grace_until_ns += for_ns
+        for owned in self._held.values():
+            owned.last_contact_ns = min(now_ns, _last_contact(owned) + for_ns)
+            if owned.silent is not None:
+                owned.silent.grace_until_ns += for_ns
 
     def renew_all(self, now_ns: int) -> None:
         """Restart all leases after a period in which clients could not renew them."""
-        for held in self._held.values():
-            held.last_contact_ns = now_ns
-            if held.silent is not None:
-                held.silent.grace_until_ns = now_ns + held.ttl_ns
-                self._push(held, held.silent.grace_until_ns)
+        for owned in self._held.values():
+            owned.last_contact_ns = now_ns
+            if owned.silent is not None:
+                owned.silent.grace_until_ns = now_ns + owned.ttl_ns
+                self._push(owned, owned.silent.grace_until_ns)
 
     @property
     def next_due_ns(self) -> int:
@@ -336,9 +343,9 @@ class OwnedSessions:
         """Ping idle clients, and report the sessions that are silent or dead."""
         while self._heap and self._heap[0][0] <= now_ns:
             due_ns, _, session, attachment = heapq.heappop(self._heap)
-            held = self._held.get(session)
-            if held is not None and (held.attachment, held.due_ns) == (attachment, due_ns):
-                self._check(held, now_ns)
+            owned = self._held.get(session)
+            if owned is not None and (owned.attachment, owned.due_ns) == (attachment, due_ns):
+                self._check(owned, now_ns)
 
     def _check(self, held: OwnedSession, now_ns: int) -> None:
         """Check one session. A report that was not committed is repeated at the next check."""
@@ -350,18 +357,22 @@ class OwnedSessions:
                 held.connection.ping()
             self._push(held, held.last_contact_ns + min((idle_ns // step + 1) * step, limit_ns))
             return
+
         silent = _fall_silent(held)
         due_ns = now_ns + min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
         is_in_grace = now_ns < silent.grace_until_ns
         self._push(held, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
+
         if silent.is_dead and not is_in_grace:
             has_ended = idle_ns >= _trusted_ns(held)
             why = "lease expired: its port is closed" if has_ended else "connection lost"
             self._propose(Expire(held.id, held.attachment, why))
             return
+
         command = self._report(held.id, held.attachment, idle_ns // 1_000_000)
         if command is not None and not (is_in_grace and isinstance(command, Expire)):
             self._propose(command)
+
         if self.test_port is not None and not silent.is_dead:
             self.test_port(held)
 

@@ -89,6 +89,7 @@ class Liveness:
         self._is_cut_off = is_cut_off
         self._move_all = move_clients
         self._is_stopping = False
+
         self._pending: set[Command] = set()
         """The proposals without an outcome. Repeating them would only slow down a slow log."""
         self._sweeper = Sweeper(self._propose, hold_ms)
@@ -96,8 +97,10 @@ class Liveness:
         self.sessions = OwnedSessions(name, self._propose, self.report)
         self.expired = 0
         """The number of instances that this node has evicted."""
+
         owners = NodeSessions(self._owner_names, self._sessions_of, self._count_of, last_contact_ns)
         self._lost_nodes = LostNodes(name, owners, self._propose, self.report)
+
         self._was_cut_off = False
         self._moved_ns = clock() + STARTING_NS
         """The time of the last client redirect during the current loss of quorum."""
@@ -122,6 +125,7 @@ class Liveness:
         own = self._sessions_of(self._name)
         self._sweeper.stop()
         self.sessions.reconcile(self._writes.catalog.sessions.find, own, now_ns)
+
         services = self._writes.catalog.services
         for record in map(services.record, services.silent):
             session = self._writes.catalog.sessions.find(record.session)
@@ -160,14 +164,17 @@ class Liveness:
         catalog = self._writes.catalog
         writes = self._writes
         self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
+
         if self._is_cut_off():
             self._was_cut_off = True
             self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
             self._move_clients(now_ns)
             return
+
         self.end_outage(now_ns)
         self._moved_ns = 0
         self.sessions.tick(now_ns)
+
         if writes.leads:
             if writes.leader_nid:
                 self._lost_nodes.tick(now_ns)
@@ -176,6 +183,7 @@ class Liveness:
                 self._swept_ns = now_ns
                 self._propose(PurgeRevoked())
             self._expire_credentials(now_ns)
+
         if writes.leads and catalog.services.silent:
             serving_ms = (now_ns - self._serving_since_ns) // 1_000_000
             self._sweeper.tick(catalog, writes.cluster_ms(now_ns), serving_ms)
@@ -203,6 +211,7 @@ class Liveness:
         clock = self._writes.cluster_clock
         if now_ns - self._ended_ns < SWEEP_NS:
             return
+
         now_ms = clock.stamp(catalog, now_ns)
         is_due = 0 < catalog.identities.next_end_ms <= now_ms
         can_forget = 0 < catalog.identities.next_forget_ms <= now_ms

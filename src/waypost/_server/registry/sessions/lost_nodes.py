@@ -67,7 +67,7 @@ class _Lost:
     __slots__ = ("due", "listed_ns")
 
     def __init__(self, sessions: Iterable[Session], now_ns: int) -> None:
-        self.due = [(each.ttl_ms, each.id, each.attachment) for each in sessions]
+        self.due = [(session.ttl_ms, session.id, session.attachment) for session in sessions]
         heapq.heapify(self.due)
         self.listed_ns = now_ns
 
@@ -90,6 +90,7 @@ class _Migration:
         stopped_ns = max(0, min(now_ns, self._until_ns) - self._looked_ns)
         self.took_ns = min(self.took_ns + stopped_ns, MIGRATION_NS_MAX)
         self._looked_ns = now_ns
+
         if self.expected - count >= MOVED_MIN:
             self.expected, self._until_ns = count, now_ns + MOVING_NS
 
@@ -137,14 +138,17 @@ class LostNodes:
         if now_ns - self._looked_ns < LOOK_NS:
             return
         self._looked_ns = now_ns
+
         for name in list(self._owners.names()):
             if name == self._me:
                 continue
+
             last_contact_ns = self._silent_since_ns(name)
             if now_ns - last_contact_ns < SILENT_NS:
                 self._lost.pop(name, None)
                 self._migrations.pop(name, None)
                 continue
+
             count = self._owners.count_of(name)
             migration = self._migrations.setdefault(name, _Migration(count, now_ns))
             migration.look(count, now_ns)
@@ -158,6 +162,7 @@ class LostNodes:
             now_ns - lost.listed_ns >= LIST_AGAIN_NS and not lost.has_due(silent_ms)
         ):
             lost = self._lost[name] = _Lost(self._owners.sessions_of(name), now_ns)
+
         for _ in range(STEPS_AT_ONCE_MAX):
             if not lost.has_due(silent_ms):
                 return

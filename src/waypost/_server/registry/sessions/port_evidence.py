@@ -32,6 +32,7 @@ class PortEvidence(msgspec.Struct):
         """Add the result of a test, and return True if the provider is dead."""
         if self.is_dead:
             return True
+
         if state == "closed" and self.may_be_filtered and not is_loopback(host):
             self.has_refused = True
             self.opened_ns = None

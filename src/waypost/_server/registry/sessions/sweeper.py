@@ -60,9 +60,10 @@ class Sweeper:
             if now_ms < self._due_ms:
                 return
             self._pass, self._due_ms = self._run(catalog, now_ms, serving_ms), now_ms + _INTERVAL_MS
+
         size = 0
-        for each in self._pass:
-            if (size := size + each) >= _BYTES_PER_TICK:
+        for record_size in self._pass:
+            if (size := size + record_size) >= _BYTES_PER_TICK:
                 return
         self._pass = None
 
@@ -70,6 +71,7 @@ class Sweeper:
         keys = list(catalog.services.silent)
         returned_ms = now_ms - serving_ms
         yield from self._search_history(catalog, keys, returned_ms)
+
         services: dict[ServiceName, Census] = {}
         evictions: list[tuple[ServiceName, InstanceId, Revision, str]] = []
         for key in keys:
@@ -78,12 +80,14 @@ class Sweeper:
                 for row in catalog.rows(key[0]):
                     census.add(unpack(row))
                     yield len(row)
+
             record = yield from _read(catalog, key)
             if record is None or (silence := record.silence) is None:
                 continue
             # A restored instance without a session waits for the results of its checks.
             if not record.session and catalog.checks.silence_of(key) is None:
                 continue
+
             silent_ms = now_ms - silence.heard_ms
             case = Case(
                 record,
@@ -98,6 +102,7 @@ class Sweeper:
                 silent_s = max(0, silent_ms) / 1000
                 why = f"lease expired: silent for {silent_s:.1f} s. {result.condition}."
                 evictions.append((*key, record.revision, why))
+
         for start in range(0, len(evictions), _EVICTIONS_PER_WRITE):
             self._propose(Sweep(tuple(evictions[start : start + _EVICTIONS_PER_WRITE])))
             self._due_ms = now_ms + _RETRY_MS
@@ -107,6 +112,7 @@ class Sweeper:
         registration = self._latest.get((record.instance.host, record.instance.port))
         if registration is None or record.instance.port == NO_PORT:
             return False
+
         at_ms, key, session = registration
         is_own = key == key_of(record) or (session != "" and session == record.session)
         return at_ms > max(heard_ms, 0) and not is_own
@@ -124,12 +130,14 @@ class Sweeper:
                 latest[address] = self._latest.get(address, (0, key, ""))
                 if address not in self._latest:
                     new_since_ms.append(_owned_ms(record, record.silence, returned_ms))
+
         history = catalog.history
         after = self._searched
         if new_since_ms:
             before = history.revision_before(min(new_since_ms))
             after = min(after, before) if self._latest else before
         self._latest, self._searched = latest, history.revision
+
         for entry in history.entries(after) if latest else ():
             for _, kind, _, row in entry.changes:
                 instance = (other := unpack(row)).instance

@@ -92,23 +92,27 @@ class Sites:
 
     def changed(self, site: str, services: Collection[ServiceName]) -> None:
         """Invalidate caches and notify watchers after services have changed at any site."""
-        names = {*services, *(name for each in services for name in names_at(each, site))}
+        names = {*services, *(name for service in services for name in names_at(service, site))}
         for merged in self._merged.values():
             merged.lookups.forget(names)
             merged.responses.forget(names)
             merged.watches.changed(names)
+
         for listener in self.on_change:
             listener(names)
 
     def checksum(self, name: ServiceName) -> int:
         """Return a checksum of a service's instances and rule, for comparing data between nodes."""
-        found = self.find(name)
-        catalogs = [site.catalog for site in found.sites]
-        if found.includes_here:
+        lookup = self.find(name)
+        catalogs = [site.catalog for site in lookup.sites]
+        if lookup.includes_here:
             catalogs.append(self._node.catalog)
-        services = filter(None, (each.services.by_name.get(found.service) for each in catalogs))
-        rules = filter(None, (each.routing(found.service) for each in catalogs))
-        rows = (row for each in services for row in each.rows.values())
+
+        services = filter(
+            None, (catalog.services.by_name.get(lookup.service) for catalog in catalogs)
+        )
+        rules = filter(None, (catalog.routing(lookup.service) for catalog in catalogs))
+        rows = (row for service in services for row in service.rows.values())
         return sum(map(crc32, chain(rows, map(pack, rules))))
 
     def _problems(self) -> list[NodeProblem]:
@@ -117,11 +121,13 @@ class Sites:
 
     def metrics(self) -> list[Metric]:
         def by_site(name: str, value: Callable[[Site], float]) -> Metric:
-            return metric(name, [({"site": s.name}, value(s)) for s in self.others.values()])
+            return metric(
+                name, [({"site": site.name}, value(site)) for site in self.others.values()]
+            )
 
         return [
-            by_site("waypost_site_up", lambda s: int(not s.unready_reason)),
-            by_site("waypost_site_age_seconds", lambda s: s.age_ms / 1000),
-            by_site("waypost_site_revision", lambda s: s.revision),
-            by_site("waypost_site_instances", lambda s: s.catalog.services.instance_count),
+            by_site("waypost_site_up", lambda site: int(not site.unready_reason)),
+            by_site("waypost_site_age_seconds", lambda site: site.age_ms / 1000),
+            by_site("waypost_site_revision", lambda site: site.revision),
+            by_site("waypost_site_instances", lambda site: site.catalog.services.instance_count),
         ]

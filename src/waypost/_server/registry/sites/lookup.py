@@ -84,15 +84,15 @@ class Lookups:
         self.version = 0
 
     def find(self, name: ServiceName) -> Lookup:
-        found = self._cache.get(name)
-        if found is None:
-            found = self._find(name)
-            if found.instances:  # Don't cache unknown names, because their number is unbounded.
-                self._cache[name] = found
+        lookup = self._cache.get(name)
+        if lookup is None:
+            lookup = self._find(name)
+            if lookup.instances:  # Don't cache unknown names, because their number is unbounded.
+                self._cache[name] = lookup
                 is_needed = self._awaits_site() and len(self._served) < _SERVED_MAX
-                if is_needed and any(map(is_resolvable, found.instances.values())):
+                if is_needed and any(map(is_resolvable, lookup.instances.values())):
                     self._served.add(name)
-        return found
+        return lookup
 
     def missing(self, name: ServiceName, ages_ms: Mapping[str, int] | None = None) -> list[Site]:
         """Return the disconnected sites of a name if its lookup must not replace a client's cache.
@@ -107,18 +107,20 @@ class Lookups:
         down = [site for site in self.sites.values() if site.unready_reason or not site.cluster]
         if not down:
             return []
-        found = self.find(name)
-        if found.service != name:  # The name selects one site.
-            down = [site for site in down if site in found.sites]
+
+        lookup = self.find(name)
+        if lookup.service != name:  # The name selects one site.
+            down = [site for site in down if site in lookup.sites]
             is_incomplete = not all(site.cluster for site in down)
         else:
             is_incomplete = self._awaits_site() and name not in self._served
-        usable = filter(is_resolvable, found.instances.values() if found.instances else ())
+
+        usable = filter(is_resolvable, lookup.instances.values() if lookup.instances else ())
         # A client learns only after a delay that a link is down, so it underestimates the age.
         if ages_ms and any(
             site.age_ms > ages_ms.get(site.name, site.age_ms) + CUT_OFF_MS for site in down
         ):
-            return down if all(AS_OF_KEY in each.instance.meta for each in usable) else []
+            return down if all(AS_OF_KEY in record.instance.meta for record in usable) else []
         return down if is_incomplete and next(usable, None) is None else []
 
     def _awaits_site(self) -> bool:
@@ -135,6 +137,7 @@ class Lookups:
         local = self._here()
         here = local.services.by_name.get(name)
         sites = [site for site in self.sites.values() if site.catalog.service(name)]
+
         if not here and not sites:
             service, _, site_name = name.rpartition(AT_SITE if AT_SITE in name else ".")
             if service and site_name == self._own_name:
@@ -146,10 +149,12 @@ class Lookups:
                 there = _merged(service, None, [site], [site], {})
                 rule = site.catalog.routing(service)
                 return Lookup(service, there, [site], False, False, self.version, rule)
+
         best = _spills_to(name, local, sites) if sites else []
         chosen = [site for site in sites if site in best or site.name in self._always]
         if not chosen:
             return Lookup(name, here, chosen, True, True, self.version, local.routing(name))
+
         rule, weights = _split_of(name, local, chosen, is_spilled=bool(best))
         instances = _merged(name, here, sites, chosen, weights)
         return Lookup(name, instances, chosen, True, False, self.version, rule, weights)
@@ -164,6 +169,7 @@ def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site
     own = rank_of(here.records(name), here.routing(name), is_current=True)
     if own == BEST:
         return []
+
     ranks = {
         site: rank_of(
             site.catalog.records(name),
@@ -172,6 +178,7 @@ def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site
         )
         for site in sites
     }
+
     best = min(ranks.values())
     return [site for site in sites if ranks[site] == best < own]
 
@@ -183,9 +190,11 @@ def _split_of(
     serving = [*([] if is_spilled else [here]), *(site.catalog for site in chosen)]
     rule = serving[0].routing(name)
     weights = dict[tuple[str, InstanceId], int]()
-    if not all(is_same_split(rule, each.routing(name)) for each in serving):
+
+    if not all(is_same_split(rule, catalog.routing(name)) for catalog in serving):
         rule = None
         weights |= weights_across((list(c.records(name)), c.routing(name)) for c in serving)
+
     if is_spilled and not is_same_split(rule, here.routing(name)):
         # Under another rule, a local version that must not be called could receive calls.
         weights |= dict.fromkeys(
@@ -217,7 +226,8 @@ def _merged(
     merged = ServiceEntry(name) if here is None else here.copy()
     taken = set(merged)
     if weights:
-        merged.rows = {key: pack(_reweighted(each, weights)) for key, each in merged.items()}
+        merged.rows = {key: pack(_reweighted(record, weights)) for key, record in merged.items()}
+
     for site in sites:
         there = site.catalog.services.by_name.get(name)
         as_of = {AS_OF_KEY: str(site.as_of_ms)} if site.unready_reason else {}
@@ -234,4 +244,5 @@ def _merged(
                 merged.rows[free_id] = pack(replace(record, instance=instance))
             else:
                 merged.rows[free_id] = row
+
     return merged or None

@@ -39,8 +39,8 @@ class MergedCatalog:
         return self._here().revision + self._lookups.version
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
-        found = self._lookups.find(name)
-        return (found.service,) if found.instances else (found.service, name)
+        lookup = self._lookups.find(name)
+        return (lookup.service,) if lookup.instances else (lookup.service, name)
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
         return self._lookups.find(name).instances
@@ -54,9 +54,9 @@ class MergedCatalog:
 
     def call_settings(self, name: ServiceName) -> CallSettings:
         """Return this site's settings, so that no other site chooses the accepted certificate."""
-        found = self._lookups.find(name)
+        lookup = self._lookups.find(name)
         # Without instances, 'orders.b' is visible to clients that cannot see 'orders'.
-        return self._here().call_settings(found.service if found.instances else name)
+        return self._here().call_settings(lookup.service if lookup.instances else name)
 
     def service_names(self) -> list[ServiceName]:
         elsewhere = (site.catalog.service_names() for site in self._lookups.sites.values())
@@ -70,8 +70,8 @@ class MergedCatalog:
         return list(instances.rows.values()) if instances else []
 
     def service_revision(self, name: ServiceName) -> Revision | None:
-        found = self._lookups.find(name)
-        return found.version if found.instances else None
+        lookup = self._lookups.find(name)
+        return lookup.version if lookup.instances else None
 
     def may_have_changed(self, name: ServiceName, revision: Revision) -> bool:  # noqa: ARG002
         """Return True, because there is no common change history across sites."""
@@ -153,6 +153,9 @@ class _MergedHistory:
         here = self._here().history.at_or_after(at_ms)
         if here is None:
             return None
+
         names = self._catalog.service_names()
         spilled = [self._catalog.records(name) for name in names if self._lookups.find(name).sites]
-        return chain(here, (Change(each.revision, "up", each, at_ms) for each in chain(*spilled)))
+        return chain(
+            here, (Change(record.revision, "up", record, at_ms) for record in chain(*spilled))
+        )

@@ -55,11 +55,13 @@ class MergedWatches:
         names = options.only if service == ALL else [service]
         if not names:
             return begin_here(reader)
+
         merging = _MergingReader(reader, names, self._lookups, options.shows, self._revision)
         merging.watcher = begin_here(merging)
         merging.has_begun = True
         for name in names:
             self._by_name.setdefault(name, {})[merging] = None
+
         if merging.is_resuming:
             self._outdated.add(merging)
             self._plan_round()
@@ -94,6 +96,7 @@ class MergedWatches:
             if reader in self._outdated and reader.bring_up(self._revision()):
                 self._outdated.discard(reader)
             cpu_s += thread_time() - began_s
+
         rest_s = max(REST * cpu_s, RETRY_S if self._outdated else 0)
         self._round, self._rests_until = None, asyncio.get_running_loop().time() + rest_s
         if self._outdated:
@@ -136,8 +139,8 @@ class _MergingReader:
     def send_snapshot(self, revision: int, records: Records | None = None) -> None:  # noqa: ARG002
         self.is_resuming, self._sent = False, self._versions()
         shown = filter(self._shows, self.names)
-        found = {name: self._lookups.find(name).instances for name in shown}
-        rows = {name: each.rows for name, each in found.items() if each}
+        services = {name: self._lookups.find(name).instances for name in shown}
+        rows = {name: service.rows for name, service in services.items() if service}
         self._reader.send_snapshot(revision, Records(list(rows), list(rows.values())))
 
     def send_changes(self, batch: ChangeBatch) -> None:
@@ -161,6 +164,7 @@ class _MergingReader:
             return True
         if self.is_slow or self.watcher.is_lagging or self.watcher.sent > revision:
             return False
+
         self.watcher.sent = revision
         self.send_snapshot(revision)
         return True

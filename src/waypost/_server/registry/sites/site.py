@@ -120,11 +120,13 @@ class Site:
         catalog = self.catalog
         self.revision = revision
         entry = EntryChanges(max(revision, catalog.revision + 1))
+
         rerouted: list[ServiceName] = []
         for name, rows in updates.items():
             self._update_service(name, rows, entry)
             if self._update_rule(name, rules.get(name, catalog.routing(name)), entry.revision):
                 rerouted.append(name)
+
         changed = {*entry.services(), *rerouted}
         catalog.revision = entry.revision if changed else max(revision, catalog.revision, 1)
         if changed:
@@ -140,10 +142,12 @@ class Site:
         if service is None:
             rules.pop(name, None)
             return False
+
         if rule is not None and rule.canary:
             rule = replace(rule, is_remote=True)
         if rule == rules.get(name):
             return False
+
         if rule is None:
             del rules[name]
         else:
@@ -157,6 +161,7 @@ class Site:
         table = self.catalog.services
         service = table.by_name.setdefault(name, ServiceEntry(name))
         table.instance_count -= len(service)
+
         for instance_id, row in rows.items():
             if row == service.rows.get(instance_id):
                 continue
@@ -167,6 +172,7 @@ class Site:
                 kind: ChangeKind = "changed" if instance_id in service.rows else "up"
                 entry.changes.append((name, kind, _NOBODY, row))
                 service.rows[instance_id] = row
+
         table.instance_count += len(service)
         if not service:
             del table.by_name[name]

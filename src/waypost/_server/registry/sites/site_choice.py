@@ -43,6 +43,7 @@ def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: 
                 rank = standing, record.suspect
             else:
                 rank = max(standing, _LAST_KNOWN), 2
+
         if (best := min(best, rank)) == BEST:
             break
     return best
@@ -59,9 +60,10 @@ def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]])
     for records, rule in sites:
         offers = Offers(rule, records)
         # A site keeps the sum of its weights, so that a larger site gets more calls.
-        total = sum(each.instance.weight or 1.0 for each in records if offers.serves(each))
+        total = sum(record.instance.weight or 1.0 for record in records if offers.serves(record))
         for record in records:
             if (offer := offers.of(record)).role != "down" or not offer.is_listed:
                 exact[record.site, record.instance.id] = offer.fraction * total
+
     scale = HEAVIEST / (max(exact.values(), default=0.0) or 1.0)
     return {key: max(1, round(weight * scale)) if weight else 0 for key, weight in exact.items()}

@@ -82,7 +82,7 @@ class FilteredView(ReadView):
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
         return self._whole.on_checks(
             lambda revision, names: listener(
-                revision, [n for n in names if not n or self._shows(n)]
+                revision, [name for name in names if not name or self._shows(name)]
             )
         )
 
@@ -212,7 +212,9 @@ class _FilteredReader:
         self._reader.send_snapshot(revision, records.only(self._shows))
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        changes = [each for each in batch.changes if self._shows(each.record.instance.service)]
+        changes = [
+            change for change in batch.changes if self._shows(change.record.instance.service)
+        ]
         rerouted = list(filter(self._shows, batch.rerouted))
         if len(changes) == len(batch.changes) and len(rerouted) == len(batch.rerouted):
             self._reader.send_changes(batch)  # Its readers share one encoding.

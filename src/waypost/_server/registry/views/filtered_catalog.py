@@ -111,7 +111,9 @@ class FilteredCatalog:
     def events(self) -> EventLog:
         shown = EventLog()
         events = self._whole.events.latest
-        shown.latest.extend(each for each in events if may(self.identity, FireEvent("", each.name)))
+        shown.latest.extend(
+            event for event in events if may(self.identity, FireEvent("", event.name))
+        )
         return shown
 
     @property
@@ -130,12 +132,15 @@ class FilteredCatalog:
             return True
         if not name:
             return False
+
         if self._shows_unnamed and "/" not in name:  # The usual grant is '*'.
             self._last_shown = name
             return True
+
         if self.spans_sites:
             may_resolve = partial(may_request, self.identity, wire.RESOLVE)
             return any(map(may_resolve, self._whole.granted_as(name)))
+
         if not may_request(self.identity, wire.RESOLVE, name):
             return False
         self._last_shown = name
@@ -195,7 +200,9 @@ class FilteredCatalog:
         if self._shows_all:
             return names
         # A call for each of 20,000 names would stall the event loop.
-        return [n for n in names if (self._shows_unnamed and "/" not in n) or self.allows(n)]
+        return [
+            name for name in names if (self._shows_unnamed and "/" not in name) or self.allows(name)
+        ]
 
     def call_settings(self, name: ServiceName) -> CallSettings:
         self.require(name)
@@ -271,8 +278,8 @@ class _FilteredNodes:
         return (key for key in self._whole.each_on(name) if self._catalog.allows(key[0]))
 
     def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
-        found = self._whole.with_id(name, instance_id)
-        return [key for key in found if self._catalog.allows(key[0])]
+        keys = self._whole.with_id(name, instance_id)
+        return [key for key in keys if self._catalog.allows(key[0])]
 
     def has_any(self, name: NodeName) -> bool:
         return next(self.each_on(name), None) is not None
@@ -325,7 +332,7 @@ class _FilteredChecks:
         """Return the check states, hiding secrets in checks that the identity may not change."""
         shows = self._catalog.shows_checks
         hide = _without_credentials if self._catalog.shows_check_results() else _without_secrets
-        return tuple(each if shows(each.service) else hide(each) for each in states)
+        return tuple(state if shows(state.service) else hide(state) for state in states)
 
 
 def _without_credentials(state: CheckState) -> CheckState:
@@ -386,7 +393,7 @@ class _FilteredLockSessions:
         return self._whole.find(lock_session_id) if self._shows(lock_session_id) else None
 
     def all(self) -> list[LockSession]:
-        return [each for each in self._whole.all() if self._shows(each.id)]
+        return [session for session in self._whole.all() if self._shows(session.id)]
 
     def _shows(self, lock_session_id: str) -> bool:
         return may(self._identity, CloseLockSession(lock_session_id))
@@ -399,8 +406,8 @@ class _FilteredHistory:
         self.revision = whole.revision
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
-        found = self._whole.at_or_after(at_ms)
+        changes = self._whole.at_or_after(at_ms)
         shows = self._catalog.allows
-        if found is None:
+        if changes is None:
             return None
-        return (each for each in found if shows(each.record.instance.service))
+        return (change for change in changes if shows(change.record.instance.service))

@@ -57,6 +57,7 @@ class InstanceIndex(Generic[_Key]):
             building = self._building
             async for _ in cooperatively(building):
                 pass
+
         places = await sorted_cooperatively(self._places(key))
         records = (self._verified(key, place) for place in places)
         return [record async for record in cooperatively(records) if record is not None]
@@ -72,6 +73,7 @@ class InstanceIndex(Generic[_Key]):
             for _ in islice(self._building, _INDEXED_AT_ONCE):
                 pass
             scheduler().run(self._building)
+
         records = (self._verified(key, place) for place in sorted(self._places(key)))
         return [record for record in records if record is not None]
 
@@ -84,6 +86,7 @@ class InstanceIndex(Generic[_Key]):
         record = self._reads.catalog.find(*place)
         if record is not None and key in self._keys_of(record):
             return record
+
         hints = self._hints.get(key)
         if isinstance(hints, dict):
             hints.pop(place, None)
@@ -114,6 +117,7 @@ class InstanceIndex(Generic[_Key]):
     def _build(self) -> Iterator[None]:
         if self._stop is None:
             self._stop = self._reads.listen("", self)
+
         building = self._building
         for name in self._reads.catalog.service_names():
             for record in self._reads.catalog.records(name):

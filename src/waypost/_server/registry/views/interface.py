@@ -289,6 +289,7 @@ class ReadView(ABC):
         if request.consistency == "linearizable":
             await self.catch_up(request.service)
         self.require_sites_for(request)
+
         known = self.catalog.service(request.service) is not None
         revision = self.revision
         age_ms = self.age_ms_of(request.service, request.max_stale_ms)
@@ -355,10 +356,12 @@ class ReadView(ABC):
         """
         if revision <= self.revision:
             return True
+
         with contextlib.suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(max(wait_s, WAIT_STEPS * WAIT_STEP_S)):
                 await self.barrier()
                 return revision <= self.revision
+
         self.require_fresh(-1, revision)
         return True
 
@@ -369,6 +372,7 @@ class ReadView(ABC):
             raise UnknownService(
                 f"No instance of {service!r} is registered. Check the service name."
             )
+
         record = instances.get(instance_id)
         if record is None:
             raise UnknownInstance(
@@ -387,6 +391,7 @@ class ReadView(ABC):
         """List the services as of ``min_revision`` or later, without blocking the event loop."""
         await self.make_fresh(Resolve("", min_revision=min_revision))
         self.admit("list")
+
         listed = Services(self.revision, self.age_ms, self.source, [])
         async for name in cooperatively(self.catalog.service_names()):
             if self.catalog.service(name) is not None:

@@ -84,6 +84,7 @@ class Feed:
         while not self._pending:
             self._wake.clear()
             await self._wake.wait()
+
         item = self._pending.pop(0)
         if not self._pending:
             self._pending_changes = 0
@@ -106,10 +107,12 @@ async def follow(
     reads.admit("watch")
     if not await reads.has_reached(since):
         since = 0
+
     # A stream starts with a snapshot of its services, which would replace the client's copy.
     for name in only:
         if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
             reads.require_sites(name)
+
     usage, needs = (principal.usage, principal.needs) if principal else (None, Needs())
     with (
         share_of(usage, "event streams", FEEDS_MAX),

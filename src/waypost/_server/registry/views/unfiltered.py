@@ -103,11 +103,13 @@ class LocalView(ReadView):
         revision = self.revision
         if request.max_stale_ms >= 0 or request.min_revision > revision:
             self.require_fresh(request.max_stale_ms, request.min_revision)
+
         age_ms = self.age_ms_of(service, request.max_stale_ms)
         head_revision, head_age_ms, head = self._head
         if head_revision != revision or head_age_ms != age_ms:
             head = wire.resolved_head(revision, age_ms, self.source)
             self._head = (revision, age_ms, head)
+
         tail = self._responses.native(service, request.query)
         return tail and head + tail
 
@@ -148,11 +150,13 @@ class LocalView(ReadView):
     def at_site(self, name: str) -> ReadView:
         if not name:
             return self
+
         name = name.lower()
         sites = self._require_sites()
         local = self._local
         if name == sites.own_name:
             return local
+
         if name not in local._at_site:
             local._at_site[name] = SiteView(local, sites.other(name))
         return local._at_site[name]
@@ -160,6 +164,7 @@ class LocalView(ReadView):
     def across_sites(self, always: frozenset[str] = frozenset()) -> ReadView:
         if self._sites is None:
             return self
+
         local = self._local
         if always not in local._across:
             local._across[always] = MergedView(local, self._sites.merged(always))

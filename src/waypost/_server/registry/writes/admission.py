@@ -70,6 +70,7 @@ class Admission:
         commands_max, bytes_max = self._limits[kind]
         if commands < commands_max and size < bytes_max:
             return
+
         self.shed[kind] += requests
         raise Overloaded(
             f"The node has {commands} pending commands ({size >> 10} KiB), and the limit for "
@@ -100,6 +101,7 @@ class PendingResults:
                 f"Too many check results of {describe(account)} are pending. Try again.",
                 retry_after=0.1,
             )
+
         self._bytes.add(account, size)
         return partial(self._bytes.add, account, -size)
 

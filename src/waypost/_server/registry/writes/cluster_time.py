@@ -56,6 +56,7 @@ class ClusterClock:
             return self.stamp(catalog, now_ns)
         if not catalog.wall_ms:
             return catalog.now_ms or self._wall_ms()
+
         wall_ms = self._wall_ms()
         estimate_ms = catalog.now_ms + max(0, wall_ms - catalog.wall_ms)
         return min(estimate_ms, wall_ms) if catalog.now_ms <= wall_ms else estimate_ms
@@ -90,10 +91,11 @@ class ClusterClock:
         is_needed = is_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
         if is_repeated or not is_needed:
             return False
+
         table = catalog.identities
         invites = catalog.trust.invites.values()
         has_tokens = table.next_end_ms or table.next_forget_ms
-        if has_tokens or any(each.until_ms > catalog.now_ms for each in invites):
+        if has_tokens or any(invite.until_ms > catalog.now_ms for invite in invites):
             self._recorded_ms = now_ms
             self._recorded_wall_ms = wall_ms
             return True

@@ -129,10 +129,12 @@ class Forwarding:
             forward = Forward(
                 self._last_request_id, proposal.parts, proposal.origins, proposal.protocols
             )
+
             body = peer_frames.encode(forward)
             if not self.send(leader, FORWARD, body):
                 self._put_first(proposal)
                 return
+
             now = self._clock()
             self._sent[self._last_request_id] = _Sent(leader, proposal, self._since_ns, now)
 
@@ -146,6 +148,7 @@ class Forwarding:
         sent = self._sent.pop(message.request_id, None)
         if sent is None:
             return  # Ignore the response, because the batch has already timed out or completed.
+
         if message.index <= applied:
             self._respond(sent.proposal, message)
         else:
@@ -157,6 +160,7 @@ class Forwarding:
         sent = self._sent.pop(message.request_id, None)
         if sent is None:
             return
+
         kind = ERRORS_BY_CODE.get(message.code, Unavailable)
         if kind is TimedOut:
             self._repeat_or_fail(sent)
@@ -194,13 +198,16 @@ class Forwarding:
         self._ticked_ns = now_ns
         if stall_ns > STALL_NS:
             self.extend(stall_ns)
+
         for request_id, sent in list(self._sent.items()):
             if now_ns - sent.sent_ns > RESPONSE_TIMEOUT_NS:
                 del self._sent[request_id]
                 self._repeat_or_fail(sent)
+
         if self._open.items and now_ns - self._since_ns > HOLD_NS:
             self._give_up()
         self.flush(leader)
+
         if not self.waiting_commands:
             self._uncertain.clear()
 
@@ -232,9 +239,11 @@ class Forwarding:
         waiting = [sent.proposal for sent in self._sent.values()]
         waiting += [entry[2] for entry in self._committed]
         waiting.append(self._open)
+
         self._sent.clear()
         self._committed.clear()
         self._open = Proposal()
+
         for proposal in waiting:
             self._fail(proposal, error)
 
@@ -250,6 +259,7 @@ class Forwarding:
         unsent = Proposal()
         for item in waiting.items:
             (uncertain if item[4] in self._uncertain else unsent).items.append(item)
+
         no_leader = f"No leader accepted the change within {HOLD_NS / 1e9:g} s"
         advice = "Make sure that a majority of the members can reach each other"
         self._fail(
@@ -277,6 +287,7 @@ class Forwarding:
         proposal = sent.proposal
         for item in proposal.items:
             (uncertain if item[4] is None else repeatable).items.append(item)
+
         if repeatable.items:
             self._uncertain.update(filter(None, repeatable.origins))
             self._requeue(repeatable, sent.since_ns)
@@ -336,9 +347,9 @@ class RemoteOwner:
         self._missing -= 1
         if self._missing == 0:
             revisions = self._revisions
-            same = all(each == self._index for each in revisions)
+            is_one_entry = all(part_revision == self._index for part_revision in revisions)
             done = Forwarded(
-                self._request_id, self._index, self._outcomes, [] if same else revisions
+                self._request_id, self._index, self._outcomes, [] if is_one_entry else revisions
             )
             self._send(self._src, FORWARDED, peer_frames.encode(done))
 

@@ -114,6 +114,7 @@ class Reserve:
             self._charged.clear()
         while replica.has_open_batch:  # The owner of a failed write may offer other writes at once.
             accepted += self._select(replica.take_open(), replica.catalog)
+
         for item in accepted:
             replica.offer(*item)
         replica.mark_admitted()
@@ -125,12 +126,14 @@ class Reserve:
             self._admit(item, catalog, is_carried_over=number < batch.admitted)
             for number, item in enumerate(items)
         ]
+
         # The writes that a follower forwarded together get one response, so they fail together.
         failing = {
             owner
             for (_, _, owner, *_), is_allowed in zip(items, allowed, strict=True)
             if not is_allowed and isinstance(owner, RemoteOwner)
         }
+
         for item, is_allowed in zip(items, allowed, strict=True):
             _, _, owner, request_id, _, _ = item
             if is_allowed and not (isinstance(owner, RemoteOwner) and owner in failing):
@@ -147,6 +150,7 @@ class Reserve:
         part, write, _, _, origin, protocol = item
         if not all(map(_is_essential, write)):
             return False
+
         first = write[0] if write else None
         identity = _identity_behind(first, catalog)
         may_remove = is_carried_over or self._has_room_for_returns(identity)
@@ -154,15 +158,18 @@ class Reserve:
             return False
         if not identity and isinstance(first, _EVICTING):
             return True
+
         is_sent = bool(protocol) or isinstance(first, commands.ActFor)
         size = len(part) + len(protocol) + (len(origin.client) if origin else 0) + WRITE_BYTES
         spent: dict[_Budget, int] = {}
         for budget in ((identity, is_sent), (tenant_of(identity), is_sent)):
             spent[budget] = self._spent[budget] + (0 if budget in self._charged else ENTRY_BYTES)
             spent[budget] += 0 if is_carried_over else size
+
         # Other writes may have used the space since this write was accepted.
         if not self._has_room(size + ENTRY_BYTES if is_carried_over else 2 * sum(spent.values())):
             return False
+
         for budget, total in spent.items():
             self._charged[budget] += total - self._spent[budget]
             self._spent[budget] = total
@@ -177,19 +184,24 @@ class Reserve:
 
 def _is_essential(command: commands.Command) -> bool:
     if isinstance(command, commands.Transact):
-        return not any(isinstance(each, commands.KeyOperation) for each in command.operations)
+        return not any(
+            isinstance(operation, commands.KeyOperation) for operation in command.operations
+        )
     return isinstance(command, _ESSENTIAL)
 
 
 def _is_removal(write: Sequence[commands.Command], catalog: Catalog) -> bool:
     """Return True if a write may end the use of an instance without registering a replacement."""
     plain = [
-        each.register if isinstance(each, commands.RegisterChecked) else each for each in write
+        command.register if isinstance(command, commands.RegisterChecked) else command
+        for command in write
     ]
-    registered = {each.instance.service for each in plain if isinstance(each, commands.Register)}
+    registered = {
+        command.instance.service for command in plain if isinstance(command, commands.Register)
+    }
     return any(
-        _ends_use(each, catalog) and getattr(each, "service", "") not in registered
-        for each in plain
+        _ends_use(command, catalog) and getattr(command, "service", "") not in registered
+        for command in plain
     )
 
 
@@ -210,7 +222,7 @@ def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) 
         case commands.Override():
             return command.values.enabled is False or command.values.weight == 0
         case commands.Transact():
-            return any(_ends_use(each, catalog) for each in command.operations)
+            return any(_ends_use(operation, catalog) for operation in command.operations)
         case commands.OnNode() | commands.OnService():
             return command.verb == "delete"
         case _:

@@ -69,6 +69,7 @@ class AwaitedWrites:
             if deadline_s > self._now_s():
                 self._timer = self._loop.call_later(deadline_s - self._now_s(), self._give_up)
                 return
+
             why = (
                 f"The change was not committed within {WRITE_TIMEOUT_S:g} s but may still be "
                 "applied."

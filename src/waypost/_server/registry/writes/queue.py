@@ -70,11 +70,13 @@ class WriteQueue:
         """The names of the writes to refuse (see ``names_of``)."""
         self.leads = False
         self.leader_nid = 0
+
         self._replica = replica
         self._clock = clock
         self._wall_ms = wall_ms
         self._log: OrderedLog | None = None
         self.cluster_clock = ClusterClock(wall_ms)
+
         self._is_flush_due = False
         self._is_retry_due = False
         self._is_gathering = False
@@ -120,6 +122,7 @@ class WriteQueue:
         # The leader must apply exactly the values that the other nodes decode. For example, the
         # decoder converts an integer weight to a float.
         commands = decoded or decode_part(part)
+
         if self.failure is not None:
             owner.failed(request_id, self.failure)
             return
@@ -132,10 +135,12 @@ class WriteQueue:
         if version < NEWEST and (error := _too_new(commands, version)):
             owner.failed(request_id, error)
             return
+
         if self.leads:
             self._replica.offer(part, commands, owner, request_id, origin, protocol)
         else:
             self.forwarding.offer(part, commands, owner, request_id, origin, protocol)
+
         self._is_gathering = False
         if not self._is_flush_due:
             self.flush_soon()
@@ -149,12 +154,14 @@ class WriteQueue:
         if session != self._latest_session and self.waiting()[0]:
             self._is_crowded = True
         self._latest_session = session
+
         before = self._is_gathering, self._is_flush_due
         self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
         try:
             offer()
         finally:
             self._is_gathering, self._is_flush_due = before
+
         self.flush_soon()
 
     def _start_gathering(self) -> None:
@@ -173,6 +180,7 @@ class WriteQueue:
         log = self._log
         if self._is_flush_due or self._is_gathering or log is None:
             return
+
         if self.leads:
             is_due = not log.is_busy and self._replica.has_open_batch
         else:
@@ -187,6 +195,7 @@ class WriteQueue:
         log = self._log
         if log is None:
             return
+
         if self.leads and self.reserve is not None and not log.is_busy:
             self.reserve.reject_others(self._replica)
         if not self.leads:
@@ -195,6 +204,7 @@ class WriteQueue:
             stamp_ms = self.cluster_clock.stamp(self._replica.catalog, self._clock())
             batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
+
         if self._is_crowded and not (self._replica.has_open_batch or self.forwarding.has_open):
             self._start_gathering()
 
@@ -211,23 +221,27 @@ class WriteQueue:
         replica = self._replica
         forwarding = self.forwarding
         before = self.leads, self.leader_nid
-        led = self.leads
+        was_leader = self.leads
+
         self.leads = log.can_append
         leader = log.leader_nid
         # With the etcd engine, there is no leader and every node appends directly. After a switch
         # to etcd, the former leader is still running and will respond to the writes that were
         # forwarded to it. Do not retry those writes.
         every_node_appends = self.leads and not leader
-        if led and not self.leads and replica.has_open_batch:
+
+        if was_leader and not self.leads and replica.has_open_batch:
             forwarding.take_back(replica.take_open())
         if leader != self.leader_nid:
             self.leader_nid = leader
             if not every_node_appends:
                 forwarding.leader_lost(but=leader)
+
         if self.leads and forwarding.has_waiting:
             waiting = forwarding.take_open() if every_node_appends else forwarding.take_all()
             for item in waiting.items:
                 replica.offer(*item)
+
         self.flush_soon()
         return self.leads and leader != 0 and before != (True, leader)
 
@@ -256,6 +270,7 @@ class WriteQueue:
         """
         if is_certain and self.reserve is not None:
             self.reserve.refund()
+
         is_for_another = type(error) is (Unavailable if is_certain else TimedOut)
         if self.failure is None and is_for_another:
             self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
@@ -271,6 +286,7 @@ class WriteQueue:
                 owner.failed(request_id, error)
             else:
                 repeatable.items.append(item)
+
         if repeatable.items:
             self.forwarding.take_back(repeatable)
             self._schedule_retry()
@@ -304,6 +320,7 @@ class WriteQueue:
         """Add a follower's writes to the open batch, or reject them."""
         owner = RemoteOwner(self.forwarding.send, src, message.request_id, len(message.parts))
         waiting_bytes = self._replica.waiting_bytes
+
         if self._log is None or not self._log.can_append:
             owner.failed(0, Unavailable("This node is not the leader."))
             return
@@ -314,6 +331,7 @@ class WriteQueue:
             )
             owner.failed(0, Overloaded(why))
             return
+
         origins = message.origins or [None] * len(message.parts)
         protocols = message.protocols or [""] * len(message.parts)
         writes = list(zip(message.parts, origins, protocols, strict=True))

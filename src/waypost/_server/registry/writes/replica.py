@@ -108,6 +108,7 @@ class Proposal:
         """
         sizes = list(accumulate(map(len, map(itemgetter(0), islice(self.items, count_max)))))
         count = max(1, bisect(sizes, size_max))
+
         rest = Proposal()
         self.items, rest.items = self.items[:count], self.items[count:]
         rest.admitted = max(0, self.admitted - count)
@@ -122,10 +123,10 @@ class Proposal:
         self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]], on_bug: OnBug
     ) -> None:
         """Report the outcomes of each write to the write's submitter."""
-        for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
+        for item, revision, write_outcomes in zip(self.items, revisions, outcomes, strict=True):
             _, _, owner, request_id, _, _ = item
             try:
-                owner.completed(request_id, revision, came)
+                owner.completed(request_id, revision, write_outcomes)
             except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
                 on_bug(bug)
 
@@ -188,6 +189,7 @@ class Replica:
         batch = self._open
         assert batch.items, "the open batch must not be empty"
         self._open = batch.cut(BATCH_BYTES_MAX, _writes_in_next_entry(batch.items))
+
         self._last_batch_id += 1
         encoded = batch.parts
         origins = batch.origins
@@ -203,10 +205,12 @@ class Replica:
         """
         if batch_id == 0:
             return apply_entry(self.catalog, index, decode_batch(payload))
+
         proposal, batch = self._sealed[batch_id]
         applied = apply_entry(self.catalog, index, batch)
         del self._sealed[batch_id]  # If the entry fails, ``refuse_all`` must find its writes.
         self._uncount(proposal)
+
         revisions = [index] * len(proposal.items)
         for number, revision in applied.repeated.items():
             revisions[number] = revision
@@ -269,6 +273,7 @@ def _writes_in_next_entry(items: list[Item]) -> int:
             # The ``ActFor`` of an authenticated write only names its sender.
             if type(command) is not ActFor:
                 cost += cost_of(command)
+
         if cost > COMMANDS_PER_WRITE_MAX and count:
             return count
         if commands and type(commands[-1]) is Transact:
