@@ -27,12 +27,14 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
     has_gaps = False
     line = b""
     for share, line in zip(shares, _lines(paths), strict=True):
+        identity, _ = share
         # A line without an identity marks the gaps of an earlier copy, or is damaged.
-        if share[0] and sizes[share] <= allowed[share]:
+        if identity and sizes[share] <= allowed[share]:
             target.write(line)
         else:
             sizes[share] -= len(line)
-            has_gaps = has_gaps or target.tell() > 0
+            if target.tell() > 0:
+                has_gaps = True
 
     return line if has_gaps else b""
 
@@ -51,9 +53,12 @@ def _classify(lines: Iterable[bytes]) -> tuple[list[_Share], dict[_Share, int]]:
     known: dict[_Share, _Share] = {}  # Lines share these tuples, to save memory.
 
     for line in lines:
-        content = line.partition(b'"by":"')[2]
-        share = content.partition(b'"')[0], hash(content) in seen or b'"refused":' in content
+        _, _, content = line.partition(b'"by":"')  # Skip the time and the revision.
+        identity, _, _ = content.partition(b'"')
+        is_repeated_or_refused = hash(content) in seen or b'"refused":' in content
         seen.add(hash(content))
+
+        share = identity, is_repeated_or_refused
         shares.append(known.setdefault(share, share))
         sizes[share] = sizes.get(share, 0) + len(line)
 
@@ -64,8 +69,10 @@ def _allowances(sizes: dict[_Share, int], total: int) -> dict[_Share, int]:
     """Return the number of bytes that each identity's share may keep."""
     tenants: dict[tuple[str, bool], dict[_Share, int]] = {}
     for share, size in sizes.items():
-        tenant = tenant_of(share[0].decode(errors="replace"))
-        tenants.setdefault((tenant, share[1]), {})[share] = size
+        identity, is_repeated_or_refused = share
+        tenant = tenant_of(identity.decode(errors="replace"))
+        subjects = tenants.setdefault((tenant, is_repeated_or_refused), {})
+        subjects[share] = size
 
     per_tenant = _fair_share([sum(subjects.values()) for subjects in tenants.values()], total)
     allowed: dict[_Share, int] = {}
@@ -76,8 +83,9 @@ def _allowances(sizes: dict[_Share, int], total: int) -> dict[_Share, int]:
 
 def _fair_share(sizes: Collection[int], total: int) -> int:
     """Return the highest limit per share with which the shares add up to at most ``total``."""
-    for taken, size in enumerate(sorted(sizes)):
-        if size * (len(sizes) - taken) > total:
-            return total // (len(sizes) - taken)
+    for smaller_count, size in enumerate(sorted(sizes)):
+        remaining_count = len(sizes) - smaller_count
+        if size * remaining_count > total:
+            return total // remaining_count
         total -= size
     return max(sizes, default=0)

@@ -158,23 +158,24 @@ class AuditTrail:
 
     def applied(self, revision: Revision, applied: Applied) -> None:
         """Record the writes of a log entry that are attributed to a principal."""
-        if revision > self._last:
-            time = time_text(applied.entry.wall_ms)
-            lines: list[_Line] = []
-            for by, commands, outcomes in applied.attributed:
-                if outcomes == [0] and type(commands[0]) is PutApplication:
-                    continue
-                did = [*map(_describe, commands, outcomes)]
+        if revision <= self._last:
+            return
+
+        time = time_text(applied.entry.wall_ms)
+        lines: list[_Line] = []
+        for by, commands, outcomes in applied.attributed:
+            is_deploy_heartbeat = outcomes == [0] and type(commands[0]) is PutApplication
+            if not is_deploy_heartbeat:
+                did = list(map(_describe, commands, outcomes))
                 lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
-            for author, source, change, entry in applied.configured:
-                if author.name:
-                    fields = _entry_fields(source, change, entry)
-                    lines.append(
-                        _Line(
-                            time, revision, author.name, author.protocol, author.address, [fields]
-                        )
-                    )
-            self._unwritten.append(_encode_lines(lines))
+
+        for author, source, change, entry in applied.configured:
+            if author.name:
+                fields = _entry_fields(source, change, entry)
+                line = _Line(time, revision, author.name, author.protocol, author.address, [fields])
+                lines.append(line)
+
+        self._unwritten.append(_encode_lines(lines))
 
     def saw(self, by: str, what: str, protocol: str, address: str, about: str) -> None:
         """Count an event in the access log."""
@@ -256,9 +257,10 @@ class _LineFiles:
         for path in self._files():
             with path.open("rb") as file:
                 while chunk := file.read(_CHUNK_BYTES) + file.readline():
-                    lines = (line for line in chunk.splitlines(True) if _time(line) >= since)
-                    if found := b"".join(line for line in lines if _parse(line) is not None):
-                        yield found
+                    recent = [line for line in chunk.splitlines(True) if _time(line) >= since]
+                    intact = [line for line in recent if _parse(line) is not None]
+                    if intact:
+                        yield b"".join(intact)
 
     def _files(self) -> list[Path]:
         """Return the log files, oldest first."""
@@ -271,7 +273,8 @@ class _LineFiles:
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
                 with os.fdopen(os.open(self._file_with_room(), flags, 0o600), "ab") as file:
                     room = FILE_BYTES_MAX - file.tell()
-                    count = 1 + bisect(list(accumulate(map(len, chunks))), room)
+                    ends = list(accumulate(map(len, chunks)))
+                    count = bisect(ends, room) + 1  # The last chunk may exceed the room.
                     file.write(b"".join(chunks[:count]))
                 chunks = chunks[count:]
             self.failure = ""
@@ -286,9 +289,12 @@ class _LineFiles:
             return files[-1]
 
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
+        # Make room for a new file. Each merge removes one.
         for older, newer in pairwise(files[: 2 - FILES_MAX]):
             self._merge(older, newer)
-        return self._folder / f"{int(files[-1].stem) + 1 if files else 1:020}.jsonl"
+
+        number = int(files[-1].stem) + 1 if files else 1
+        return self._folder / f"{number:020}.jsonl"
 
     def _merge(self, older: Path, newer: Path) -> None:
         """Replace two files with one, whose space is shared fairly among the identities."""
@@ -334,9 +340,10 @@ def _parse(line: bytes) -> _LineStart | None:
 
 def _gaps_line(last: bytes) -> bytes:
     """Build the line that records that the audit log is incomplete up to the line ``last``."""
-    revision = re.search(rb'"revision":(\d+)', last)
+    match = re.search(rb'"revision":(\d+)', last)
+    revision = int(match[1]) if match else 0
     did: list[Any] = [{"what": AUDIT_GAPS}]
-    return _encode_lines([_Line(_time(last), int(revision[1]) if revision else 0, "", "", "", did)])
+    return _encode_lines([_Line(_time(last), revision, by="", protocol="", address="", did=did)])
 
 
 def _time(line: bytes) -> str:
@@ -375,15 +382,7 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
     if isinstance(command, Transact):
         fields["operations"] = [_describe(operation, 0) for operation in command.operations]
     elif isinstance(command, Override):
-        values = command.values  # Metadata values may contain secrets, so log only the keys.
-        named = {
-            "weight": values.weight,
-            "enabled": values.enabled,
-            "why": values.why or None,
-            "meta": [*values.meta] or None,
-            "reset": [*command.reset] or None,
-        }
-        fields |= {field: value for field, value in named.items() if value is not None}
+        fields |= _override_fields(command)
     elif isinstance(command, SetRouting):
         fields |= _rule_fields(command.rule)
     elif isinstance(command, Apply):
@@ -396,6 +395,22 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)
+
+
+def _override_fields(command: Override) -> dict[str, Any]:
+    values = command.values
+    fields: dict[str, Any] = {}
+    if values.weight is not None:
+        fields["weight"] = values.weight
+    if values.enabled is not None:
+        fields["enabled"] = values.enabled
+    if values.why:
+        fields["why"] = values.why
+    if values.meta:
+        fields["meta"] = list(values.meta)  # The values may contain secrets, so log only the keys.
+    if command.reset:
+        fields["reset"] = list(command.reset)
+    return fields
 
 
 def _application_fields(command: PutApplication) -> dict[str, Any]:
@@ -423,10 +438,15 @@ def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict
             fields["min_instances"] = entry.min_instances
         case Grants():
             fields["grants"] = _granted(entry)
+        case None:
+            pass
         case _:
-            fields |= {} if entry is None else _fields(entry)
+            fields |= _fields(entry)
 
-    return fields | {"source": source} | ({"taken_from": change.owner.name} if change.owner else {})
+    fields["source"] = source
+    if change.owner:
+        fields["taken_from"] = change.owner.name
+    return fields
 
 
 def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
@@ -436,8 +456,11 @@ def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
 
     if (rollout := rule.rollout) is not None:
         fields |= {"rollout": rollout.version, "state": event_of(rule), "step": rollout.step}
-        texts = {"label": rollout.label, "why": rollout.why}
-        fields |= {field: text for field, text in texts.items() if text} | witnesses_of(rule)
+        if rollout.label:
+            fields["label"] = rollout.label
+        if rollout.why:
+            fields["why"] = rollout.why
+        fields |= witnesses_of(rule)
     return fields
 
 

@@ -47,43 +47,47 @@ class AccessWarnings:
 
     def problems(self) -> list[NodeProblem]:
         """Return warnings about insecure clients, leaked or expiring tokens, and rotations."""
-        node = self._node
-        clients = self._clients
-        insecure: list[tuple[str, str]] = []
+        insecure = self._insecure_access()
 
-        if node.catalog.mode == "mixed":
+        ending = [(text, "fingerprint") for text in first_lines(self._old_fingerprints())]
+        if not self._node.is_cut_off:
+            ending += [(text, "tokens") for text in first_lines(self._ending_tokens())]
+
+        return [
+            *(NodeProblem("InsecureAccess", "warning", text, about) for text, about in insecure),
+            *(NodeProblem("CredentialEnding", "warning", text, about) for text, about in ending),
+        ]
+
+    def _insecure_access(self) -> list[tuple[str, str]]:
+        """Return the text and the subject of each warning about insecure access."""
+        clients = self._clients
+        warnings: list[tuple[str, str]] = []
+        if self._node.catalog.mode == "mixed":
             fix = "Create a connection string with 'waypost allow'."
-            unsecured = filter(clients.is_unsecured, clients.select(lambda _, reason, __: reason))
-            insecure += [
-                (f"Some clients are not secured: {line}. {fix}", "unsecured clients")
-                for line in first_lines(map(clients.describe, unsecured))
-            ]
+            insecure = clients.select(lambda _principal, reason, _fingerprint: reason)
+            unsecured = [client for client in insecure if clients.is_unsecured(client)]
+            for line in first_lines(map(clients.describe, unsecured)):
+                text = f"Some clients are not secured: {line}. {fix}"
+                warnings.append((text, "unsecured clients"))
 
         for name, (principal, address) in self._exposed.items():
             with contextlib.suppress(Unauthenticated):
                 principal.refresh()
-                insecure.append((_exposure(name, address), f"token of {name}"))
+                warnings.append((_exposure(name, address), f"token of {name}"))
 
-        if node.keys.previous is not None:
+        if self._node.keys.previous is not None:
             text = (
                 "The previous fingerprint is still accepted. Give all clients the new fingerprint "
                 "or CA certificate, and then run 'waypost cluster rotate --finish'."
             )
-            insecure.append((text, "previous fingerprint"))
-
-        ending = [(text, "fingerprint") for text in first_lines(self._old_fingerprints())]
-        if not node.is_cut_off:
-            ending += [(text, "tokens") for text in first_lines(self._ending_tokens())]
-
-        return [
-            *(NodeProblem("InsecureAccess", "warning", *each) for each in insecure),
-            *(NodeProblem("CredentialEnding", "warning", *each) for each in ending),
-        ]
+            warnings.append((text, "previous fingerprint"))
+        return warnings
 
     def _old_fingerprints(self) -> Iterator[str]:
         keys = self._node.keys
         if keys.was_rotated:
-            for client in self._clients.select(lambda _, __, used: keys.was_used(used)):
+            outdated = self._clients.select(lambda _principal, _reason, used: keys.was_used(used))
+            for client in outdated:
                 yield (
                     f"The client {self._clients.describe(client)} with an old fingerprint. Give it "
                     f"a connection string that ends in #{keys.fingerprint}, and restart it."
@@ -91,31 +95,42 @@ class AccessWarnings:
 
     def _ending_tokens(self) -> Iterator[str]:
         """Describe the ending tokens that are an identity's last, or that are still in use."""
-        node = self._node
-        table = self._node.catalog.identities
-
-        for name, ms in tokens_left_ms(node).items():
+        for name, ms in tokens_left_ms(self._node).items():
             if ms < WARN_OF_END_MS:
                 yield (
                     f"The token of {name!r} expires in {format_time_left(ms)}. Run 'waypost "
                     f"rotate {name}' if it is still needed."
                 )
 
-        replaced = {
-            token.sha256: ms
-            for name, identity in (table.by_name.items() if table.next_end_ms else ())
-            if len(identity.credentials) > 1 and not rule_name_of(name)
-            for token in identity.credentials[:-1]
-            if 0 < (ms := left_ms(node, token.until_ms)) < WARN_OF_END_MS
-        }
+        replaced = self._ending_replaced_tokens()
+        if not replaced:
+            return
 
-        if replaced:
-            for client in self._clients.select(lambda who, _, __: who and who.sha256 in replaced):
-                yield (
-                    f"The client {self._clients.describe(client)} with a token that expires in "
-                    f"{format_time_left(replaced[client.token_hash])}. Give it the new token of "
-                    f"{client.identity!r}."
-                )
+        def uses_replaced(principal: Principal | None, _reason: str, _fingerprint: str) -> bool:
+            return principal is not None and principal.sha256 in replaced
+
+        for client in self._clients.select(uses_replaced):
+            yield (
+                f"The client {self._clients.describe(client)} with a token that expires in "
+                f"{format_time_left(replaced[client.token_hash])}. Give it the new token of "
+                f"{client.identity!r}."
+            )
+
+    def _ending_replaced_tokens(self) -> dict[bytes, int]:
+        """Return the milliseconds left for each replaced token that expires soon, by hash."""
+        table = self._node.catalog.identities
+        if not table.next_end_ms:
+            return {}
+
+        ending: dict[bytes, int] = {}
+        for name, identity in table.by_name.items():
+            if len(identity.credentials) <= 1 or rule_name_of(name):
+                continue
+            for token in identity.credentials[:-1]:
+                ms = left_ms(self._node, token.until_ms)
+                if 0 < ms < WARN_OF_END_MS:
+                    ending[token.sha256] = ms
+        return ending
 
 
 def _exposure(name: str, address: str) -> str:

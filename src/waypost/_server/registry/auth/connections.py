@@ -153,7 +153,11 @@ class ClientInfo(Holder):
         if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
 
-        self.insecure_reason = NO_TOKEN if principal is None else NO_TLS * self.is_exposed
+        if principal is None:
+            self.insecure_reason = NO_TOKEN
+        else:
+            self.insecure_reason = NO_TLS if self.is_exposed else ""
+
         if self.protocol == HTTP or (self.insecure_reason and self.protocol != NATIVE):
             self._all.clients.remember(self)
         return principal
@@ -167,7 +171,8 @@ class ClientInfo(Holder):
 
         try:
             if token_hashes and not token:
-                principal: Principal | None = Principal(node.writes, (known or token_hashes)[0])
+                token_hash = known[0] if known else token_hashes[0]
+                principal: Principal | None = Principal(node.writes, token_hash)
             else:
                 principal = principal_of(node, token, is_local=is_local)
             if principal is not None and rule_name_of(principal.identity.name):
@@ -182,7 +187,8 @@ class ClientInfo(Holder):
 
         self.require_tls(principal)
         if principal is not None:
-            principal.protocol, principal.address = self.protocol, principal.address or self.address
+            principal.protocol = self.protocol
+            principal.address = principal.address or self.address
             principal.usage = self._all.usage_of(principal, self.address)
             if self.protocol == HTTP:
                 principal.needs = self._all.clients.http_needs_of(principal.identity.name)
@@ -212,16 +218,16 @@ class ClientInfo(Holder):
         elif mode == "mixed":
             return
 
+        if not remedy:
+            remedy = (
+                "Use the full connection string printed by 'waypost allow', including the "
+                "part after '#'."
+            )
         # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
         # plaintext first.
         raise Denied(
             "This registry requires a token and accepts tokens from other machines only over "
-            "TLS. "
-            + (
-                remedy
-                or "Use the full connection string printed by 'waypost allow', including the "
-                "part after '#'."
-            )
+            f"TLS. {remedy}"
         )
 
     def count_as_unauthenticated(self) -> None:
@@ -271,7 +277,8 @@ class ClientInfo(Holder):
         """Record an event of this client in the access log."""
         trail = self._all.node.audit_trail
         if trail is not None:
-            by = by or (ANYONE if self.principal is None else self.principal.identity.name)
+            if not by:
+                by = ANYONE if self.principal is None else self.principal.identity.name
             trail.saw(by, what, self.protocol, self.address, about)
 
     def note_refusal(self, error: WaypostError) -> None:
@@ -335,12 +342,14 @@ class ConnectionTracker(Holdings):
 
     def enter_by(self, protocol: str, transport: asyncio.BaseTransport) -> ClientInfo:
         """Track a new connection, taking its address and TLS state from an asyncio transport."""
-        theirs, ours = (host_of(transport.get_extra_info(end)) for end in ("peername", "sockname"))
+        theirs = host_of(transport.get_extra_info("peername"))
+        ours = host_of(transport.get_extra_info("sockname"))
         is_near = theirs == ours or is_loopback(theirs)
         is_plain = transport.get_extra_info("ssl_object") is None
 
         client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
-        client_info.transport, client_info.fingerprint = transport, fingerprint_of(transport)
+        client_info.transport = transport
+        client_info.fingerprint = fingerprint_of(transport)
         if not is_plain:  # TLS transports buffer eight times as much by default.
             cast("asyncio.WriteTransport", transport).set_write_buffer_limits(WRITE_BUFFER_BYTES)
 
@@ -377,12 +386,16 @@ class ConnectionTracker(Holdings):
         if self._node is None or not (identities := self._node.catalog.identities).is_enforced:
             return ""
 
-        name = token and identities.by_token_hash.get(_recent_sha256_of(token))
+        name = identities.by_token_hash.get(_recent_sha256_of(token)) if token else None
         return name or account_at(self.network_of(address))
 
     def usage_of_account(self, account: str) -> Usage:
         """Return the counters of an account, which exist only while they are in use."""
-        return self._in_use.get(account) or self._in_use.setdefault(account, self._new(account))
+        usage = self._in_use.get(account)
+        if usage is None:
+            usage = self._new(account)
+            self._in_use[account] = usage
+        return usage
 
     def _forget_revoked(self) -> None:
         """Drop the counters of revoked identities, once they outnumber the existing ones."""
@@ -396,4 +409,6 @@ class ConnectionTracker(Holdings):
 
 def host_of(end: tuple[str, int] | str | None) -> str:
     """Return the host of a socket address. Unix sockets count as loopback."""
-    return end[0] if isinstance(end, tuple) else "127.0.0.1" if end is not None else ""
+    if end is None:
+        return ""
+    return end[0] if isinstance(end, tuple) else "127.0.0.1"

@@ -125,11 +125,17 @@ class Holder(ABC):
             Overloaded: The identity or network would exceed its limit. The size is unchanged.
         """
         if size or what in self._held:
-            self.hold_more(what, size - self._held.get(what, (None, 0))[1])
+            _, held_size = self._held.get(what, (None, 0))
+            self.hold_more(what, size - held_size)
 
     def hold_more(self, what: str, size: int) -> None:
         """Add to the size in ``hold``, or subtract from it if ``size`` is negative."""
-        usage, before = self._held.get(what) or (self.usage if size > 0 else None, 0)
+        usage: Usage | None
+        if what in self._held:
+            usage, before = self._held[what]
+        else:
+            usage = self.usage if size > 0 else None
+            before = 0
         if usage is None or not size or self._has_left:
             return
 
@@ -172,7 +178,12 @@ class Holder(ABC):
             if self._unread is not None:
                 self._unread.unread.remove(transport)
                 self._unread = None
-        elif not transport.is_closing() and (usage := self._unread or self.usage) is not None:
+            return
+
+        if transport.is_closing():
+            return
+        usage = self._unread or self.usage
+        if usage is not None:
             self._unread = usage
             self._holdings.with_unread.add(usage.unread)
             key = self if response is None else response

@@ -126,11 +126,8 @@ class Usage:
             resources[what] = resource
 
         # Every HTTP request passes here. Below a quarter of the limit, any account has room.
-        if (
-            count > 0
-            and 4 * (resource.total + count) > limit
-            and resource.room(self.account) < count
-        ):
+        is_near_limit = count > 0 and 4 * (resource.total + count) > limit
+        if is_near_limit and resource.room(self.account) < count:
             has_room = resource.room_of_tenant(self._tenant_name) >= count
             raise self._too_many(what, limit, is_own=has_room, is_shared=is_shared)
 
@@ -183,30 +180,36 @@ class Usage:
             if not fair_room(tenant.writes_left, written):
                 self._begin_second()
                 written = 0
-            self._second_ns, self._written = tenant.second_ns, written + commands
+            self._second_ns = tenant.second_ns
+            self._written = written + commands
         elif tenant.writes_left <= 0:
             self._begin_second()
 
         tenant.writes_left -= commands
-        own.commands, own.bytes = own.commands + commands, own.bytes + size
-        of_tenant.commands, of_tenant.bytes = of_tenant.commands + commands, of_tenant.bytes + size
-        of_all.commands, of_all.bytes = of_all.commands + commands, of_all.bytes + size
+        own.commands += commands
+        own.bytes += size
+        of_tenant.commands += commands
+        of_tenant.bytes += size
+        of_all.commands += commands
+        of_all.bytes += size
 
     def end_write(self, commands: int, size: int) -> None:
         own = self._pending
         of_tenant = self._tenant.pending
         of_all = self._ledger.pending
 
-        own.commands, own.bytes = own.commands - commands, own.bytes - size
-        of_tenant.commands, of_tenant.bytes = of_tenant.commands - commands, of_tenant.bytes - size
-        of_all.commands, of_all.bytes = of_all.commands - commands, of_all.bytes - size
+        own.commands -= commands
+        own.bytes -= size
+        of_tenant.commands -= commands
+        of_tenant.bytes -= size
+        of_all.commands -= commands
+        of_all.bytes -= size
 
     def _require_room(self, what: str, field: str, limit: int) -> None:
         """Raise ``Overloaded`` if the account or its tenant has its share of the pending writes."""
-        own, of_tenant, of_all = (
-            getattr(pending, field)
-            for pending in (self._pending, self._tenant.pending, self._ledger.pending)
-        )
+        own = getattr(self._pending, field)
+        of_tenant = getattr(self._tenant.pending, field)
+        of_all = getattr(self._ledger.pending, field)
         if not of_tenant:
             return  # Large writes can overdraw the capacity, which must not stop an idle tenant.
 
@@ -232,7 +235,8 @@ class Usage:
         tenant = self._tenant
         limit = self.limits.writes
         now_ns = self._ledger.clock()
-        due_ns = tenant.second_ns + _SECOND_NS * (limit - min(tenant.writes_left, 0)) // limit
+        overdraft = max(0, -tenant.writes_left)
+        due_ns = tenant.second_ns + _SECOND_NS * (limit + overdraft) // limit
 
         if now_ns < due_ns:
             wait_s = (due_ns - now_ns) / 1e9
@@ -258,8 +262,10 @@ class Usage:
         option = {WATCHED: "bytes", "writes per second": "writes"}.get(what, what)
         if option in Limits.__struct_fields__:
             remedy = f"start the nodes with --limit {option}=N"
+        elif what == FILES:
+            remedy = "raise the node's open-file limit"
         else:
-            remedy = "raise the node's open-file limit" if what == FILES else "use another node"
+            remedy = "use another node"
 
         party = describe(self.account if is_own else self._tenant_name, "The")
         return Overloaded(

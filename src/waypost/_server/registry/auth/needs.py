@@ -80,22 +80,26 @@ class Needs:
     @contextmanager
     def watching(self, services: Collection[ServiceName]) -> Generator[None]:
         """Count services as resolved throughout a stream, however long it is idle."""
-        self._watched[key := object()] = services
+        key = object()
+        self._watched[key] = services
         try:
             yield
         finally:
             del self._watched[key]
 
     def all(self) -> list[Need]:
-        watched = {(RESOLVE, name) for names in self._watched.values() for name in names}
+        watched: set[Need] = set()
+        for services in self._watched.values():
+            watched.update((RESOLVE, name) for name in services)
         return [*self._latest(), *self._earlier, *sorted(watched)]
 
     def expire(self, now_ns: int, since_ns: int) -> None:
         """Forget the needs that were last recorded before ``since_ns``."""
         remaining = dict.fromkeys(self._latest(), now_ns)
         for need, at_ns in self._earlier.items():
+            action, _ = need
             # The APIs serve an unchanged list from a cache, without a new permission check.
-            is_list = need[0] in (LIST, READ_KEYS)
+            is_list = action in (LIST, READ_KEYS)
             if (is_list or at_ns > since_ns) and len(remaining) < 2 * NEEDS_MAX:
                 remaining.setdefault(need, at_ns)
 
@@ -104,4 +108,5 @@ class Needs:
         self._earlier = remaining
 
     def _latest(self) -> list[Need]:
-        return [*((RESOLVE, name) for name in self.resolved), *self._others]
+        resolved = [(RESOLVE, name) for name in self.resolved]
+        return [*resolved, *self._others]

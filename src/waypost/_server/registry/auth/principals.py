@@ -154,7 +154,10 @@ class Principal:
     @property
     def until_ms(self) -> int:
         """The cluster time at which the token expires, or 0 if it never expires."""
-        return next((p.until_ms for p in self.identity.credentials if p.sha256 == self.sha256), 0)
+        for credential in self.identity.credentials:
+            if credential.sha256 == self.sha256:
+                return credential.until_ms
+        return 0
 
     @property
     def connection_settings(self) -> tuple[str, bool, bool]:
@@ -182,7 +185,8 @@ class Principal:
         ``role`` again, so that a retried write is authorized in the same way as its first attempt.
         """
         other = self.copy()
-        other._role, other.identity = role, role(self.identity)
+        other._role = role
+        other.identity = role(self.identity)
         return other
 
     def refresh(self) -> None:
@@ -440,16 +444,13 @@ def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal
     if not token:
         if not identities.is_enforced:
             return None
-        return Principal(
-            node.writes, b"", LOCAL if is_local and LOCAL in identities.by_name else ANYONE
-        )
+        name = LOCAL if is_local and LOCAL in identities.by_name else ANYONE
+        return Principal(node.writes, b"", name)
 
     uid = operator_of(token, node.operator_keys)
-    return (
-        Principal(node.writes, sha256_of(token))
-        if uid is None
-        else OperatorPrincipal(node.writes, token, node.keys, uid=uid)
-    )
+    if uid is None:
+        return Principal(node.writes, sha256_of(token))
+    return OperatorPrincipal(node.writes, token, node.keys, uid=uid)
 
 
 PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("principal", default=None)

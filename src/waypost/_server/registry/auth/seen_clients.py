@@ -101,21 +101,28 @@ class SeenClients:
         name = identity_name(principal)
         key = name, client.address, client.protocol, client.insecure_reason, token_hash
 
-        if (known := recent.get(key)) is None:
-            # The first use of a newer token at an address shows that the client has switched.
-            for older in () if principal is None else principal.identity.credentials:
-                if older.sha256 == token_hash:
-                    break
-                if not older.holder:
-                    self._drop((*key[:-1], older.sha256))
+        if (known := recent.get(key)) is not None:
+            last, _ = known
+        else:
+            if principal is not None:
+                self._drop_older_tokens(key, principal)
             if not self._shares.take(name):
                 return
+            last = LastRequest()
 
-        last = known[0] if known else LastRequest()
         last.at_ns = self.clock()
         recent[key] = (last, principal)
         if principal is not None:
             principal.last_request = last
+
+    def _drop_older_tokens(self, key: _Key, principal: Principal) -> None:
+        """Forget a client's older tokens, because its use of a newer one shows that it switched."""
+        name, address, protocol, reason, token_hash = key
+        for older in principal.identity.credentials:
+            if older.sha256 == token_hash:
+                break
+            if not older.holder:
+                self._drop((name, address, protocol, reason, older.sha256))
 
     def note_departure(self, client: ClientDescription) -> None:
         """Keep a native client's lookups, because its next connection starts without a record."""
@@ -138,28 +145,32 @@ class SeenClients:
 
     def connected_ids(self, identities: Container[str]) -> list[str]:
         """Return the ids of the connected native clients that have one of the identities."""
-        return [
-            client.client_id
-            for client in self._present
-            if client.client_id
-            and client.principal
-            and client.principal.identity.name in identities
-        ]
+        ids: list[str] = []
+        for client in self._present:
+            principal = client.principal
+            if client.client_id and principal and principal.identity.name in identities:
+                ids.append(client.client_id)
+        return ids
 
     def select(self, is_wanted: Callable[[Principal | None, str, str], object]) -> list[SeenClient]:
         """Return the clients whose principal, insecure reason and fingerprint pass a filter."""
         since_ns = self.clock() - RECENT_S * 1_000_000_000
-        return [
-            _seen(c.principal, c.address, c.protocol, c.insecure_reason, c.fingerprint)
-            for c in self._present
-            if is_wanted(c.principal, c.insecure_reason, c.fingerprint)
-            and (c.principal or c.insecure_reason)
-            and not (c.transport and c.transport.is_closing())
-        ] + [
-            _seen(principal, address, protocol, reason, "")
-            for (_, address, protocol, reason, _), (last, principal) in self._recent.items()
-            if last.at_ns > since_ns and is_wanted(principal, reason, "")
-        ]
+        selected: list[SeenClient] = []
+        for client in self._present:
+            principal = client.principal
+            reason = client.insecure_reason
+            if not is_wanted(principal, reason, client.fingerprint):
+                continue
+            is_closing = client.transport is not None and client.transport.is_closing()
+            if (principal or reason) and not is_closing:
+                seen = _seen(principal, client.address, client.protocol, reason, client.fingerprint)
+                selected.append(seen)
+
+        for key, (last, principal) in self._recent.items():
+            _, address, protocol, reason, _ = key
+            if last.at_ns > since_ns and is_wanted(principal, reason, ""):
+                selected.append(_seen(principal, address, protocol, reason, ""))
+        return selected
 
     def of_dns(self) -> Iterator[SeenClient]:
         """Yield one client for all recent DNS queries, if there were any."""
@@ -188,8 +199,10 @@ class SeenClients:
 
     def _drop(self, key: _Key) -> None:
         if known := self._recent.pop(key, None):
-            known[0].at_ns = 0
-            self._shares.add(key[0], -1)
+            last, _ = known
+            last.at_ns = 0
+            identity, *_ = key
+            self._shares.add(identity, -1)
 
     def _collect_dns(self) -> None:
         dns_namespace = self._node.catalog.identities.by_name.get(
@@ -208,8 +221,10 @@ class SeenClients:
         if now_ns - self._expired_ns < _EXPIRE_EVERY_NS:
             return
 
-        self._expired_ns, since_ns = now_ns, now_ns - RECENT_S * 1_000_000_000
-        for key in [key for key, (last, _) in self._recent.items() if last.at_ns <= since_ns]:
+        self._expired_ns = now_ns
+        since_ns = now_ns - RECENT_S * 1_000_000_000
+        expired = [key for key, (last, _) in self._recent.items() if last.at_ns <= since_ns]
+        for key in expired:
             self._drop(key)
 
         self._collect_dns()

@@ -11,7 +11,9 @@ def left_ms(node: Node, until_ms: int) -> int:
 
     If there is a deadline, the result is at least 1, even if the deadline has passed.
     """
-    return until_ms and max(1, until_ms - node.writes.cluster_ms(node.clock()))
+    if not until_ms:
+        return 0
+    return max(1, until_ms - node.writes.cluster_ms(node.clock()))
 
 
 def has_passed(node: Node, until_ms: int) -> bool:
@@ -34,8 +36,14 @@ def tokens_left_ms(node: Node) -> dict[str, int]:
     which renew their tokens themselves.
     """
     table = node.catalog.identities
-    return {
-        name: left
-        for name, identity in (table.by_name.items() if table.next_end_ms else ())
-        if not rule_name_of(name) and (left := ends_in_ms(node, identity)) > 0
-    }
+    if not table.next_end_ms:
+        return {}
+
+    left_by_name: dict[str, int] = {}
+    for name, identity in table.by_name.items():
+        if rule_name_of(name):
+            continue
+        left = ends_in_ms(node, identity)
+        if left > 0:
+            left_by_name[name] = left
+    return left_by_name

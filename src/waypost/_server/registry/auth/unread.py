@@ -78,7 +78,8 @@ class UnreadResponses:
     def remove(self, transport: asyncio.WriteTransport) -> None:
         """Stop counting a connection that has caught up or closed."""
         if transport in self._connections:
-            self._release(self._connections.pop(transport)[1])
+            _, response = self._connections.pop(transport)
+            self._release(response)
 
     def close_stalled(self, now_ns: int) -> None:
         """Close stalled connections, oldest first, until the total is within the limit."""
