@@ -73,11 +73,12 @@ class KeyWaits:
             return [prefix for prefix in prefixes if prefix in self._by_prefix]
 
         ordered = sorted(keys)
-        return [
-            prefix
-            for prefix in self._by_prefix
-            if (at := bisect_left(ordered, prefix)) < len(keys) and ordered[at].startswith(prefix)
-        ]
+        watched: list[str] = []
+        for prefix in self._by_prefix:
+            position = bisect_left(ordered, prefix)
+            if position < len(ordered) and ordered[position].startswith(prefix):
+                watched.append(prefix)
+        return watched
 
     def wake_all(self) -> None:
         """Wake all requests after the catalog has been replaced."""

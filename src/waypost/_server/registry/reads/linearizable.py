@@ -144,13 +144,20 @@ class LinearizableReads:
             f"No quorum responded within {BARRIER_TIMEOUT_S:g} s. Check that a majority of the "
             "members are running and can reach each other, then try again."
         )
-        _fail([waiter for waiter in self._present + self._next if waiter[0] <= now], late)
+        overdue = [(until, reader) for until, reader in self._present + self._next if until <= now]
+        _fail(overdue, late)
+        self._present = _unfinished(self._present)
+        self._next = _unfinished(self._next)
 
-        self._present = [waiter for waiter in self._present if not waiter[1].done()]
-        self._next = [waiter for waiter in self._next if not waiter[1].done()]
+        deadlines = [until for until, _ in self._present + self._next]
+        if deadlines:
+            self._watchdog = self._timers.call_later(min(deadlines) - now, self._expire)
+        else:
+            self._watchdog = None
 
-        left = [until for until, _ in self._present + self._next]
-        self._watchdog = self._timers.call_later(min(left) - now, self._expire) if left else None
+
+def _unfinished(waiters: list[_Waiter]) -> list[_Waiter]:
+    return [(until, reader) for until, reader in waiters if not reader.done()]
 
 
 def _fail(waiters: list[_Waiter], error: WaypostError) -> None:

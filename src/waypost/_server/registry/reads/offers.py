@@ -51,12 +51,13 @@ async def select_in_slices(
         candidates += map(candidate_of, records)
 
     offers = await in_slices(offers_for(rule, candidates))
-    chosen = [
-        match
-        async for match, candidate in cooperatively(zip(matches, candidates, strict=True))
-        if has_health(candidate, query, offers)
-    ]
-    return [row async for _, row in cooperatively(await sorted_cooperatively(chosen))]
+    chosen: list[tuple[str, Row]] = []
+    async for match, candidate in cooperatively(zip(matches, candidates, strict=True)):
+        if has_health(candidate, query, offers):
+            chosen.append(match)
+
+    by_id = await sorted_cooperatively(chosen)
+    return [row async for _, row in cooperatively(by_id)]
 
 
 def sample_of(
@@ -67,16 +68,11 @@ def sample_of(
     The result has at most ``limit`` instances. Versions with shares divide ``shared_limit`` by
     their shares instead, so that none of them is missing.
     """
-    records: list[Record] = []
     if rule is None:
         # Only suspect instances can be spares, so a large service need not be read to its end.
-        for batch in batches(rows):
-            records += filter(is_pickable, _tagged(batch, tag))
-            if len(records) >= limit:
-                break
-            yield
-        if records:
-            return records[:limit]
+        pickable = yield from _first_pickable(rows, tag, limit)
+        if pickable:
+            return pickable[:limit]
 
     matches = list[Row]()
     candidates = list[Candidate]()
@@ -88,22 +84,31 @@ def sample_of(
 
     offers = yield from offers_for(rule, candidates)
     room = {version: math.ceil(share * shared_limit) for version, share in offers.shares.items()}
-    records = []
+    sample: list[Record] = []
     remaining = iter(candidates)
     for batch in batches(matches):
         for row, candidate in zip(batch, remaining, strict=False):
             left = room.get(candidate.version, limit)
-            if left and len(records) < limit and offers[candidate].role == "serving":
+            if left and len(sample) < limit and offers[candidate].role == "serving":
                 room[candidate.version] = left - 1
-                records.append(unpack(row))
+                sample.append(unpack(row))
         yield
+    return sample
 
+
+def _first_pickable(rows: list[Row], tag: str, limit: int) -> Steps[list[Record]]:
+    """Collect the pickable instances with a tag, until there are at least ``limit`` of them."""
+    records: list[Record] = []
+    for batch in batches(rows):
+        records += filter(is_pickable, _tagged(batch, tag))
+        if len(records) >= limit:
+            break
+        yield
     return records
 
 
 def _tagged(rows: list[Row], tag: str) -> list[Record]:
-    return [
-        record
-        for record in map(unpack, rows)
-        if not tag or tag in map(str.lower, record.instance.tags)
-    ]
+    records = map(unpack, rows)
+    if not tag:
+        return list(records)
+    return [record for record in records if tag in map(str.lower, record.instance.tags)]

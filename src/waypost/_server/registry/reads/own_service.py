@@ -13,10 +13,11 @@ OWN_META: Final[Mapping[str, str]] = {"consul-network-segment": ""}
 
 def own_records(nodes: Mapping[str, str]) -> dict[str, Record]:
     """Convert a mapping of node names to native addresses into ``consul`` service records."""
-    return {
-        name: Record(
-            Instance(OWN_SERVICE, name, *split_host_port(address)),
-            *("passing", 0, "", False, "", 0),
+    records: dict[str, Record] = {}
+    for name, address in nodes.items():
+        host, port = split_host_port(address)
+        instance = Instance(OWN_SERVICE, name, host, port)
+        records[name] = Record(
+            instance, health="passing", since_ms=0, why="", suspect=False, session="", revision=0
         )
-        for name, address in nodes.items()
-    }
+    return records

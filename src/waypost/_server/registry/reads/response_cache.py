@@ -50,8 +50,9 @@ class ResponseCache:
     def forget(self, services: Collection[str]) -> None:
         """Invalidate the cached responses for the given services."""
         for cache in (self._native, self._summaries):
-            for service in filter(cache.__contains__, services) if cache else ():
-                del cache[service]
+            if cache:
+                for service in filter(cache.__contains__, services):
+                    del cache[service]
 
     def native(self, service: str, query: Query = PLAIN_QUERY) -> bytes | None:
         """Return the encoded tail of a ``Resolved`` message for a service.
@@ -86,7 +87,7 @@ class ResponseCache:
         since_ms = list[int]()
         oldest = list[Record]()
         for batch in batches(rows):
-            if oldest:
+            if oldest:  # Pause between batches, but not before the first one.
                 yield
             records = list(map(unpack, batch))
             pickable += sum(map(is_pickable, records))
@@ -103,22 +104,27 @@ class ResponseCache:
     async def select_rows(self, service: str, query: Query) -> list[Row]:
         """Return the rows of a service that match a query, sorted by instance id."""
         catalog = self._catalog
-        if not is_large(rows := catalog.rows(service)):
-            return list(map(pack, select(map(unpack, rows), query, catalog.routing(service))))
+        rows = catalog.rows(service)
+        if not is_large(rows):
+            records = select(map(unpack, rows), query, catalog.routing(service))
+            return list(map(pack, records))
 
-        key = service, encode(query)
+        encoded_query = encode(query)
 
         async def build() -> tuple[list[Row], int]:
             revision = catalog.service_revision(service)
             chosen = await select_in_slices(catalog.rows(service), query, catalog.routing(service))
-            if query.is_plain and revision and self._catalog.service_revision(service) == revision:
+            is_unchanged = self._catalog.service_revision(service) == revision
+            if query.is_plain and revision and is_unchanged:
                 self._native[service] = encode(True) + encode(list(map(msgspec.Raw, chosen)))
-            return chosen, len(key[1]) + sum(map(len, chosen))
+            return chosen, len(encoded_query) + sum(map(len, chosen))
 
         def version() -> Version:
             return Version(0, catalog.service_revision(service))
 
-        return await self._selected.get(key, version, build, (service, query.is_plain))
+        key = service, encoded_query
+        lane = service, query.is_plain
+        return await self._selected.get(key, version, build, lane)
 
     def select(self, service: str, query: Query) -> tuple[bool, list[Record]]:
         """Return whether the service exists, and its matching records sorted by id."""

@@ -8,7 +8,6 @@ Invariant: If a role changes after a stream has read it, a later batch of that s
 service, and has either a change of the instance or a revision for which ``reassigned`` returns it.
 """
 
-from itertools import takewhile
 from typing import Final
 
 from waypost._protocol.routing.offers import Candidate
@@ -52,7 +51,8 @@ class ServiceRoles(Roles):
         """Apply at least the changes that are queued now."""
         needed = self._latest
         while self._applied < needed:
-            self._work = self._work or self._apply()
+            if self._work is None:
+                self._work = self._apply()
             next(self._work, None)
             await pause()
 
@@ -156,10 +156,15 @@ class RoleIndex:
             is_ruled = is_rerouted or roles.rule is not None
             groups = [group for group in roles.groups if is_ruled or group.contact]
         else:
-            later = takewhile(lambda each: each[1] > sent, reversed(roles.changed_at.items()))
-            # A change of role waits for the batch with its cause, which may be this batch's rule.
-            groups = [group for group, at in later if is_rerouted or at <= batch.revision]
+            groups = list[Candidate]()
+            for group, changed_at in reversed(roles.changed_at.items()):
+                if changed_at <= sent:
+                    break
+                # A change of role waits for the batch with its cause, which may be this one's rule.
+                if is_rerouted or changed_at <= batch.revision:
+                    groups.append(group)
 
         if not groups or (service := self._catalog.services.by_name.get(name)) is None:
             return []
-        return list(filter(None, map(service.rows.get, roles.members(groups))))
+        rows = map(service.rows.get, roles.members(groups))
+        return [row for row in rows if row]

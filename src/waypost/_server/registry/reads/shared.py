@@ -89,7 +89,8 @@ class SharedResponses:
                 return cast("_T", self._entries[key].value)  # Its build began after this call.
             if key not in self._waiting:
                 return await self._build(key, version, build, lane)
-            self._waiting[key].append(wakeup := Wakeup(scheduler()))
+            wakeup = Wakeup(scheduler())
+            self._waiting[key].append(wakeup)
             await wakeup
         return cast("_T", value)
 
@@ -104,7 +105,8 @@ class SharedResponses:
         try:
             async with self._lanes.setdefault(lane, asyncio.Lock()):
                 self._builds += 1
-                began, number = version(), self._builds
+                number = self._builds
+                began = version()
                 value, size = await build()
 
             now_s = asyncio.get_running_loop().time()

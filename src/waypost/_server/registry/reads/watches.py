@@ -48,6 +48,10 @@ This is about 1,000 changes, which the slowest API decodes and encodes in about 
 """
 
 
+_FEW_CHANGES: Final = 64
+"""Up to this many missed changes are cheap to send, even if a snapshot would be shorter."""
+
+
 class ChangeBatch:
     """The changes that one or more consecutive log entries made to the watched services."""
 
@@ -203,7 +207,8 @@ class _Barrier:
         for watcher in watchers:
             if watcher.send_request and not watcher.is_dropped:  # It must count its connections.
                 watcher.seen = watcher.requested = 0
-            if (watcher.seen if watcher.confirms else watcher.sent) < revision:
+            applied = watcher.seen if watcher.confirms else watcher.sent
+            if applied < revision:
                 self.waiting.add(watcher)
                 watcher.awaited = max(watcher.awaited, revision)
 
@@ -243,8 +248,10 @@ class Watches:
     def begin(self, service: str, reader: Reader, since: int, options: WatchOptions) -> Watcher:
         """Start a watch, bring its reader up to date, and then send the reader each change."""
         watcher = Watcher(service, reader, confirms=options.confirms, sees_by=options.sees_by)
-        watcher.only, watcher.is_active = options.only, not options.is_internal
-        watcher.send_request = send_request = options.send_request
+        send_request = options.send_request
+        watcher.only = options.only
+        watcher.is_active = not options.is_internal
+        watcher.send_request = send_request
         by_service = self._by_service if watcher.is_active else self._internal
         by_service.setdefault(service, {})[watcher] = None
 
@@ -252,13 +259,14 @@ class Watches:
             watcher.sent = since
             reader.send_bookmark(since)
         elif 0 < since <= self._catalog.revision:
+            watcher.sent = since
             # A client that can be asked may have received the revision without applying it yet.
-            watcher.sent, watcher.seen = since, 0 if send_request else since
+            watcher.seen = 0 if send_request else since
             self._bring_up(watcher)
-        # Send a full snapshot if the client has no revision, or if the client's revision is newer
-        # than this node's. A newer revision means that the registry was restored from a backup, or
-        # that the client last used a different registry.
         else:
+            # The client has no revision, or one that is newer than this node's. A newer revision
+            # means that the registry was restored from a backup, or that the client last used a
+            # different registry.
             self._send_snapshot(watcher)
 
         # Until it has applied its first event, a new watcher may use instances from its cache.
@@ -272,9 +280,10 @@ class Watches:
     def replace(self, catalog: Catalog) -> None:
         """Switch to a new catalog and bring all watchers up to date."""
         self._catalog = catalog
-        for watcher in [each for watchers in self._internal.values() for each in watchers]:
+        for watcher in _all_watchers(self._internal):
             self._bring_up(watcher)
-        watchers = [each for watchers in self._by_service.values() for each in watchers]
+
+        watchers = _all_watchers(self._by_service)
         for watcher in watchers:
             watcher.is_lagging = True
         self._run(self._resume_all(watchers))
@@ -337,11 +346,12 @@ class Watches:
         for change in watched:
             changed.setdefault(change.record.instance.service, []).append(change)
 
-        batches = {
-            service: ChangeBatch(entry.revision, changes, _among(rerouted, service))
-            for service, changes in (changed | {ALL: watched}).items()
-            if (changes or rerouted) and service in names
-        }
+        changed[ALL] = watched
+
+        batches: dict[str, ChangeBatch] = {}
+        for service, changes in changed.items():
+            if (changes or rerouted) and service in names:
+                batches[service] = ChangeBatch(entry.revision, changes, _among(rerouted, service))
 
         for service, batch in batches.items():
             for watcher in list(internal.get(service, ())):
@@ -463,11 +473,12 @@ class Watches:
         barrier = _Barrier(service, revision, instance_id)
         relayed = asyncio.gather(*(relay(service, timeout_s) for relay in self.relays))
         try:
-            counts = [await self._watchers_seen(barrier, timeout_s), *await relayed]
+            watchers, unseen = await self._watchers_seen(barrier, timeout_s)
+            for relayed_watchers, relayed_unseen in await relayed:
+                watchers += relayed_watchers
+                unseen += relayed_unseen
         finally:
             relayed.cancel()
-
-        watchers, unseen = map(sum, zip(*counts, strict=True))
         return Confirmations(watchers, unseen, barrier.connections)
 
     async def _watchers_seen(self, barrier: _Barrier, timeout_s: float) -> tuple[int, int]:
@@ -507,7 +518,7 @@ class Watches:
             return
 
         latest = _coalesced(changes)
-        if len(latest) > 64 and len(latest) > self._size(service):
+        if len(latest) > _FEW_CHANGES and len(latest) > self._size(service):
             self._send_snapshot(watcher)
             return
 
@@ -537,7 +548,8 @@ class Watches:
     def _send_snapshot(self, watcher: Watcher) -> None:
         watcher.sent = self._catalog.revision
         by_name = self._catalog.services.by_name
-        if only := watcher.only if watcher.service == ALL else [watcher.service]:
+        only = watcher.only if watcher.service == ALL else [watcher.service]
+        if only:
             by_name = {name: by_name[name] for name in only if name in by_name}
         records = Records(list(by_name), [service.rows for service in by_name.values()])
         watcher.reader.send_snapshot(watcher.sent, records)
@@ -551,6 +563,10 @@ class Watches:
         for barrier in self._barriers:
             if not barrier.waiting:
                 barrier.done.set()
+
+
+def _all_watchers(by_service: dict[str, dict[Watcher, None]]) -> list[Watcher]:
+    return [watcher for watchers in by_service.values() for watcher in watchers]
 
 
 def _among(services: Collection[ServiceName], watched: str) -> Collection[ServiceName]:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from itertools import chain
 from typing import Final
 from zlib import crc32
 
@@ -87,12 +86,16 @@ class Sites:
         ruled = catalog.rule_history.services_after(self._revision)
         self._revision = catalog.revision
         for site in self.others.values():
-            if names := site.catalog.service_names() if ruled is None else ruled:
+            names = site.catalog.service_names() if ruled is None else ruled
+            if names:
                 self.changed(site.name, names)
 
     def changed(self, site: str, services: Collection[ServiceName]) -> None:
         """Invalidate caches and notify watchers after services have changed at any site."""
-        names = {*services, *(name for service in services for name in names_at(service, site))}
+        names = set(services)
+        for service in services:
+            names |= names_at(service, site)
+
         for merged in self._merged.values():
             merged.lookups.forget(names)
             merged.responses.forget(names)
@@ -108,12 +111,13 @@ class Sites:
         if lookup.includes_here:
             catalogs.append(self._node.catalog)
 
-        services = filter(
-            None, (catalog.services.by_name.get(lookup.service) for catalog in catalogs)
-        )
-        rules = filter(None, (catalog.routing(lookup.service) for catalog in catalogs))
-        rows = (row for service in services for row in service.rows.values())
-        return sum(map(crc32, chain(rows, map(pack, rules))))
+        checksum = 0
+        for catalog in catalogs:
+            if service := catalog.services.by_name.get(lookup.service):
+                checksum += sum(map(crc32, service.rows.values()))
+            if rule := catalog.routing(lookup.service):
+                checksum += crc32(pack(rule))
+        return checksum
 
     def _problems(self) -> list[NodeProblem]:
         down = (site for site in self.others.values() if site.unready_reason)

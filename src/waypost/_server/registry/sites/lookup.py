@@ -116,12 +116,11 @@ class Lookups:
             is_incomplete = self._awaits_site() and name not in self._served
 
         usable = filter(is_resolvable, lookup.instances.values() if lookup.instances else ())
-        # A client learns only after a delay that a link is down, so it underestimates the age.
-        if ages_ms and any(
-            site.age_ms > ages_ms.get(site.name, site.age_ms) + CUT_OFF_MS for site in down
-        ):
-            return down if all(AS_OF_KEY in record.instance.meta for record in usable) else []
-        return down if is_incomplete and next(usable, None) is None else []
+        if ages_ms and _has_newer_data(ages_ms, down):
+            is_missing = all(AS_OF_KEY in record.instance.meta for record in usable)
+        else:
+            is_missing = is_incomplete and next(usable, None) is None
+        return down if is_missing else []
 
     def _awaits_site(self) -> bool:
         return any(site.is_awaited for site in self.sites.values())
@@ -138,26 +137,73 @@ class Lookups:
         here = local.services.by_name.get(name)
         sites = [site for site in self.sites.values() if site.catalog.service(name)]
 
-        if not here and not sites:
-            service, _, site_name = name.rpartition(AT_SITE if AT_SITE in name else ".")
-            if service and site_name == self._own_name:
-                own = local.services.by_name.get(service)
-                # Without instances, the name is visible to clients that cannot see the service.
-                rule = local.routing(service) if own else None
-                return Lookup(service, own, (), True, False, self.version, rule)
-            if service and (site := self.sites.get(site_name)):
-                there = _merged(service, None, [site], [site], {})
-                rule = site.catalog.routing(service)
-                return Lookup(service, there, [site], False, False, self.version, rule)
+        if not here and not sites and (lookup := self._find_qualified(name)):
+            return lookup
 
         best = _spills_to(name, local, sites) if sites else []
         chosen = [site for site in sites if site in best or site.name in self._always]
         if not chosen:
-            return Lookup(name, here, chosen, True, True, self.version, local.routing(name))
+            return Lookup(
+                name,
+                here,
+                sites=[],
+                includes_here=True,
+                is_plain=True,
+                version=self.version,
+                rule=local.routing(name),
+            )
 
         rule, weights = _split_of(name, local, chosen, is_spilled=bool(best))
         instances = _merged(name, here, sites, chosen, weights)
-        return Lookup(name, instances, chosen, True, False, self.version, rule, weights)
+        return Lookup(
+            name,
+            instances,
+            sites=chosen,
+            includes_here=True,
+            is_plain=False,
+            version=self.version,
+            rule=rule,
+            weights=weights,
+        )
+
+    def _find_qualified(self, name: ServiceName) -> Lookup | None:
+        """Resolve a name such as ``orders.b``, or return None if it does not select a site."""
+        service, _, site_name = name.rpartition(AT_SITE if AT_SITE in name else ".")
+        if not service:
+            return None
+
+        if site_name == self._own_name:
+            local = self._here()
+            own = local.services.by_name.get(service)
+            return Lookup(
+                service,
+                own,
+                sites=(),
+                includes_here=True,
+                is_plain=False,
+                version=self.version,
+                # Without instances, the name is visible to clients that cannot see the service.
+                rule=local.routing(service) if own else None,
+            )
+
+        site = self.sites.get(site_name)
+        if site is None:
+            return None
+        return Lookup(
+            service,
+            _merged(service, here=None, sites=[site], chosen=[site], weights={}),
+            sites=[site],
+            includes_here=False,
+            is_plain=False,
+            version=self.version,
+            rule=site.catalog.routing(service),
+        )
+
+
+def _has_newer_data(ages_ms: Mapping[str, int], sites: list[Site]) -> bool:
+    """Return True if a client's data from one of the sites is newer than this node's."""
+    # A client learns only after a delay that a link is down, so it underestimates the age.
+    return any(site.age_ms > ages_ms.get(site.name, site.age_ms) + CUT_OFF_MS for site in sites)
 
 
 def names_at(service: ServiceName, site: str) -> set[ServiceName]:
@@ -166,6 +212,7 @@ def names_at(service: ServiceName, site: str) -> set[ServiceName]:
 
 
 def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site]:
+    """Return the best remote sites for a service, if they are better than the local site."""
     own = rank_of(here.records(name), here.routing(name), is_current=True)
     if own == BEST:
         return []
@@ -180,26 +227,31 @@ def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site
     }
 
     best = min(ranks.values())
-    return [site for site in sites if ranks[site] == best < own]
+    if best >= own:
+        return []
+    return [site for site in sites if ranks[site] == best]
 
 
 def _split_of(
     name: ServiceName, here: Catalog, chosen: list[Site], *, is_spilled: bool
 ) -> tuple[RoutingRule | None, Weights]:
     """Return the rule and the weights with which each site's instances follow their own split."""
-    serving = [*([] if is_spilled else [here]), *(site.catalog for site in chosen)]
+    serving = [site.catalog for site in chosen]
+    if not is_spilled:
+        serving.insert(0, here)
+
     rule = serving[0].routing(name)
     weights = dict[tuple[str, InstanceId], int]()
 
     if not all(is_same_split(rule, catalog.routing(name)) for catalog in serving):
         rule = None
-        weights |= weights_across((list(c.records(name)), c.routing(name)) for c in serving)
+        splits = [(list(catalog.records(name)), catalog.routing(name)) for catalog in serving]
+        weights |= weights_across(splits)
 
     if is_spilled and not is_same_split(rule, here.routing(name)):
         # Under another rule, a local version that must not be called could receive calls.
-        weights |= dict.fromkeys(
-            weights_across([(list(here.records(name)), here.routing(name))]), 0
-        )
+        local_weights = weights_across([(list(here.records(name)), here.routing(name))])
+        weights |= dict.fromkeys(local_weights, 0)
     return rule, weights
 
 
@@ -230,8 +282,11 @@ def _merged(
 
     for site in sites:
         there = site.catalog.services.by_name.get(name)
+        if not there:
+            continue
+
         as_of = {AS_OF_KEY: str(site.as_of_ms)} if site.unready_reason else {}
-        for own_id, row in there.rows.items() if there else ():
+        for own_id, row in there.rows.items():
             free_id = own_id
             while free_id in taken:
                 free_id += f"@{site.name}"

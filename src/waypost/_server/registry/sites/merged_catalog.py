@@ -156,6 +156,5 @@ class _MergedHistory:
 
         names = self._catalog.service_names()
         spilled = [self._catalog.records(name) for name in names if self._lookups.find(name).sites]
-        return chain(
-            here, (Change(record.revision, "up", record, at_ms) for record in chain(*spilled))
-        )
+        remote = (Change(record.revision, "up", record, at_ms) for record in chain(*spilled))
+        return chain(here, remote)

@@ -98,7 +98,8 @@ class MergedWatches:
             cpu_s += thread_time() - began_s
 
         rest_s = max(REST * cpu_s, RETRY_S if self._outdated else 0)
-        self._round, self._rests_until = None, asyncio.get_running_loop().time() + rest_s
+        self._round = None
+        self._rests_until = asyncio.get_running_loop().time() + rest_s
         if self._outdated:
             self._plan_round()
 
@@ -137,7 +138,9 @@ class _MergingReader:
         return self._reader.is_slow
 
     def send_snapshot(self, revision: int, records: Records | None = None) -> None:  # noqa: ARG002
-        self.is_resuming, self._sent = False, self._versions()
+        self._sent = self._versions()
+        self.is_resuming = False
+
         shown = filter(self._shows, self.names)
         services = {name: self._lookups.find(name).instances for name in shown}
         rows = {name: service.rows for name, service in services.items() if service}
@@ -170,10 +173,15 @@ class _MergingReader:
         return True
 
     def _versions(self) -> dict[ServiceName, int]:
-        """Return the lookup version of each watched name that depends on a remote site."""
-        found = {name: self._lookups.find(name) for name in self.names}
-        return {
-            name: each.version if each.instances and self._shows(name) else -1
-            for name, each in found.items()
-            if not each.is_plain or not self._shows(name)
-        }
+        """Return the lookup version of each watched name that depends on a remote site.
+
+        The version is -1 for a name that is hidden from the client or has no instances.
+        """
+        versions: dict[ServiceName, int] = {}
+        for name in self.names:
+            lookup = self._lookups.find(name)
+            if not self._shows(name):
+                versions[name] = -1
+            elif not lookup.is_plain:
+                versions[name] = lookup.version if lookup.instances else -1
+        return versions

@@ -101,11 +101,15 @@ class Site:
         """Record why the site is disconnected. An empty reason marks the site as connected."""
         has_turned = bool(unready_reason) != bool(self.unready_reason)
         self.unready_reason = unready_reason
-        if has_turned:
-            self.as_of_ms = (
-                max(1, time.time_ns() // 1_000_000 - self.age_ms) if unready_reason else 0
-            )
-            self.notify(self.catalog.service_names())
+        if not has_turned:
+            return
+
+        if unready_reason:
+            now_ms = time.time_ns() // 1_000_000
+            self.as_of_ms = max(1, now_ms - self.age_ms)
+        else:
+            self.as_of_ms = 0
+        self.notify(self.catalog.service_names())
 
     def row_of(self, record: Record) -> Row:
         """Encode a remote site's record, adding the site name and removing the session id."""
@@ -124,7 +128,8 @@ class Site:
         rerouted: list[ServiceName] = []
         for name, rows in updates.items():
             self._update_service(name, rows, entry)
-            if self._update_rule(name, rules.get(name, catalog.routing(name)), entry.revision):
+            rule = rules.get(name, catalog.routing(name))
+            if self._update_rule(name, rule, entry.revision):
                 rerouted.append(name)
 
         changed = {*entry.services(), *rerouted}

@@ -24,29 +24,41 @@ Rank = tuple[int, int]
 Weights = Mapping[tuple[str, InstanceId], int]
 """The weights that replace those of instances, by site ("" for the local site) and id."""
 
+# The standings, from best to worst.
 _SHARED, _UNLISTED, _LAST_KNOWN, _EXCLUDED, _REJECTED, _UNCONFIRMED, _UNUSABLE, _ABSENT = range(8)
 _STANDINGS: Final = {UNLISTED: _UNLISTED, EXCLUDED: _EXCLUDED, REJECTED: _REJECTED}
-BEST: Final[Rank] = (_SHARED, 0)
+
+# The levels of health, from best to worst. The health is unknown while a site's link is down.
+_HEALTHY, _SUSPECT, _UNKNOWN_HEALTH = range(3)
+
+BEST: Final[Rank] = (_SHARED, _HEALTHY)
 
 
 def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: bool) -> Rank:
     """Return the rank of a site's best instance. ``is_current`` is False if its link is down."""
-    best: Rank = (_ABSENT, 0)
+    best: Rank = (_ABSENT, _HEALTHY)
     for record in records:
-        rank: Rank = (_UNUSABLE, 0)
-        if is_resolvable(record):
-            version = record.instance.version
-            standing = _SHARED if is_intended(rule, version) else _STANDINGS[tier_of(rule, version)]
-            if is_unconfirmed(record):
-                standing = _UNCONFIRMED
-            if is_current:
-                rank = standing, record.suspect
-            else:
-                rank = max(standing, _LAST_KNOWN), 2
-
-        if (best := min(best, rank)) == BEST:
+        best = min(best, _rank_of_instance(record, rule, is_current=is_current))
+        if best == BEST:
             break
     return best
+
+
+def _rank_of_instance(record: Record, rule: RoutingRule | None, *, is_current: bool) -> Rank:
+    if not is_resolvable(record):
+        return _UNUSABLE, _HEALTHY
+
+    version = record.instance.version
+    if is_unconfirmed(record):
+        standing = _UNCONFIRMED
+    elif is_intended(rule, version):
+        standing = _SHARED
+    else:
+        standing = _STANDINGS[tier_of(rule, version)]
+
+    if not is_current:
+        return max(standing, _LAST_KNOWN), _UNKNOWN_HEALTH
+    return standing, _SUSPECT if record.suspect else _HEALTHY
 
 
 def is_same_split(a: RoutingRule | None, b: RoutingRule | None) -> bool:
@@ -62,8 +74,15 @@ def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]])
         # A site keeps the sum of its weights, so that a larger site gets more calls.
         total = sum(record.instance.weight or 1.0 for record in records if offers.serves(record))
         for record in records:
-            if (offer := offers.of(record)).role != "down" or not offer.is_listed:
+            offer = offers.of(record)
+            if offer.role != "down" or not offer.is_listed:
                 exact[record.site, record.instance.id] = offer.fraction * total
 
-    scale = HEAVIEST / (max(exact.values(), default=0.0) or 1.0)
-    return {key: max(1, round(weight * scale)) if weight else 0 for key, weight in exact.items()}
+    heaviest = max(exact.values(), default=0.0) or 1.0
+    scale = HEAVIEST / heaviest
+    return {key: _rounded(weight * scale) for key, weight in exact.items()}
+
+
+def _rounded(weight: float) -> int:
+    """Round a weight, but never down to 0, which would exclude the instance."""
+    return max(1, round(weight)) if weight else 0

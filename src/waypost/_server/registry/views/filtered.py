@@ -5,7 +5,7 @@ that something changed, but not which service or key.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -80,11 +80,11 @@ class FilteredView(ReadView):
         return self._whole.begin_watch(service, reader, since, replace(options, shows=self._shows))
 
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
-        return self._whole.on_checks(
-            lambda revision, names: listener(
-                revision, [name for name in names if not name or self._shows(name)]
-            )
-        )
+        def notify(revision: Revision, names: Iterable[ServiceName]) -> None:
+            # The empty name stands for a change to a node.
+            listener(revision, [name for name in names if not name or self._shows(name)])
+
+        return self._whole.on_checks(notify)
 
     def at_site(self, name: str) -> "FilteredView":
         return self._filtered(self._whole.at_site(name))
@@ -121,12 +121,20 @@ class FilteredView(ReadView):
 
     def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
         across = self.across_sites()
-        self._whole.on_site_change(lambda names: listener(list(filter(across._shows, names))))
+
+        def notify(names: Collection[ServiceName]) -> None:
+            listener([name for name in names if across._shows(name)])
+
+        self._whole.on_site_change(notify)
 
     def on_removal(
         self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
     ) -> None:
-        self._whole.on_removal(table, lambda name: self._shows(name) and forget(name))
+        def forget_if_shown(name: ServiceName) -> None:
+            if self._shows(name):
+                forget(name)
+
+        self._whole.on_removal(table, forget_if_shown)
 
     def _shows(self, name: ServiceName) -> bool:
         return self.catalog.allows(name)

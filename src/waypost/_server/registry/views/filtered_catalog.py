@@ -236,7 +236,9 @@ class FilteredCatalog:
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
     ) -> CheckState | None:
         def is_wanted(name: ServiceName) -> bool:
-            return (among is None or among(name)) and (not name or self.allows(name))
+            if among is not None and not among(name):
+                return False
+            return not name or self.allows(name)
 
         state = self._whole.check_on(node, check_id, is_wanted)
         return None if state is None else self.checks.shown([state])[0]
@@ -275,11 +277,14 @@ class _FilteredNodes:
         return sorted(self.each_on(name))
 
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
-        return (key for key in self._whole.each_on(name) if self._catalog.allows(key[0]))
+        for key in self._whole.each_on(name):
+            service, _ = key
+            if self._catalog.allows(service):
+                yield key
 
     def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
         keys = self._whole.with_id(name, instance_id)
-        return [key for key in keys if self._catalog.allows(key[0])]
+        return [(service, own_id) for service, own_id in keys if self._catalog.allows(service)]
 
     def has_any(self, name: NodeName) -> bool:
         return next(self.each_on(name), None) is not None
@@ -318,9 +323,10 @@ class _FilteredChecks:
         return {name: self.of_node(name) for name in shown}
 
     def own(self, key: InstanceKey) -> States:
-        self._catalog.require(key[0])
+        service, _ = key
+        self._catalog.require(service)
         states = self._whole.own(key)
-        return states and self.shown(states)
+        return self.shown(states) if states else ()
 
     def of_node(self, node: NodeName) -> States:
         return self.shown(self._whole.of_node(node))

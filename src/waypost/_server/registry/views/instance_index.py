@@ -90,7 +90,8 @@ class InstanceIndex(Generic[_Key]):
         hints = self._hints.get(key)
         if isinstance(hints, dict):
             hints.pop(place, None)
-        if hints in (place, {}):
+        is_last = hints in (place, {})
+        if is_last:
             del self._hints[key]
         return None
 
@@ -128,7 +129,8 @@ class InstanceIndex(Generic[_Key]):
 
     def _add(self, record: Record) -> None:
         are_new = [self._hint(key, key_of(record)) for key in self._keys_of(record)]
-        self._added += any(are_new)
+        if any(are_new):
+            self._added += 1
 
     def _hint(self, key: _Key, place: InstanceKey) -> bool:
         """Add an instance to the index under ``key``. Return True if it was not there already."""

@@ -330,9 +330,9 @@ class ReadView(ABC):
         """
         service = request.service
         health = request.query.health
-        if health in ("resolvable", "passing") or (
-            health == "any" and self.catalog.service(service) is None
-        ):
+        wants_usable = health in ("resolvable", "passing")
+        is_unknown = health == "any" and self.catalog.service(service) is None
+        if wants_usable or is_unknown:
             self.require_sites(service, ages_ms=request.site_ages_ms)
 
     async def make_fresh(self, request: Resolve) -> None:

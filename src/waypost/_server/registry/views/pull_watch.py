@@ -113,13 +113,14 @@ async def follow(
         if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
             reads.require_sites(name)
 
-    usage, needs = (principal.usage, principal.needs) if principal else (None, Needs())
+    usage = principal.usage if principal else None
+    needs = principal.needs if principal else Needs()
     with (
         share_of(usage, "event streams", FEEDS_MAX),
         needs.watching([service] if service else only),
     ):
         while True:
-            grants = principal and principal.identity.grants
+            grants = principal.identity.grants if principal else None
             sees_by = principal is not None and principal.sees_authors(service)
             feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))
             since = 0

@@ -111,7 +111,7 @@ class LocalView(ReadView):
             self._head = (revision, age_ms, head)
 
         tail = self._responses.native(service, request.query)
-        return tail and head + tail
+        return None if tail is None else head + tail
 
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
@@ -119,9 +119,9 @@ class LocalView(ReadView):
         self._rollback.note_client_revision(since)
         # If the client's cache contains instances from remote sites, start from revision 0. That
         # forces a full snapshot, which is the only way to remove those instances from the cache.
-        return self._watches.begin(
-            service, reader, 0 if options.holds_other_sites else since, options
-        )
+        if options.holds_other_sites:
+            since = 0
+        return self._watches.begin(service, reader, since, options)
 
     def end_watch(self, watcher: Watcher) -> None:
         self._watches.end(watcher)
@@ -200,7 +200,9 @@ class LocalView(ReadView):
         self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
     ) -> None:
         def changed(names: Collection[ServiceName]) -> None:
-            for name in filter(table.__contains__, names) if table else ():
+            if not table:
+                return
+            for name in filter(table.__contains__, names):
                 if self.catalog.service(name) is None:
                     forget(name)
 
