@@ -689,8 +689,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "58",
         "writes-sent-to-a-lost-leader-are-forgotten",
         "waypost._server.registry.writes.forwarding",
-        "del self._sent[request_id]\n                self._repeat_or_fail(sent)\n\n",
-        "del self._sent[request_id]\n\n",
+        "del self._sent[request_id]\n                self._repeat_or_fail(sent)\n\n    def ",
+        "del self._sent[request_id]\n\n    def ",
         ("simulate",),
     ),
     Mutant(

@@ -52,7 +52,8 @@ class ClusterVersion:
     def builds(self) -> dict[str, Build]:
         """Return the build of this node and of every node that it is in contact with, by name."""
         node = self._node
-        return dict(sorted({**node.peers.builds(), node.name: self._own}.items()))
+        builds = {**node.peers.builds(), node.name: self._own}
+        return dict(sorted(builds.items()))
 
     async def upgrade(self, write: Callable[[list[Command]], Awaitable[Outcomes]]) -> None:
         """Raise the cluster version to the highest version that this node supports.
@@ -74,7 +75,8 @@ class ClusterVersion:
                 "Waypost on these nodes, then try again."
             )
 
-        unwrap((await write([RaiseVersion(NEWEST)])).outcomes[0])
+        done = await write([RaiseVersion(NEWEST)])
+        unwrap(done.outcomes[0])
 
     def problems(self) -> list[NodeProblem]:
         """Describe an upgrade that has been started but not finished."""

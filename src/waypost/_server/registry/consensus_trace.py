@@ -20,6 +20,9 @@ SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0
 """The histogram buckets for disk sync time. They range from a fast SSD to a stalled disk."""
 LATEST_SYNCS: Final = 25
 """The number of syncs by which a disk is rated. With few syncs, a repair is noticed quickly."""
+_FOLLOW_MS_MAX: Final = 500
+"""How long a committed write stays traced, so that a member that is down cannot prolong it."""
+
 EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
 
 
@@ -63,7 +66,8 @@ class ConsensusTrace:
         """The write that is currently being traced."""
         self.elections = 0
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
-        self._led: object = None
+        self._leadership: tuple[int, int] | None = None
+        """The last known leader and its round."""
         self._latest_syncs: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS)
 
     def synced(self, seconds: float) -> None:
@@ -79,8 +83,10 @@ class ConsensusTrace:
     def moved(self, status: MemberStatus) -> None:
         self.following = None
         if status.leader:
-            self.elections += self._led not in (None, (status.leader, status.ballot.round))
-            self._led = status.leader, status.ballot.round
+            leadership = status.leader, status.ballot.round
+            if self._leadership is not None and self._leadership != leadership:
+                self.elections += 1
+            self._leadership = leadership
             self._note(status, "leads" if status.leader == self._nid else "follows", status.leader)
         elif status.role == "candidate":
             self._note(status, "stands")
@@ -93,12 +99,10 @@ class ConsensusTrace:
 
     def sent(self, messages: tuple[tuple[int, PeerMessage], ...], status: MemberStatus) -> None:
         for nid, message in messages:
-            if (
-                type(message) is InEpoch
-                and type(vote := message.message) is Promise
-                and vote.ok
-                and not vote.pre
-            ):
+            if type(message) is not InEpoch:
+                continue
+            vote = message.message
+            if type(vote) is Promise and vote.ok and not vote.pre:
                 self._note(status, "votes", nid, vote.ballot.round)
 
     def proposed(self, index: int, status: MemberStatus) -> None:
@@ -120,9 +124,9 @@ class ConsensusTrace:
 
         if write.committed_ms is None and status.commit >= write.index:
             write.committed_ms = after_ms
-        if write.committed_ms is not None and (
-            len(write.on_disk_ms) == len(members) or after_ms > 500
-        ):
+
+        is_on_all_disks = len(write.on_disk_ms) == len(members)
+        if write.committed_ms is not None and (is_on_all_disks or after_ms > _FOLLOW_MS_MAX):
             self.following = None
 
     def _note(self, status: MemberStatus, kind: EventKind, nid: int = 0, number: int = 0) -> None:

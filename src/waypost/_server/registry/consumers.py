@@ -83,7 +83,8 @@ class Consumer:
             )
 
         if self.is_requested:
-            self.is_requested, self.sample = False, (monotonic(), _decode_choice(body))
+            self.sample = monotonic(), _decode_choice(body)
+            self.is_requested = False
 
 
 class Consumers:
@@ -98,7 +99,8 @@ class Consumers:
         now_s = monotonic()
         key = (service, account)
         if key in self._lookups:
-            self._lookups[key] = self._lookups[key][0], now_s
+            first_s, _ = self._lookups[key]
+            self._lookups[key] = first_s, now_s
         elif len(service) <= SERVICE_CHARS_MAX and self._shares.take(account):
             self._lookups[key] = now_s, now_s
 
@@ -124,12 +126,11 @@ class Consumers:
         discard_from(self.by_service, service, consumer)
 
     def dependencies(self) -> list[Dependency]:
-        counts = Counter(
-            (consumer.name(), service)
-            for service, consumers in self.by_service.items()
-            for consumer in consumers
-        )
-        return [Dependency(*pair, count) for pair, count in counts.items()]
+        processes: Counter[tuple[str, ServiceName]] = Counter()
+        for service, consumers in self.by_service.items():
+            for consumer in consumers:
+                processes[consumer.name(), service] += 1
+        return [Dependency(name, service, count) for (name, service), count in processes.items()]
 
     def samples(self, service: ServiceName) -> list[SampledCall]:
         """Return the latest sampled calls to a service, and request new samples.
@@ -138,13 +139,15 @@ class Consumers:
         are skipped, so repeated calls to this method eventually sample the active consumers.
         """
         consumers = list(self.by_service.get(service, ()))
-        for each in [each for each in consumers if not each.is_requested][:SAMPLED_CONSUMERS_MAX]:
-            each.is_requested = True
-            each.request_sample()
+        unasked = [consumer for consumer in consumers if not consumer.is_requested]
+        for consumer in unasked[:SAMPLED_CONSUMERS_MAX]:
+            consumer.is_requested = True
+            consumer.request_sample()
 
-        calls = [
-            SampledCall(each.name(), round((monotonic() - each.sample[0]) * 1000), each.sample[1])
-            for each in consumers
-            if each.sample
-        ]
+        calls: list[SampledCall] = []
+        for consumer in consumers:
+            if consumer.sample:
+                sampled_s, choice = consumer.sample
+                age_ms = round((monotonic() - sampled_s) * 1000)
+                calls.append(SampledCall(consumer.name(), age_ms, choice))
         return sorted(calls, key=lambda call: call.age_ms)[:SAMPLED_CONSUMERS_MAX]

@@ -24,7 +24,9 @@ class Definition(NamedTuple):
         """Return the metric with its samples, or with its value if it has no labels."""
         if not isinstance(samples, list):
             samples = [({}, samples)]
-        assert not samples or samples[0][0].keys() - {"le"} == set(self.labels), self.name
+        if samples:
+            labels, _ = samples[0]
+            assert labels.keys() - {"le"} == set(self.labels), self.name
         return Metric(self.name, self.kind, self.help, samples)
 
 

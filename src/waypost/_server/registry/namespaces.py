@@ -80,11 +80,15 @@ def default_namespace(
     if principal is not None:
         token_hash = principal.sha256
         namespace = principal.identity.grants.namespace
-    elif token and (name := identities.by_token_hash.get(token_hash := sha256_of(token))):
-        namespace = identities.by_name[name].grants.namespace
+    elif token:
+        token_hash = sha256_of(token)
+        if name := identities.by_token_hash.get(token_hash):
+            namespace = identities.by_name[name].grants.namespace
 
     has_own_token = token_hash not in (b"", agent.token_hash)
-    return namespace if has_own_token and namespace else agent.namespace or namespace
+    if has_own_token and namespace:
+        return namespace
+    return agent.namespace or namespace
 
 
 class DnsScope(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
@@ -118,14 +122,17 @@ def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) ->
 
     # An agent chooses ``namespace``, so only the namespace of its identity may grant anything.
     own = server.namespace if is_enforced else namespace
-    patterns = [
-        f"{own}/{each.removeprefix(f'{dns.namespace}/')}"
-        if namespace_of(each) == dns.namespace
-        else each
-        for each in dns.lookups
-    ]
+    patterns: list[str] = []
+    for pattern in dns.lookups:
+        if namespace_of(pattern) == dns.namespace:
+            short = pattern.removeprefix(f"{dns.namespace}/")
+            patterns.append(f"{own}/{short}")
+        else:
+            patterns.append(pattern)
+
     patterns += [pattern for pattern in server.lookups if namespace_of(pattern) != server.namespace]
-    patterns += [] if is_enforced else [f"{own}/*"]
+    if not is_enforced:
+        patterns.append(f"{own}/*")
 
     grants = Grants(resolve=tuple(patterns), namespace=namespace)
     return DnsScope(namespace, Identity(DNS, grants, 0))

@@ -404,14 +404,16 @@ class Node:
             self.problems.guard(self.audit_trail.tick)
 
         if self.clients.is_rebalance_due(now):
-            self.clients.rebalance(self.peers, now, is_ready=self.is_ready()[0])
+            is_ready, _ = self.is_ready()
+            self.clients.rebalance(self.peers, now, is_ready=is_ready)
 
         self.observers.tick(now)
         for callback in self.on_tick:
             self.problems.guard(callback)
 
     def _check_leases(self) -> None:
-        self.liveness.tick(now_ns := self.clock())
+        now_ns = self.clock()
+        self.liveness.tick(now_ns)
         self._check_leases_at(self.liveness.next_due_ns(now_ns))
 
     def _check_leases_at(self, due_ns: int) -> None:

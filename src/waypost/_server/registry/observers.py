@@ -99,7 +99,9 @@ class Observers:
     def tick(self, now_ns: int) -> None:
         """Retry failed observers, trim the caches and send bookmarks, when each is due."""
         if now_ns - self._repaired_ns >= REPAIR_NS:
-            self._repaired_ns, missed, self._missed = now_ns, self._missed, {}
+            self._repaired_ns = now_ns
+            missed = self._missed
+            self._missed = {}
             for listener, names in missed.items():
                 self._notify(listener, names)
             self.watches.repair()

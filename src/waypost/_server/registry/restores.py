@@ -65,7 +65,10 @@ class Restore:
 
     def lacks_confirmed(self, rows: list[Row]) -> bool:
         """Return True if none of a service's rows is usable and confirmed."""
-        return self.is_pending or not any(map(is_resolvable, map(unpack, confirmed(rows))))
+        if self.is_pending:
+            return True
+        records = map(unpack, confirmed(rows))
+        return not any(map(is_resolvable, records))
 
     def problems(self) -> list[NodeProblem]:
         return [NodeProblem("ComponentDown", "critical", PENDING)] if self.is_pending else []

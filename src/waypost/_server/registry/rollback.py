@@ -34,7 +34,8 @@ class RollbackDetector:
         now_ns = self._node.clock()
         if self.unconfirmed is not None:
             revision, at_ns = self.unconfirmed
-            if at_ns < now_ns - (node.age_ms + 1) * 1_000_000:
+            caught_up_ns = now_ns - (node.age_ms + 1) * 1_000_000  # The age is rounded down.
+            if at_ns < caught_up_ns:
                 self.unconfirmed = None
                 if revision > node.revision:
                     self._reported_until_ns = now_ns + REPORTED_NS

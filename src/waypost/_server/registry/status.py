@@ -28,9 +28,8 @@ def status_of(
     """
     problems = node.problems.current(with_private=names_clients, shows=shows)
     engine = node.engine.status
-    unready_reason = next(
-        (problem.message for problem in problems if problem.severity == "critical"), ""
-    )
+    critical = [problem for problem in problems if problem.severity == "critical"]
+    unready_reason = critical[0].message if critical else ""
 
     return NodeStatus(
         node=node.name,
@@ -70,8 +69,12 @@ def status_of(
 
 def _anonymous_grants(catalog: Catalog) -> list[str]:
     table = catalog.identities
-    identities = [table.by_name.get(name) or IMPLIED.get(name) for name in WITHOUT_TOKEN]
-    texts = [
-        f"{identity.name} may {grants_text(identity.grants)}" for identity in identities if identity
-    ]
-    return texts if table.is_enforced else []
+    if not table.is_enforced:
+        return []
+
+    texts: list[str] = []
+    for name in WITHOUT_TOKEN:
+        identity = table.by_name.get(name) or IMPLIED.get(name)
+        if identity is not None:
+            texts.append(f"{identity.name} may {grants_text(identity.grants)}")
+    return texts

@@ -38,15 +38,20 @@ def prepare_takeover(
     instance = register.instance
     if instance.incarnation > REQUESTED_MAX and not _is_reached(catalog, instance):
         unnumbered = replace(register, instance=replace(instance, incarnation=0))
-        is_plain = isinstance(command, Register)
-        return prepare_takeover(
-            catalog, unnumbered if is_plain else replace(command, register=unnumbered)
-        )
+        if isinstance(command, Register):
+            return prepare_takeover(catalog, unnumbered)
+        return prepare_takeover(catalog, replace(command, register=unnumbered))
 
-    service = None if instance.incarnation else catalog.services.by_name.get(instance.service)
+    if instance.incarnation:
+        return command
+
+    service = catalog.services.by_name.get(instance.service)
     row = None if service is None else service.rows.get(instance.id)
-    is_same = row is None or has_address_of(row, instance)
-    if row is not None and is_same and catalog.checks.instances and is_generated(instance.id):
+    if row is None:
+        return command
+
+    is_same = has_address_of(row, instance)
+    if is_same and catalog.checks.instances and is_generated(instance.id):
         # A provider that has not chosen its id does not expect the checks of an earlier process.
         is_same = unpack(row).session == register.session
     return command if is_same else without_old_checks(catalog, command)

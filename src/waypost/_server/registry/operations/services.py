@@ -210,21 +210,24 @@ class NodeRegistry:
         owned = node.owned(session) if session else None
         grace_ms = min(suspect_ms, ttl_ms) or ttl_ms
         origin = origin_of(sender, principal)
-        if (
+        has_same_lease = (
             owned is not None
-            and owned.ttl_ns == ttl_ms * 10**6
-            and owned.grace_ns == grace_ms * 10**6
-        ):
-            owned.origin = origin if has_new_address else owned.origin
+            and owned.ttl_ns == ttl_ms * 1_000_000
+            and owned.grace_ns == grace_ms * 1_000_000
+        )
+        needs_attach = bool(session) and not has_same_lease
+        if owned is not None and has_same_lease:
+            if has_new_address:
+                owned.origin = origin
             node.sessions.renewed(owned, node.clock(), origin)
-        elif session:
+        elif needs_attach:
             assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
             # The permission to register with a session includes the permission to attach it.
             commands.insert(0, Attach(session, node.name, ttl_ms, grace_ms))
 
         done = await self._writer.submit(principal, commands)
         # An Attach creates the session even if the registration is rejected, so track its lease.
-        if len(commands) == 2:
+        if needs_attach:
             attachment = Attachment(unwrap(done.outcomes[0]))
             node.own_session(session, attachment, ttl_ms, grace_ms, None, origin)
 
@@ -235,8 +238,16 @@ class NodeRegistry:
         except UnknownSession:  # Another node has just expired the session.
             self.node.sessions.ended(session)
 
-        again = partial(self.register, instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms)
-        return await again(health=health, why=why, cause=cause, checks=checks, sender=sender)
+        return await self.register(
+            instance,
+            ttl_ms=ttl_ms,
+            suspect_ms=suspect_ms,
+            health=health,
+            why=why,
+            cause=cause,
+            checks=checks,
+            sender=sender,
+        )
 
     async def renew(
         self, service: str, instance_id: str, incarnation: int = 0, sender: str = ""
@@ -302,12 +313,13 @@ class NodeRegistry:
         lease = _lease_of(service, instance_id)
         # All incarnations of an instance share one session. If the request names a specific
         # incarnation, keep the session, because a newer incarnation may still be using it.
-        if not incarnation and self.node.catalog.sessions.find(lease) is not None:
+        ends_session = not incarnation and self.node.catalog.sessions.find(lease) is not None
+        if ends_session:
             commands.append(Detach(lease))
 
         done = await self.write(commands)
         unwrap(done.outcomes[0])
-        if len(commands) == 2:
+        if ends_session:
             self.node.sessions.ended(lease)
         return done.revision
 
@@ -374,12 +386,14 @@ class NodeRegistry:
     def _may_have_usable_instance(self, service: str) -> bool:
         sites = () if self._sites is None else self._sites.others.values()
         catalogs = self.node.catalog, *(site.catalog for site in sites)
-        entries = filter(None, (each.services.by_name.get(service) for each in catalogs))
-        # Decoding a large service for each of its stopping instances would block the loop.
-        return any(
-            len(entry) > ITEMS_MAX or any(is_resolvable(entry[key]) for key in entry)
-            for entry in entries
-        )
+        for catalog in catalogs:
+            entry = catalog.services.by_name.get(service)
+            if not entry:
+                continue
+            # Decoding a large service for each of its stopping instances would block the loop.
+            if len(entry) > ITEMS_MAX or any(is_resolvable(entry[key]) for key in entry):
+                return True
+        return False
 
     async def write(self, commands: list[Command]) -> Outcomes:
         """Commit commands in one log entry. A rejected command does not affect the others.
@@ -391,7 +405,8 @@ class NodeRegistry:
 
     def submit(self, commands: list[Command], validated: Command | None = None) -> Done:
         """Start a ``write``. ``validated`` is a command whose fields are known to be valid."""
-        check_write(principal := PRINCIPAL.get(), commands, validated)
+        principal = PRINCIPAL.get()
+        check_write(principal, commands, validated)
         return self._writer.submit(principal, commands)
 
     async def write_setting(self, commands: list[Command]) -> Outcomes:
@@ -451,9 +466,17 @@ class NodeRegistry:
                 return await peers.handle(ClusterRequest("status"))
             # An in-memory node can be upgraded too, but its cluster has no members.
             status = node.engine.status
-            revision = node.revision
-            engine = status.engine, status.epoch, status.released, status.leader
-            return ClusterState(node.name, node.cluster, *engine, revision, revision, [])
+            return ClusterState(
+                node=node.name,
+                cluster=node.cluster,
+                engine=status.engine,
+                epoch=status.epoch,
+                released=status.released,
+                leader=status.leader,
+                last=node.revision,
+                commit=node.revision,
+                members=[],
+            )
 
         return await peers.handle(request)
 
@@ -478,7 +501,10 @@ class NodeRegistry:
     def port_of(self, listener: str) -> int:
         """Return the port of a listener, such as "https", or 0 if that listener is not open."""
         address = self._addresses.get(listener)
-        return 0 if address is None else split_host_port(address)[1]
+        if address is None:
+            return 0
+        _, port = split_host_port(address)
+        return port
 
 
 def _lease_of(service: str, instance_id: str) -> str:

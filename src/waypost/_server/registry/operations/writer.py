@@ -76,9 +76,8 @@ async def write_for(
     """
     check_write(principal, commands)
     done: Done = asyncio.get_running_loop().create_future()
-    _submit_alone(
-        node, principal, commands, PROTOCOL.get(), done, token_hex(8) if is_repeated else None
-    )
+    client = token_hex(8) if is_repeated else None
+    _submit_alone(node, principal, commands, PROTOCOL.get(), done, client)
     return await done
 
 
@@ -155,7 +154,8 @@ class _Combined:
             self._split()
             return
 
-        request_id = node.awaited.expect([(done, len(own)) for _, own, done in self.members])
+        waiters = [(done, len(member_commands)) for _, member_commands, done in self.members]
+        request_id = node.awaited.expect(waiters)
         try:
             node.admit("register", len(self.members))
         except WaypostError as error:
@@ -169,7 +169,9 @@ class _Combined:
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         self._end()
         awaited = self._node.awaited
-        if type(first := outcomes[0]) is not Refused or first.code != IDENTITY_CHANGED:
+        first = outcomes[0]
+        has_identity_changed = type(first) is Refused and first.code == IDENTITY_CHANGED
+        if not has_identity_changed:
             awaited.completed(request_id, revision, outcomes)
         elif awaited.forget(request_id):
             for principal, commands, done in self.members:

@@ -34,8 +34,9 @@ API_RESPONSE_NS: Final = 1_000_000_000
 The API handler that attached or ended the session normally updates the session much sooner. The
 delayed update is only a fallback.
 """
-_RETEST_NS_MIN, _RETEST_NS_MAX = 1_000_000_000, 5_000_000_000
-"""The interval between the tests of a silent session, which grows with the silence.
+_RETEST_NS_MIN: Final = 1_000_000_000
+_RETEST_NS_MAX: Final = 5_000_000_000
+"""The interval between the tests of a silent session, which is otherwise 1/8 of the silence.
 
 A dying process may close its port just after its connection, and a long silence must be cheap.
 """
@@ -145,6 +146,7 @@ class OwnedSessions:
         the session.
         """
         self._heap: list[tuple[int, int, str, Attachment]] = []
+        """The checks to come, as (due time, push number, session id, attachment)."""
         self._pushes = 0
         self.on_due: Callable[[int], None] = lambda _: None
         """A callback for ``next_due_ns``, whenever that becomes earlier."""
@@ -190,10 +192,10 @@ class OwnedSessions:
         self._push(owned, owned.last_contact_ns + first_ns)
         return owned
 
-    def renewed(self, held: OwnedSession, now_ns: int, origin: str = "") -> None:
+    def renewed(self, owned: OwnedSession, now_ns: int, origin: str = "") -> None:
         """Record an explicit renewal, which also restores the origin after a restart."""
-        held.origin = held.origin or origin
-        held.last_contact_ns = now_ns
+        owned.origin = owned.origin or origin
+        owned.last_contact_ns = now_ns
 
     def ended(self, session: str) -> None:
         """Stop tracking a session that has ended or moved to another node."""
@@ -211,9 +213,11 @@ class OwnedSessions:
         for session_id in dict.fromkeys(changed):
             session = find(session_id)
             owned = self._held.get(session_id)
+            in_catalog = None if session is None else session.attachment
+            tracked = None if owned is None else owned.attachment
             if session is not None and session.node != self._me:
                 self.moved(session_id)
-            elif (session and session.attachment) != (owned and owned.attachment):
+            elif in_catalog != tracked:
                 self._left_to_apis.append((now_ns + API_RESPONSE_NS, session_id))
 
         while self._left_to_apis and self._left_to_apis[0][0] <= now_ns:
@@ -298,14 +302,14 @@ class OwnedSessions:
             self._reconcile(session.id, session, now_ns)
             _fall_silent(self._held[session.id])
 
-    def port_tested(self, held: OwnedSession, host: str, state: PortState, now_ns: int) -> None:
+    def port_tested(self, owned: OwnedSession, host: str, state: PortState, now_ns: int) -> None:
         """Record the state of a provider's port, and end the session if the provider has died."""
-        silent = held.silent
-        if self._held.get(held.id) is not held or silent is None or silent.is_dead:
+        silent = owned.silent
+        if self._held.get(owned.id) is not owned or silent is None or silent.is_dead:
             return
 
         if silent.shows_death(host, state, now_ns):
-            self._push(held, max(now_ns, silent.grace_until_ns))
+            self._push(owned, max(now_ns, silent.grace_until_ns))
             if silent.on_death is not None:
                 silent.on_death()
 
@@ -347,39 +351,47 @@ class OwnedSessions:
             if owned is not None and (owned.attachment, owned.due_ns) == (attachment, due_ns):
                 self._check(owned, now_ns)
 
-    def _check(self, held: OwnedSession, now_ns: int) -> None:
+    def _check(self, owned: OwnedSession, now_ns: int) -> None:
         """Check one session. A report that was not committed is repeated at the next check."""
-        held.last_contact_ns = _last_contact(held)
-        idle_ns = now_ns - held.last_contact_ns
-        step = held.ttl_ns // PINGS_PER_LEASE
-        if held.silent is None and idle_ns < (limit_ns := _trusted_ns(held)):
-            if held.connection is not None and idle_ns >= step:
-                held.connection.ping()
-            self._push(held, held.last_contact_ns + min((idle_ns // step + 1) * step, limit_ns))
+        owned.last_contact_ns = _last_contact(owned)
+        idle_ns = now_ns - owned.last_contact_ns
+        trusted_ns = _trusted_ns(owned)
+        if owned.silent is not None or idle_ns >= trusted_ns:
+            self._check_silent(owned, idle_ns, now_ns)
             return
 
-        silent = _fall_silent(held)
-        due_ns = now_ns + min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
+        ping_interval_ns = owned.ttl_ns // PINGS_PER_LEASE
+        if owned.connection is not None and idle_ns >= ping_interval_ns:
+            owned.connection.ping()
+        next_ping_ns = (idle_ns // ping_interval_ns + 1) * ping_interval_ns
+        self._push(owned, owned.last_contact_ns + min(next_ping_ns, trusted_ns))
+
+    def _check_silent(self, owned: OwnedSession, idle_ns: int, now_ns: int) -> None:
+        """End a silent session if its provider is dead. Otherwise, report it and test its port."""
+        silent = _fall_silent(owned)
+        retest_ns = min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
+        due_ns = now_ns + retest_ns
         is_in_grace = now_ns < silent.grace_until_ns
-        self._push(held, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
+        self._push(owned, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
 
         if silent.is_dead and not is_in_grace:
-            has_ended = idle_ns >= _trusted_ns(held)
+            has_ended = idle_ns >= _trusted_ns(owned)
             why = "lease expired: its port is closed" if has_ended else "connection lost"
-            self._propose(Expire(held.id, held.attachment, why))
+            self._propose(Expire(owned.id, owned.attachment, why))
             return
 
-        command = self._report(held.id, held.attachment, idle_ns // 1_000_000)
-        if command is not None and not (is_in_grace and isinstance(command, Expire)):
+        command = self._report(owned.id, owned.attachment, idle_ns // 1_000_000)
+        must_wait = is_in_grace and isinstance(command, Expire)
+        if command is not None and not must_wait:
             self._propose(command)
 
         if self.test_port is not None and not silent.is_dead:
-            self.test_port(held)
+            self.test_port(owned)
 
-    def _push(self, held: OwnedSession, at: int) -> None:
+    def _push(self, owned: OwnedSession, at: int) -> None:
         self._pushes += 1
-        held.due_ns = at
-        heapq.heappush(self._heap, (at, self._pushes, held.id, held.attachment))
+        owned.due_ns = at
+        heapq.heappush(self._heap, (at, self._pushes, owned.id, owned.attachment))
         if self._heap[0][0] == at:
             self.on_due(at)
         if len(self._heap) > 4 * len(self._held) + _STALE_MAX:
@@ -391,38 +403,40 @@ class OwnedSessions:
         Without this cleanup, each stale entry would stay in the heap until its deadline, which can
         be up to a day later.
         """
-        held = self._held
-        self._heap = [
-            entry
-            for entry in self._heap
-            if entry[2] in held and held[entry[2]].attachment == entry[3]
-        ]
+        current: list[tuple[int, int, str, Attachment]] = []
+        for entry in self._heap:
+            _, _, session, attachment = entry
+            owned = self._held.get(session)
+            if owned is not None and owned.attachment == attachment:
+                current.append(entry)
+
+        self._heap = current
         heapq.heapify(self._heap)
 
 
-def _fall_silent(held: OwnedSession) -> _Silent:
+def _fall_silent(owned: OwnedSession) -> _Silent:
     """Mark a session as silent, and close its connection.
 
     The table may evict some of its instances, which a client notices only when it attaches again.
     """
-    connection = held.connection
-    held.connection = None
-    silent = held.silent = held.silent or _Silent(may_be_filtered=connection is not None)
+    connection = owned.connection
+    owned.connection = None
+    if owned.silent is None:
+        owned.silent = _Silent(may_be_filtered=connection is not None)
+    silent = owned.silent
+
     if connection is not None:
         connection.session_expired()
     return silent
 
 
-def _trusted_ns(held: OwnedSession) -> int:
+def _trusted_ns(owned: OwnedSession) -> int:
     """Return how long a session may be idle before it becomes silent."""
-    is_suspected_first = 0 < held.grace_ns < held.ttl_ns and held.id.startswith(LEASE_PREFIX)
-    return held.grace_ns if is_suspected_first else held.ttl_ns
+    is_suspected_first = 0 < owned.grace_ns < owned.ttl_ns and owned.id.startswith(LEASE_PREFIX)
+    return owned.grace_ns if is_suspected_first else owned.ttl_ns
 
 
-def _last_contact(held: OwnedSession) -> int:
-    connection = held.connection
-    return (
-        held.last_contact_ns
-        if connection is None
-        else max(held.last_contact_ns, connection.last_contact_ns)
-    )
+def _last_contact(owned: OwnedSession) -> int:
+    if owned.connection is None:
+        return owned.last_contact_ns
+    return max(owned.last_contact_ns, owned.connection.last_contact_ns)

@@ -217,17 +217,18 @@ class Liveness:
         can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
         if is_due or can_forget or clock.take_record_due(catalog, now_ns):
             self._ended_ns = now_ns
-            if not is_due or now_ns >= self._renewals_until_ns or self._has_other_expiry(now_ms):
+            awaits_renewals = is_due and now_ns < self._renewals_until_ns
+            if not awaits_renewals or self._has_other_expiry(now_ms):
                 self._propose(ExpireCredentials())
 
     def _has_other_expiry(self, now_ms: int) -> bool:
         """Return True if a token has expired that does not come from a login."""
-        return any(
-            0 < credential.until_ms <= now_ms
-            for name, identity in self._writes.catalog.identities.by_name.items()
-            if not rule_name_of(name)
-            for credential in identity.credentials
-        )
+        for name, identity in self._writes.catalog.identities.by_name.items():
+            if rule_name_of(name):
+                continue
+            if any(0 < credential.until_ms <= now_ms for credential in identity.credentials):
+                return True
+        return False
 
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:
@@ -245,7 +246,11 @@ class Liveness:
 
     def _propose(self, command: Command) -> None:
         # Without a quorum, a client may have disconnected only because this node redirected it.
-        if not self._is_cut_off() and (key := _key_of(command)) not in self._pending:
+        if self._is_cut_off():
+            return
+
+        key = _key_of(command)
+        if key not in self._pending:
             self._pending.add(key)
             self._writes.offer(encode_part([command]), _Proposal(self, command), 0)
 

@@ -72,7 +72,10 @@ class _Lost:
         self.listed_ns = now_ns
 
     def has_due(self, silent_ms: int) -> bool:
-        return bool(self.due) and self.due[0][0] <= silent_ms
+        if not self.due:
+            return False
+        shortest_ttl_ms, _, _ = self.due[0]
+        return shortest_ttl_ms <= silent_ms
 
 
 class _Migration:
@@ -92,7 +95,8 @@ class _Migration:
         self._looked_ns = now_ns
 
         if self.expected - count >= MOVED_MIN:
-            self.expected, self._until_ns = count, now_ns + MOVING_NS
+            self.expected = count
+            self._until_ns = now_ns + MOVING_NS
 
 
 class LostNodes:
@@ -158,10 +162,14 @@ class LostNodes:
         lost = self._lost.get(name)
         silent_ms = (now_ns - last_contact_ns) // 1_000_000
         # Finish the current list first, or the sessions that are kept would starve the others.
-        if lost is None or (
-            now_ns - lost.listed_ns >= LIST_AGAIN_NS and not lost.has_due(silent_ms)
-        ):
-            lost = self._lost[name] = _Lost(self._owners.sessions_of(name), now_ns)
+        is_outdated = (
+            lost is not None
+            and now_ns - lost.listed_ns >= LIST_AGAIN_NS
+            and not lost.has_due(silent_ms)
+        )
+        if lost is None or is_outdated:
+            lost = _Lost(self._owners.sessions_of(name), now_ns)
+            self._lost[name] = lost
 
         for _ in range(STEPS_AT_ONCE_MAX):
             if not lost.has_due(silent_ms):
@@ -169,4 +177,5 @@ class LostNodes:
             _, session, attachment = heapq.heappop(lost.due)
             if (command := self._report(session, attachment, silent_ms)) is not None:
                 self._propose(command)
-                self._migrations[name].expected -= isinstance(command, Expire)
+                if isinstance(command, Expire):
+                    self._migrations[name].expected -= 1

@@ -37,7 +37,8 @@ class PortEvidence(msgspec.Struct):
             self.has_refused = True
             self.opened_ns = None
         elif not self.has_refused:
-            self.may_be_filtered, self.is_dead = False, state == "closed"
+            self.may_be_filtered = False
+            self.is_dead = state == "closed"
         elif state == "open":
             self.opened_ns = self.opened_ns or now_ns
             self.is_dead = now_ns - self.opened_ns > RETURN_NS

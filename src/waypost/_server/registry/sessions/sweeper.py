@@ -59,11 +59,13 @@ class Sweeper:
         if self._pass is None:
             if now_ms < self._due_ms:
                 return
-            self._pass, self._due_ms = self._run(catalog, now_ms, serving_ms), now_ms + _INTERVAL_MS
+            self._pass = self._run(catalog, now_ms, serving_ms)
+            self._due_ms = now_ms + _INTERVAL_MS
 
         size = 0
         for record_size in self._pass:
-            if (size := size + record_size) >= _BYTES_PER_TICK:
+            size += record_size
+            if size >= _BYTES_PER_TICK:
                 return
         self._pass = None
 
@@ -75,11 +77,9 @@ class Sweeper:
         services: dict[ServiceName, Census] = {}
         evictions: list[tuple[ServiceName, InstanceId, Revision, str]] = []
         for key in keys:
-            if key[0] not in services:
-                census = services[key[0]] = Census(catalog.routing(key[0]))
-                for row in catalog.rows(key[0]):
-                    census.add(unpack(row))
-                    yield len(row)
+            service, instance_id = key
+            if service not in services:
+                services[service] = yield from _take_census(catalog, service)
 
             record = yield from _read(catalog, key)
             if record is None or (silence := record.silence) is None:
@@ -92,7 +92,7 @@ class Sweeper:
             case = Case(
                 record,
                 silence,
-                services[key[0]],
+                services[service],
                 min(silent_ms, serving_ms),
                 self._hold_ms,
                 self._has_lost_address(record, _owned_ms(record, silence, returned_ms)),
@@ -101,7 +101,7 @@ class Sweeper:
             if (result := decide(case)).evicts:
                 silent_s = max(0, silent_ms) / 1000
                 why = f"lease expired: silent for {silent_s:.1f} s. {result.condition}."
-                evictions.append((*key, record.revision, why))
+                evictions.append((service, instance_id, record.revision, why))
 
         for start in range(0, len(evictions), _EVICTIONS_PER_WRITE):
             self._propose(Sweep(tuple(evictions[start : start + _EVICTIONS_PER_WRITE])))
@@ -136,18 +136,30 @@ class Sweeper:
         if new_since_ms:
             before = history.revision_before(min(new_since_ms))
             after = min(after, before) if self._latest else before
-        self._latest, self._searched = latest, history.revision
+        self._latest = latest
+        self._searched = history.revision
+        if not latest:
+            return
 
-        for entry in history.entries(after) if latest else ():
+        for entry in history.entries(after):
             for _, kind, _, row in entry.changes:
-                instance = (other := unpack(row)).instance
+                other = unpack(row)
+                address = other.instance.host, other.instance.port
                 # An id that moves to another address gets an incarnation of at least this revision.
-                is_new = kind == "up" or (
-                    kind == "changed" and instance.incarnation >= entry.revision
-                )
-                if is_new and not other.suspect and (instance.host, instance.port) in latest:
-                    latest[instance.host, instance.port] = entry.at_ms, key_of(other), other.session
+                has_moved = kind == "changed" and other.instance.incarnation >= entry.revision
+                is_new = kind == "up" or has_moved
+                if is_new and not other.suspect and address in latest:
+                    latest[address] = entry.at_ms, key_of(other), other.session
                 yield len(row)
+
+
+def _take_census(catalog: Catalog, service: ServiceName) -> Generator[int, None, Census]:
+    """Count the instances of a service, and yield the size of each record that is read."""
+    census = Census(catalog.routing(service))
+    for row in catalog.rows(service):
+        census.add(unpack(row))
+        yield len(row)
+    return census
 
 
 def _owned_ms(record: Record, silence: Silence, returned_ms: int) -> int:
@@ -162,9 +174,13 @@ def _owned_ms(record: Record, silence: Silence, returned_ms: int) -> int:
 
 
 def _read(catalog: Catalog, key: InstanceKey) -> Generator[int, None, Record | None]:
-    service = catalog.services.by_name.get(key[0])
-    if service is None or (row := service.rows.get(key[1])) is None:
+    """Return an instance's record if it still exists, and yield the record's size."""
+    name, instance_id = key
+    service = catalog.services.by_name.get(name)
+    row = None if service is None else service.rows.get(instance_id)
+    if row is None:
         return None
+
     yield len(row)
     return unpack(row)
 
@@ -173,4 +189,6 @@ def _is_revoked(catalog: Catalog, key: InstanceKey) -> bool:
     """Return True if a workload has lost its tokens for another reason than their expiry."""
     owner = catalog.owners.owner_of(key)
     identity = catalog.identities.by_name.get(owner)
-    return bool(identity and rule_name_of(owner) and not (identity.credentials or identity.expired))
+    if identity is None or not rule_name_of(owner):
+        return False
+    return not identity.credentials and not identity.expired

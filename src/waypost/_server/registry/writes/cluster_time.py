@@ -84,9 +84,8 @@ class ClusterClock:
 
         # With etcd, nodes whose clocks differ would overwrite each other's records without a pause.
         # A new jump of this node's clock must not wait, because the cluster may stop at any time.
-        is_repeated = now_ms - self._recorded_ms < JUMP_MS and not has_jumped_since(
-            self._recorded_ms, self._recorded_wall_ms
-        )
+        is_recent = now_ms - self._recorded_ms < JUMP_MS
+        is_repeated = is_recent and not has_jumped_since(self._recorded_ms, self._recorded_wall_ms)
         is_old = now_ms - catalog.now_ms >= RECORD_EVERY_MS
         is_needed = is_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
         if is_repeated or not is_needed:

@@ -46,7 +46,8 @@ def unapplied(applied: int, error: Exception) -> Exception:
 
 def error_of(refused: Refused) -> WaypostError:
     """Build the error for a rejected command."""
-    return ERRORS_BY_CODE.get(refused.code, Rejected)(refused.message)
+    error_type = ERRORS_BY_CODE.get(refused.code, Rejected)
+    return error_type(refused.message)
 
 
 def unwrap(outcome: Outcome) -> int:

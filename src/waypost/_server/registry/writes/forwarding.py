@@ -85,6 +85,7 @@ class Forwarding:
         self._since_ns = 0
         self._sent: dict[int, _Sent] = {}
         self._committed: list[tuple[int, int, Proposal, Forwarded]] = []
+        """A heap of the batches that this node has yet to apply, by log index and request id."""
         self._uncertain: set[Origin] = set()
         """The deduplication ids of queued writes that a previous leader may already have committed.
         """
@@ -237,7 +238,7 @@ class Forwarding:
     def refuse_all(self, error: WaypostError) -> None:
         """Fail all pending writes when the node stops."""
         waiting = [sent.proposal for sent in self._sent.values()]
-        waiting += [entry[2] for entry in self._committed]
+        waiting += [proposal for _, _, proposal, _ in self._committed]
         waiting.append(self._open)
 
         self._sent.clear()
@@ -258,7 +259,11 @@ class Forwarding:
         uncertain = Proposal()
         unsent = Proposal()
         for item in waiting.items:
-            (uncertain if item[4] in self._uncertain else unsent).items.append(item)
+            _, _, _, _, origin, _ = item
+            if origin in self._uncertain:
+                uncertain.items.append(item)
+            else:
+                unsent.items.append(item)
 
         no_leader = f"No leader accepted the change within {HOLD_NS / 1e9:g} s"
         advice = "Make sure that a majority of the members can reach each other"
@@ -284,9 +289,12 @@ class Forwarding:
         """
         uncertain = Proposal()
         repeatable = Proposal()
-        proposal = sent.proposal
-        for item in proposal.items:
-            (uncertain if item[4] is None else repeatable).items.append(item)
+        for item in sent.proposal.items:
+            _, _, _, _, origin, _ = item
+            if origin is None:
+                uncertain.items.append(item)
+            else:
+                repeatable.items.append(item)
 
         if repeatable.items:
             self._uncertain.update(filter(None, repeatable.origins))
@@ -355,7 +363,7 @@ class RemoteOwner:
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         """Report the whole batch as failed if any of its writes fails."""
-        if self._missing >= 0:
+        if self._missing >= 0:  # The value -1 means that the failure has been reported.
             self._missing = -1
             failed = ForwardFailed(self._request_id, error.code, error.message)
             self._send(self._src, FORWARD_FAILED, peer_frames.encode(failed))

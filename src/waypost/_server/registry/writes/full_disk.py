@@ -128,15 +128,16 @@ class Reserve:
         ]
 
         # The writes that a follower forwarded together get one response, so they fail together.
-        failing = {
-            owner
-            for (_, _, owner, *_), is_allowed in zip(items, allowed, strict=True)
-            if not is_allowed and isinstance(owner, RemoteOwner)
-        }
+        failing: set[RemoteOwner] = set()
+        for item, is_allowed in zip(items, allowed, strict=True):
+            _, _, owner, _, _, _ = item
+            if not is_allowed and isinstance(owner, RemoteOwner):
+                failing.add(owner)
 
         for item, is_allowed in zip(items, allowed, strict=True):
             _, _, owner, request_id, _, _ = item
-            if is_allowed and not (isinstance(owner, RemoteOwner) and owner in failing):
+            fails_with_others = isinstance(owner, RemoteOwner) and owner in failing
+            if is_allowed and not fails_with_others:
                 yield item
             else:
                 owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
@@ -160,14 +161,24 @@ class Reserve:
             return True
 
         is_sent = bool(protocol) or isinstance(first, commands.ActFor)
-        size = len(part) + len(protocol) + (len(origin.client) if origin else 0) + WRITE_BYTES
+        client = origin.client if origin else ""
+        size = len(part) + len(protocol) + len(client) + WRITE_BYTES
+        budgets = (identity, is_sent), (tenant_of(identity), is_sent)
+        return self._charge(budgets, size, is_carried_over=is_carried_over)
+
+    def _charge(self, budgets: Sequence[_Budget], size: int, *, is_carried_over: bool) -> bool:
+        """Charge a write of ``size`` bytes to the budgets, or return False if there is no room."""
         spent: dict[_Budget, int] = {}
-        for budget in ((identity, is_sent), (tenant_of(identity), is_sent)):
-            spent[budget] = self._spent[budget] + (0 if budget in self._charged else ENTRY_BYTES)
-            spent[budget] += 0 if is_carried_over else size
+        for budget in budgets:
+            spent[budget] = self._spent[budget]
+            if budget not in self._charged:
+                spent[budget] += ENTRY_BYTES
+            if not is_carried_over:
+                spent[budget] += size
 
         # Other writes may have used the space since this write was accepted.
-        if not self._has_room(size + ENTRY_BYTES if is_carried_over else 2 * sum(spent.values())):
+        needed = size + ENTRY_BYTES if is_carried_over else 2 * sum(spent.values())
+        if not self._has_room(needed):
             return False
 
         for budget, total in spent.items():
@@ -178,7 +189,9 @@ class Reserve:
     def _has_room_for_returns(self, identity: str) -> bool:
         # A return may need both budgets: the client registers, and a node reports the check.
         names = {identity, tenant_of(identity)}
-        spent = max(sum(self._spent[name, is_sent] for name in names) for is_sent in (False, True))
+        by_clients = sum(self._spent[name, True] for name in names)
+        by_nodes = sum(self._spent[name, False] for name in names)
+        spent = max(by_clients, by_nodes)
         return self._has_room(_REMOVAL_FACTOR * spent + _RETURNS_BYTES)
 
 
@@ -192,17 +205,19 @@ def _is_essential(command: commands.Command) -> bool:
 
 def _is_removal(write: Sequence[commands.Command], catalog: Catalog) -> bool:
     """Return True if a write may end the use of an instance without registering a replacement."""
-    plain = [
-        command.register if isinstance(command, commands.RegisterChecked) else command
-        for command in write
-    ]
-    registered = {
-        command.instance.service for command in plain if isinstance(command, commands.Register)
-    }
-    return any(
-        _ends_use(command, catalog) and getattr(command, "service", "") not in registered
-        for command in plain
-    )
+    registered: set[str] = set()
+    plain_commands: list[commands.Command] = []
+    for command in write:
+        plain = command.register if isinstance(command, commands.RegisterChecked) else command
+        plain_commands.append(plain)
+        if isinstance(plain, commands.Register):
+            registered.add(plain.instance.service)
+
+    for command in plain_commands:
+        is_replaced = getattr(command, "service", "") in registered
+        if _ends_use(command, catalog) and not is_replaced:
+            return True
+    return False
 
 
 def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) -> bool:
@@ -214,7 +229,9 @@ def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) 
             return _is_usable(command.service, command.id, catalog)
         case commands.Detach() | commands.Expire():
             session = catalog.sessions.find(command.session)
-            return bool(session and any(map(is_resolvable, held_by(session, catalog.services))))
+            if session is None:
+                return False
+            return any(map(is_resolvable, held_by(session, catalog.services)))
         case commands.SetHealth():
             return command.health not in _USABLE
         case commands.PutCheck() | commands.ReportCheck():

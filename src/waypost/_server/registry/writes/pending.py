@@ -49,7 +49,8 @@ class AwaitedWrites:
 
     def forget(self, request_id: int) -> Sequence[Waiter]:
         """Stop the timeout of a write, and return its waiters unless it has timed out."""
-        return self._waiting.pop(request_id, (0, ()))[1]
+        _, waiters = self._waiting.pop(request_id, (0, ()))
+        return waiters
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         start = 0

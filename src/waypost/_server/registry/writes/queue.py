@@ -151,16 +151,19 @@ class WriteQueue:
 
     def gather(self, session: str, offer: Callable[[], None]) -> None:
         """Call ``offer``, whose write may wait for other clients that attach their sessions."""
-        if session != self._latest_session and self.waiting()[0]:
+        pending_commands, _ = self.waiting()
+        if session != self._latest_session and pending_commands:
             self._is_crowded = True
         self._latest_session = session
 
-        before = self._is_gathering, self._is_flush_due
+        was_gathering = self._is_gathering
+        was_flush_due = self._is_flush_due
         self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
         try:
             offer()
         finally:
-            self._is_gathering, self._is_flush_due = before
+            self._is_gathering = was_gathering
+            self._is_flush_due = was_flush_due
 
         self.flush_soon()
 
@@ -220,7 +223,7 @@ class WriteQueue:
         self._log = log
         replica = self._replica
         forwarding = self.forwarding
-        before = self.leads, self.leader_nid
+        previous_leader = self.leader_nid
         was_leader = self.leads
 
         self.leads = log.can_append
@@ -243,7 +246,8 @@ class WriteQueue:
                 replica.offer(*item)
 
         self.flush_soon()
-        return self.leads and leader != 0 and before != (True, leader)
+        has_led_already = was_leader and previous_leader == leader
+        return self.leads and leader != 0 and not has_led_already
 
     def settled(self) -> None:
         """Complete the forwarded writes that this node has applied, and schedule the next batch."""
@@ -271,8 +275,8 @@ class WriteQueue:
         if is_certain and self.reserve is not None:
             self.reserve.refund()
 
-        is_for_another = type(error) is (Unavailable if is_certain else TimedOut)
-        if self.failure is None and is_for_another:
+        retryable_type = Unavailable if is_certain else TimedOut
+        if self.failure is None and type(error) is retryable_type:
             self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
         else:
             self._replica.refused(batch_id, error)
@@ -282,7 +286,8 @@ class WriteQueue:
         repeatable = Proposal()
         for item in proposal.items:
             _, _, owner, request_id, origin, _ = item
-            if isinstance(owner, RemoteOwner) or not (is_certain or origin is not None):
+            is_safe_to_retry = is_certain or origin is not None
+            if isinstance(owner, RemoteOwner) or not is_safe_to_retry:
                 owner.failed(request_id, error)
             else:
                 repeatable.items.append(item)

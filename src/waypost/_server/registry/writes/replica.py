@@ -63,6 +63,11 @@ A plain tuple is the cheapest type to create and unpack on this hot path.
 """
 
 
+_part_of: Final = itemgetter(0)
+_commands_of: Final = itemgetter(1)
+_origin_of: Final = itemgetter(4)
+_protocol_of: Final = itemgetter(5)
+
 OnBug = Callable[[Exception], None]
 """Receives an exception that a submitter's callback has raised."""
 
@@ -83,22 +88,22 @@ class Proposal:
 
     @property
     def parts(self) -> list[bytes]:
-        return list(map(itemgetter(0), self.items))
+        return list(map(_part_of, self.items))
 
     @property
     def commands(self) -> list[list[Command]]:
-        return list(map(itemgetter(1), self.items))
+        return list(map(_commands_of, self.items))
 
     @property
     def origins(self) -> list[Origin | None]:
         """The deduplication id of each write, or an empty list if no write has such an id."""
-        origins = list(map(itemgetter(4), self.items))
+        origins = list(map(_origin_of, self.items))
         return origins if any(origins) else []
 
     @property
     def protocols(self) -> list[str]:
         """The protocol of each write, or an empty list if no write has a protocol."""
-        protocols = list(map(itemgetter(5), self.items))
+        protocols = list(map(_protocol_of, self.items))
         return protocols if any(protocols) else []
 
     def cut(self, size_max: int, count_max: int | None = None) -> "Proposal":
@@ -106,11 +111,13 @@ class Proposal:
 
         This batch always keeps at least one write.
         """
-        sizes = list(accumulate(map(len, map(itemgetter(0), islice(self.items, count_max)))))
-        count = max(1, bisect(sizes, size_max))
+        parts = map(_part_of, islice(self.items, count_max))
+        ends = list(accumulate(map(len, parts)))
+        count = max(1, bisect(ends, size_max))
 
         rest = Proposal()
-        self.items, rest.items = self.items[:count], self.items[count:]
+        rest.items = self.items[count:]
+        self.items = self.items[:count]
         rest.admitted = max(0, self.admitted - count)
         return rest
 
@@ -237,7 +244,8 @@ class Replica:
 
     def refuse_all(self, error: WaypostError) -> None:
         """Fail all pending writes when the node stops."""
-        waiting: Sequence[Proposal] = [p for p, _ in self._sealed.values()] + [self._open]
+        waiting = [proposal for proposal, _ in self._sealed.values()]
+        waiting.append(self._open)
         self._sealed.clear()
         self._open = Proposal()
         for proposal in waiting:
@@ -268,7 +276,7 @@ def _writes_in_next_entry(items: list[Item]) -> int:
     """
     cost = 0
     for count, item in enumerate(items):
-        commands = item[1]
+        _, commands, _, _, _, _ = item
         for command in commands:
             # The ``ActFor`` of an authenticated write only names its sender.
             if type(command) is not ActFor:

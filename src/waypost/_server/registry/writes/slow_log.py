@@ -46,4 +46,6 @@ class SlowLog:
             self._revision = revision
             self._progressed_ns = now_ns
         is_slow = 0 < now_ns - self._progressed_ns < HUNG_NS
-        return elapsed_ns - elapsed_ns // SLOWDOWN if is_slow else 0
+        if not is_slow:
+            return 0
+        return elapsed_ns - elapsed_ns // SLOWDOWN
