@@ -173,6 +173,7 @@ class Driver:
         self._now = now
         if self._is_running:
             return  # This is a reentrant call. The outer loop runs the new steps.
+
         self._is_running = True
         try:
             self._perform_all()
@@ -192,21 +193,25 @@ class Driver:
         environment = self._environment
         status = step.status
         responds_first = step.responds_first
+
         if step.send and not responds_first:
             environment.send(step.send)
         if step.write is not None:
             environment.write(step.write)
         for nid, index in step.send_snapshot:
             environment.send_snapshot(nid, index)
+
         if status is not None:
             environment.moved(status)
             self.status = status
+
         if step.restore is not None or self._loading is not None:
             self._backlog.append(step)
             if self._loading is None:
                 self._work_off()
         else:
             self._apply(step)
+
         if step.send and responds_first:
             environment.send(step.send)
         if status is not None:
@@ -219,6 +224,7 @@ class Driver:
     def _apply(self, step: Step) -> None:
         for done in step.done:
             self._respond(done)
+
         if step.entries:
             try:
                 for entry in step.entries:
@@ -229,6 +235,7 @@ class Driver:
                 return
             self.member.applied(self._now, self.applied)
             self._environment.note_applied(self.applied)
+
         for request_id, index in step.reads:
             assert index <= self.applied, "A read index must not exceed the applied index."
             self._machine.caught_up(request_id)
@@ -262,10 +269,12 @@ class Driver:
         self._loading = None
         assert snap is not None, "No snapshot is being loaded."
         assert revision <= snap.index, f"Snapshot {snap.index} contains the later entry {revision}."
+
         self.applied = snap.index
         self.applied_bytes = 0
         self._now = now
         self.member.applied(now, snap.index)
+
         self._is_running = True  # New steps must wait until the queued steps have run.
         try:
             self._work_off()

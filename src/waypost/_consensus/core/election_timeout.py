@@ -50,6 +50,7 @@ class ElectionTimeout:
         """Record that a message arrived after a gap of ``silence`` nanoseconds."""
         if silence > LONGEST * self._election:
             return  # Ignore the gap, because it indicates an outage rather than a pause.
+
         silence -= self._planned
         if now >= self._until:
             self._before = self._worst
@@ -57,6 +58,7 @@ class ElectionTimeout:
             self._until = now + SAMPLES_MAX * self._election
         elif silence <= self._worst:
             return
+
         self._worst = max(self._worst, silence)
         worst = max(self._worst, self._before)
         self.limit = min(max(self._election, PAUSE_FACTOR * worst), LONGEST * self._election)

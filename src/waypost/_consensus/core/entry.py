@@ -170,6 +170,7 @@ def header_at(data: bytes | memoryview, offset: int = 0) -> FrameHeader | None:
     """Return the frame header at ``offset``, or None if there is no valid header there."""
     if offset < 0 or offset + HEADER_BYTES > len(data):
         return None
+
     crc, payload_crc, length, kind, flags, reserved, index, epoch, round_, node, prev = (
         _HEADER.unpack_from(data, offset)
     )
@@ -177,6 +178,7 @@ def header_at(data: bytes | memoryview, offset: int = 0) -> FrameHeader | None:
         return None
     if zlib.crc32(data[offset + 4 : offset + HEADER_BYTES]) != crc:
         return None
+
     ballot = Ballot(epoch, round_, node)
     return FrameHeader(crc, payload_crc, length, kind, flags, index, ballot, prev)
 
@@ -189,22 +191,26 @@ def parse(frame: bytes) -> Entry:
             f"The entry's {HEADER_BYTES}-byte header is truncated or does not match its checksum. "
             "Fetch the entry from another replica."
         )
+
     if header.kind >= LOCAL_KINDS or header.flags:
         raise CorruptData(
             f"Entry {header.index} has an unsupported kind or flags (kind={header.kind}, "
             f"flags={header.flags}). Upgrade this node if a newer version wrote the entry."
         )
+
     end = HEADER_BYTES + header.length
     if len(frame) != header.frame_bytes or any(frame[end:]):
         raise CorruptData(
             f"The frame of entry {header.index} has {len(frame)} bytes, but its header requires "
             f"{header.frame_bytes} bytes with zero padding. Fetch the entry from another replica."
         )
+
     if not payload_is_whole(header, frame):
         raise CorruptData(
             f"The payload of entry {header.index} does not match its checksum. Fetch the entry "
             "from another replica."
         )
+
     return Entry(header.index, header.ballot, header.kind, frame)
 
 

@@ -85,10 +85,12 @@ class ExternalCore:
         Every epoch starts with an empty entry.
         """
         self._others = tuple(sorted(nid for nid in epoch.members if nid != me))
+
         self._ballot = Ballot(epoch.number, 1, 0)
         self._settings = settings
         self._now = now
         self._hard = boot.hard
+
         self._log = log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self._snap = boot.snap
         self._cut: Index | None = None
@@ -98,11 +100,13 @@ class ExternalCore:
             self._cut = log.first_fault
             log.truncate(self._cut)
         self._durable = log.last
+
         self._unwritten: list[Entry] = []
         self._unwritten_snap: SnapshotMeta | None = None
         self._restore: SnapshotMeta | None = None
         self._seq: Seq = 0
         self._writing: list[tuple[Seq, Index]] = []
+
         self._last_number = 0
         self._outbox: list[ExternalRequest] = []
         self._pending: dict[int, _PendingRequest] = {}  # Ordered from oldest to newest.
@@ -111,6 +115,7 @@ class ExternalCore:
         self._fresh: Ns = 0
         self._matches: dict[Nid, Index] = {}
         self._beat = now
+
         self._send: list[tuple[Nid, Message]] = []
         self._done: list[Done] = []
         self._reads: list[tuple[RequestId, Index]] = []
@@ -147,6 +152,7 @@ class ExternalCore:
             # request to append it.
             self._outbox = [request for request in self._outbox if request.number != self._opening]
             self._settle(self._opening, "refused")
+
         requests = self._outbox
         self._outbox = []
         return requests
@@ -164,16 +170,18 @@ class ExternalCore:
                 f"The external log has diverged from this node's copy. Entry {index} arrived "
                 f"after entry {log.last}" + (", which ends the epoch" if log.seal else "") + "."
             )
+
         entry = encode(index, self._ballot, kind, payload, log.chain)
         log.append(entry)
         self._unwritten.append(entry)
         self._settle(number, "committed", index)
+
         if kind == KIND_SEAL:
             self._status_is_due = True
             self._outbox.clear()
-            for each, request in list(self._pending.items()):
+            for pending_number, request in list(self._pending.items()):
                 if not request.is_read:  # Pending reads will be retried in the next epoch.
-                    self._settle(each, "lost")
+                    self._settle(pending_number, "lost")
 
     def completed(
         self, now: Ns, number: int, what: Outcome, why: WaypostError | None = None
@@ -201,9 +209,11 @@ class ExternalCore:
         request = self._pending.pop(number, None)
         if request is None:
             return
+
         if number == self._opening:
             self._opening = 0
         self._waiting_bytes -= request.size
+
         if not request.is_read:
             self._done.append(Done(request.request_id, what, index, self._me, why))
         elif what == "committed":
@@ -252,6 +262,7 @@ class ExternalCore:
                 # The epoch's first entry is still missing. Report the status again, which prompts
                 # the caller to propose that entry again.
                 self._status_is_due = True
+
         while self._outbox and self._pending[self._outbox[0].number].until <= now:
             self._settle(self._outbox.pop(0).number, "refused")
 
@@ -277,6 +288,7 @@ class ExternalCore:
         self, now: Ns, kind: int | None, payload: bytes, request_id: RequestId
     ) -> None:
         self._see(now)
+
         size = len(payload)
         is_full = (
             bool(self._waiting_bytes)
@@ -289,12 +301,14 @@ class ExternalCore:
             else:
                 self._done.append(Done(request_id, "refused", 0, self._me))
             return
+
         is_opening = kind == KIND_BATCH and not payload
         if is_opening and (self._opening or self._log.last >= self._first):
             # An empty batch is only used as the first entry of an epoch. That entry is already
             # pending or committed, so reject this duplicate.
             self._done.append(Done(request_id, "refused", 0, self._me))
             return
+
         self._last_number += 1
         if is_opening:
             self._opening = self._last_number
@@ -357,6 +371,7 @@ class ExternalCore:
         log = self._log
         if snap.index <= log.last:
             return
+
         if log.last > log.base:
             self._cut = min(self._cut or FOREVER, log.base + 1)
         log.restart(snap)
@@ -392,6 +407,7 @@ class ExternalCore:
         )
         if write is None and not is_due:
             return None
+
         ready = Ready(
             log.last,
             send=tuple(self._send),
@@ -402,22 +418,25 @@ class ExternalCore:
             restore=self._restore,
             status=self.status if self._status_is_due else None,
         )
+
         self._handed = log.last
         self._restore = None
         self._status_is_due = False
-        for each in (self._send, self._done, self._reads, self._reads_failed):
-            each.clear()
+        for output in (self._send, self._done, self._reads, self._reads_failed):
+            output.clear()
         return ready
 
     def _next_write(self) -> Write | None:
         if not self._unwritten and self._unwritten_snap is None and self._cut is None:
             return None
+
         self._seq += 1
         hard = self._hard
         self._hard = HardState(hard.promised, hard.accepted, self._log.last, hard.suspect)
         write = Write(
             self._seq, self._hard, self._cut, tuple(self._unwritten), self._unwritten_snap
         )
+
         self._writing.append((self._seq, self._log.last))
         self._unwritten.clear()
         self._unwritten_snap = self._cut = None

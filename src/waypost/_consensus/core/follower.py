@@ -53,6 +53,7 @@ class Follower:
         # node's commit index.
         self.verified: Index = state.commit
         self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))
+
         self._round = 0
         self._acked: Index = 0
         self._is_ack_due = False
@@ -68,11 +69,13 @@ class Follower:
         state = self._state
         state.election_timeout.note_pause(state.now - self.last_contact, state.now)
         self.last_contact = state.now
+
         if message.round >= self._round:
             if message.round > self._round:
                 self._round = message.round
                 self._is_ack_due = self._is_ack_urgent = True
             self.leader_is_connected = message.connected
+
         if message.frames:
             self._is_ack_due = True
         if message.echo and (timestamp := state.time_of_echo(message.echo) - message.age) > 0:
@@ -134,6 +137,7 @@ class Follower:
         """Send the pending ack and read index request, if any."""
         if not self.leader:
             return
+
         state = self._state
         # By sending an ack, this node promises not to follow an older leader. The promise must
         # survive a crash, so send the ack only after the hard state has been written to disk. If
@@ -148,6 +152,7 @@ class Follower:
         ):
             self._is_ack_due = self._is_ack_urgent = False
             state.send(self.leader, self._ack())
+
         # The response takes two round trips, which can exceed an election timeout on slow links.
         if number := self.pending_reads.next(state.now + LONGEST * state.settings.election):
             state.send(self.leader, Read(self.ballot, number))
@@ -156,12 +161,14 @@ class Follower:
         state = self._state
         hint = self._hint
         self._hint = None
+
         # A node whose disk may have lost data must not count toward a quorum, so it reports zero
         # for its match index and heartbeat round.
         journal = state.journal
         is_promising = not journal.hard_state_is_durable
         is_voter = not journal.suspect and not is_promising
         self._acked = match = self.match if is_voter else 0
+
         return Ack(
             self.ballot,
             hint is None,

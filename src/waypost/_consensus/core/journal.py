@@ -47,6 +47,7 @@ class Journal:
         """
         self.accepted = hard.accepted
         self.suspect = hard.suspect
+
         self.seq: Seq = 0
         """The sequence number of the last write returned by ``take``."""
         self.durable_seq: Seq = 0
@@ -54,6 +55,7 @@ class Journal:
         """The sequence number of the write that contains the latest hard state."""
         self.durable: Index = log.last
         self._written: Index = log.last  # The last index submitted to the disk.
+
         self._truncate: Index | None = None
         self._snap: SnapshotMeta | None = None
         self._is_restarted = False  # True if _snap replaces the whole log.
@@ -154,6 +156,7 @@ class Journal:
         held = self._held
         if not held or held[0][0] > self.durable_seq:
             return []
+
         free: list[tuple[Nid, Message]] = []
         while held and held[0][0] <= self.durable_seq:
             _, dst, message = held.popleft()
@@ -164,16 +167,19 @@ class Journal:
         """Return a write with all pending changes, or None if there are none."""
         if not self._is_due:
             return None
+
         self.seq = seq = self.seq + 1
         log = self._log
         # Within one write, the entries are stored before the snapshot. A snapshot that replaces the
         # whole log would discard those entries, so defer them to the next write.
         last = self._written if self._is_restarted else log.last
         entries = tuple(log.between(self._written + 1, last)) if last > self._written else ()
+
         hard = None
         if self._hard_state_is_due:
             hard = HardState(self.promised, self.accepted, min(commit, last), self.suspect)
         write = Write(seq, hard, self._truncate, entries, self._snap)
+
         self._written = last
         self._pending.append((seq, last, now))
         self._truncate = self._snap = None

@@ -117,22 +117,26 @@ class Leader:
     def on_ack(self, src: Nid, ack: Ack) -> bool:
         """Handle an ack for the current ballot. Return True if the peer's match index advanced."""
         peer = self._peers[src]
-        match = peer.match
+        previous_match = peer.match
         peer.echo = ack.sent
         peer.disk = ack.disk
+
         if ack.round or ack.promising:
             peer.last_contact = self._state.now
             if ack.round > peer.acked_round:
                 peer.acked_round = ack.round
                 if ack.round > self._rounds.confirmed:
                     self._confirm()
+
         if peer.snapshot:
             if max(ack.match, ack.held) < self._state.log.base:
                 return False
             peer.probe(ack.held + 1)
+
         if ack.ok:
             peer.matched(ack.match, ack.held)
-            return peer.match > match
+            return peer.match > previous_match
+
         peer.match = max(peer.match, ack.match)
         # The peer rejected the append. Use its hint to skip all conflicting entries in one step
         # (Raft, section 5.3), and always move back by at least one entry.
@@ -143,7 +147,7 @@ class Leader:
         # earlier. This happens while a peer recovers lost entries. Wait for the next heartbeat
         # instead of retrying in a tight loop.
         peer.is_paused = peer.next >= refused
-        return peer.match > match
+        return peer.match > previous_match
 
     def forget(self, src: Nid, hello: LogHello) -> None:
         """Reset the replication progress of a peer that may have lost data.
@@ -172,18 +176,22 @@ class Leader:
         election = state.settings.election
         if now < self.next_heartbeat:
             return True
+
         self.next_heartbeat = now + state.settings.heartbeat
         for peer in self._peers.values():
             peer.is_paused = False
             if peer.snapshot and 0 < peer.resume <= now:
                 peer.probe(peer.next)
         self._begin_round()
+
         # Step down if no quorum has responded for 1.5 election timeouts (CheckQuorum in Raft).
         if now - self.last_contact > state.election_timeout.limit * 3 // 2:
             return False
+
         self._handed_over = False  # Resend the Handoff message, which may have been lost.
         if now >= self.target_until:
             self.target = 0
+
         # A leader whose disk is stalled can still send heartbeats, so the followers would never
         # replace it (see hashicorp/raft#503). Try to transfer leadership first, and step down if
         # the stall continues. If no peer has a faster disk, a new leader would not help.
@@ -302,17 +310,20 @@ class Leader:
         if self._rounds.is_wanted and self._rounds.is_idle:
             self._begin_round()
             self.serve()
+
         state = self._state
         last = state.log.last
         self._was_connected = self.is_connected
         for peer in self._peers.values():
             if not peer.snapshot and peer.next <= last and not peer.is_paused:
                 self._stream(peer, last)
+
             # Send the new commit index immediately to peers with no appends in flight.
             if peer.is_due or (
                 peer.sent_commit < state.commit and not peer.window and not peer.is_probing
             ):
                 self._append(peer, ())
+
             if peer.nid == self.target and not self._handed_over and peer.match >= last:
                 self._handed_over = True
                 state.send(peer.nid, Handoff(self.ballot))
@@ -326,6 +337,7 @@ class Leader:
             peer.await_snapshot(state.snap.index)
             state.send_snapshot.append((peer.nid, state.snap.index))
             return
+
         bytes_max = _PROBE_BYTES_MAX if peer.is_probing else settings.append_bytes_max
         while peer.next <= last and (not peer.window or peer.window_bytes < settings.window_bytes):
             frames, size = state.log.frames(peer.next, bytes_max)
@@ -333,6 +345,7 @@ class Leader:
                 self._append(peer, frames if size <= bytes_max else ())
                 peer.is_paused = True
                 return
+
             end = peer.next + len(frames) - 1
             self._append(peer, frames)
             peer.sent(end, size)
@@ -343,6 +356,7 @@ class Leader:
         log = state.log
         prev = max(peer.next - 1, log.base)
         knows_time = rounds.confirmed > 0 and state.commit >= self.barrier
+
         peer.is_due = False
         peer.sent_commit = state.commit
         state.outbox.append(

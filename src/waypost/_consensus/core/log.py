@@ -105,12 +105,14 @@ class Log:
         start = first - self.base - 1
         frames = [entries[start].frame]
         size = len(frames[0])
+
         for position in range(start + 1, len(entries)):
             frame = entries[position].frame
             if size + len(frame) > bytes_max:
                 break
             frames.append(frame)
             size += len(frame)
+
         return tuple(frames), size
 
     def append(self, entry: Entry) -> None:
@@ -128,6 +130,7 @@ class Log:
         known = self._entries[before] if before >= 0 else None
         chain = known.chain if known else self._chain  # This is 0 for an unreadable entry.
         ballot = known.ballot if known else self.base_ballot
+
         for index, entry in enumerate(entries, first):
             if entry.index != index or (chain and entry.prev != chain) or entry.ballot < ballot:
                 raise ProtocolViolation(
@@ -136,6 +139,7 @@ class Log:
                 )
             chain = entry.chain
             ballot = entry.ballot
+
         if first <= self.last:
             self.truncate(first)
         assert first == self.last + 1, f"Expected entry {self.last + 1}, got {first}."
@@ -223,12 +227,14 @@ class Log:
         position = bisect_left(self.faulty, index)
         if position == len(self.faulty) or self.faulty[position] != index:
             return False
+
         ours = self.at(index)
         if ours.frame:
             is_verified = ours.chain == entry.chain
         else:
             after = self.at(index + 1) if index < self.last else None
             is_verified = after is not None and bool(after.frame) and after.prev == entry.chain
+
         if is_verified:
             self.replace(entry)
         return is_verified

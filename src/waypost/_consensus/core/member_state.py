@@ -79,6 +79,7 @@ class MemberState:
         self.now = now
         self._started = now
         self._echo_shift = int(random() * (1 << 60))
+
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
         self.repaired_from: Index = 0
@@ -86,6 +87,7 @@ class MemberState:
         """
         self.snap = boot.snap
         self.applied: Index = boot.snap.index
+
         hard = boot.hard
         committed = max(hard.commit, boot.snap.index, epoch.first - 1)
         if (self.journal.promised, self.journal.accepted) != (hard.promised, hard.accepted):
@@ -99,12 +101,14 @@ class MemberState:
 
         This index can lie beyond the Seal entry that ends the epoch.
         """
+
         self.seen = self.journal.promised
         """The highest ballot that this node has seen. A new election must use a higher ballot."""
         self.has_space = True
         self.has_reserve = False
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
+
         self.outbox: list[tuple[Nid, Message]] = []
         self.reads: list[tuple[RequestId, Index]] = []
         self.reads_failed: list[RequestId] = []
@@ -194,6 +198,7 @@ class MemberState:
         assert snap == self.identity(snap.index), f"{snap} does not belong to this log."
         if snap.index <= self.snap.index:
             return
+
         self.snap = snap
         self.journal.mark(snap)
         settings = self.settings
@@ -210,6 +215,7 @@ class MemberState:
         log = self.log
         if snap.index <= self.visible:
             return False
+
         is_same = (
             snap.index <= self.commit
             or log.holds(snap.index, snap.ballot)
@@ -219,6 +225,7 @@ class MemberState:
             # The snapshot does not need to be loaded, because the log already contains intact
             # copies of all entries that the snapshot covers.
             return True
+
         # Damaged entries must not count as durable until the snapshot is recorded on disk.
         missing = min(log.first_fault, self.repaired_from or FOREVER)
         if is_same:
@@ -235,21 +242,22 @@ class MemberState:
             self.journal.doubt(missing)
             log.restart(snap)
             self.repaired_from = 0
+
         self.snap = self.restore = snap
         self.applied = snap.index
         return True
 
     def drained(self) -> None:
         """Clear the pending output after the core has passed it to the driver."""
-        for each in (
+        for output in (
             self.outbox,
             self.proposals.done,
             self.reads,
             self.reads_failed,
             self.send_snapshot,
         ):
-            if each:
-                each.clear()
+            if output:
+                output.clear()
         self.restore = None
 
 

@@ -23,10 +23,12 @@ def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
         first = _first_difference(state, first, frames)
     if first > end:
         return end
+
     entries = [parse(frame) for frame in frames[first - prev - 1 :]]
     assert first > state.commit, f"Committed entry {first} must not be replaced."
     replaced = first <= log.last
     log.put(entries)
+
     if replaced:
         state.journal.rewrite(first)
         state.write_repairs()
@@ -45,11 +47,13 @@ def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...
     for index in range(max(first, min(state.commit, log.first_fault - 1) + 1), end):
         if index > log.last:
             return index
+
         frame = frames[index - first]
         if log.at(index).frame == frame:
             continue
         if index not in log.faulty:
             return index
+
         entry = parse(frame)
         if entry.index != index or not log.may_be(index, entry.chain):
             return index

@@ -45,6 +45,7 @@ class PaxosCore(ReplicatedCore):
             refusal = Promise(state.journal.promised, message.pre, False, *self._credentials())
             state.send(src, refusal)
             return
+
         promise = self._promise(message)
         if message.pre:
             # Reject the pre-vote if this node has newer entries that it cannot send to the
@@ -52,6 +53,7 @@ class PaxosCore(ReplicatedCore):
             is_useful = not promise.withheld
             state.send(src, Promise(ballot, True, is_useful, promise.accepted, promise.last))
             return
+
         if ballot > state.journal.promised:
             self._defer_to(ballot)
             # Postpone this node's own election only if the promise is usable. The candidate ignores
@@ -68,11 +70,13 @@ class PaxosCore(ReplicatedCore):
         first = message.commit + 1
         if (accepted, last) <= (message.accepted, message.last) or last < first:
             return Promise(message.ballot, message.pre, True, accepted, last)
+
         if first <= log.base or (log.faulty and log.faulty[-1] >= first):
             return Promise(message.ballot, message.pre, True, accepted, last, withheld=True)
         frames, _ = log.frames(first, self._state.settings.suffix_bytes_max)
         if first + len(frames) <= last:
             return Promise(message.ballot, message.pre, True, accepted, last, withheld=True)
+
         return Promise(message.ballot, message.pre, True, accepted, last, first, frames)
 
     def _credentials(self) -> tuple[Ballot, Index]:
@@ -89,18 +93,20 @@ class PaxosCore(ReplicatedCore):
         state = self._state
         promises = campaign.promises.values()
         best = self._credentials()
-        giver = None
+        best_promise = None
         for promise in promises:
             if not promise.withheld and (promise.accepted, promise.last) > best:
                 best = (promise.accepted, promise.last)
-                giver = promise
+                best_promise = promise
+
         # Ignore voters that have newer entries but did not send them. If their promises were
         # counted, the new leader could be missing committed entries.
-        counted = [each for each in promises if (each.accepted, each.last) <= best]
+        counted = [promise for promise in promises if (promise.accepted, promise.last) <= best]
         if len(counted) + 1 < state.quorum:
             return
-        if giver is not None:
-            self._adopt(campaign.commit, giver)
+
+        if best_promise is not None:
+            self._adopt(campaign.commit, best_promise)
         state.journal.accept(campaign.ballot)
         base = state.log.last
         self._lead(campaign.ballot, barrier=base, base=base, counts_from=0)
@@ -130,16 +136,20 @@ class PaxosCore(ReplicatedCore):
         if not self._admits(message.ballot):
             state.send(src, Ack(state.journal.promised, ok=False, match=0, held=0, round=0))
             return
+
         state.journal.promise(message.ballot)
         follower = self._follow(message.ballot, src)
         follower.is_synchronised = state.journal.accepted == message.ballot
         self._note_leader_contact(follower, message)
+
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):
             self._reject(follower, message)
             return
+
         follower.accept(merge(state, message.prev, message.frames))
         if not follower.is_synchronised and follower.verified >= message.base:
             self._synchronise(follower)
+
         # Entries up to follower.verified are known to match the leader's log, so they can be marked
         # as committed even while this node is still catching up.
         self._learn_commit(min(message.commit, follower.verified))

@@ -72,6 +72,7 @@ class PendingProposals:
         """
         if not self._orphans or self._orphans[0][0] > commit:
             return
+
         rest: list[tuple[Index, Ballot, RequestId]] = []
         for index, ballot, request_id in self._orphans:
             if index > commit:
@@ -90,6 +91,7 @@ class PendingProposals:
             _, request_id, size = self._waiting.pop()
             self.uncommitted_bytes -= size
             self.done.append(Done(request_id, "lost", 0, leader))
+
         for index, _, request_id in self._orphans:
             if index > seal:
                 self.done.append(Done(request_id, "lost", 0, leader))

@@ -95,6 +95,7 @@ class Progress:
         window = self.window
         while window and window[0][0] <= held:
             self.window_bytes -= window.popleft()[1]
+
         if self.is_probing:
             self.is_probing = self.is_paused = False
             self.next = max(match, held) + 1

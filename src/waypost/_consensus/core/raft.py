@@ -32,6 +32,7 @@ class RaftCore(ReplicatedCore):
         ballot = message.ballot
         current_term = journal.promised.round
         voted_for = journal.promised.node
+
         # 1. Reply false if term < currentTerm. Also deny the vote while the current leader is alive
         #    (section 6 of the Raft paper).
         may_vote = self._admits(ballot) and (message.force or not self._is_loyal_against(src))
@@ -39,17 +40,21 @@ class RaftCore(ReplicatedCore):
         #    receiver's log, grant vote.
         is_free = ballot.round > current_term or voted_for in (0, src)
         grants = may_vote and is_free and self._is_up_to_date(message)
+
         if message.pre:
             self._state.send(src, self._vote(ballot, pre=True, grants=grants))
             return
+
         # "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
         # follower" (Rules for Servers, All Servers).
         if may_vote and ballot.round > current_term:
             self._defer_to(ballot)
             journal.promise(ballot if grants else Ballot(ballot.epoch, ballot.round, 0))
+
         if not grants:
             self._state.send(src, self._vote(ballot, pre=False, grants=False))
             return
+
         journal.promise(ballot)
         self._reset_election_timer()
         journal.hold(src, self._vote(ballot, pre=False, grants=True))
@@ -81,19 +86,23 @@ class RaftCore(ReplicatedCore):
         if not self._admits(message.ballot):
             state.send(src, Ack(state.journal.promised, ok=False, match=0, held=0, round=0))
             return
+
         if message.ballot.round > state.journal.promised.round:
             state.journal.promise(message.ballot)
         follower = self._follow(message.ballot, src)
         follower.is_synchronised = True
         self._note_leader_contact(follower, message)
+
         # 2. Reply false if log doesn't contain an entry at prevLogIndex whose term matches
         #    prevLogTerm. Committed entries always match, even if they have been compacted.
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):
             self._reject(follower, message)
             return
+
         # 3. If an existing entry conflicts with a new one, delete the existing entry and all that
         #    follow it.  4. Append any new entries not already in the log.
         follower.accept(merge(state, message.prev, message.frames))
+
         # 5. If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
         #    entry).
         self._learn_commit(min(message.commit, follower.verified))

@@ -72,6 +72,7 @@ class ReadRounds:
         waiting = self._waiting
         if not waiting or waiting[0][0] > self.confirmed or commit < barrier:
             return []
+
         confirmed: list[tuple[Nid, int, Index]] = []
         while waiting and waiting[0][0] <= self.confirmed:
             _, requester, request_id, index = waiting.popleft()
@@ -116,6 +117,7 @@ class FollowerReads:
         """
         if self._requested or not self._request_ids:
             return 0
+
         self._requested = self._request_ids
         self._request_ids = []
         self._number += 1
@@ -129,6 +131,7 @@ class FollowerReads:
         """
         if number != self._number:
             return []
+
         requested = self._requested
         self._requested = []
         self.until = FOREVER

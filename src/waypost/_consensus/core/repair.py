@@ -54,11 +54,13 @@ class DiskRepair:
             self.at = FOREVER
         if state.now < self.at:
             return
+
         self.at = state.now + state.settings.election
         promised = state.journal.promised
         if state.journal.suspect:
             for nid in state.peers:
                 state.send(nid, LogHello(promised, self._nonce))
+
         if state.log.faulty:
             # An entry with an unreadable header can only be verified against the checksum in the
             # next entry, so entries are repaired from last to first. Request the last damaged
@@ -83,6 +85,7 @@ class DiskRepair:
         target = self._target
         if target is None or self.forgotten is None or state.log.faulty or state.repaired_from:
             return False
+
         ballot, last = target
         return (
             follower.ballot == ballot
@@ -103,6 +106,7 @@ class DiskRepair:
                 if frames and size > state.settings.append_bytes_max:
                     break
                 frames.append(frame)
+
         if frames:
             state.send(src, Repaired(state.journal.promised, tuple(frames)))
 
@@ -114,6 +118,7 @@ class DiskRepair:
             if state.log.repair(entry):
                 state.repaired(entry.index)
                 is_healed = True
+
         if is_healed:
             state.write_repairs()
             self.at = state.now  # Request the remaining damaged entries immediately.

@@ -62,6 +62,7 @@ class ReplicatedCore(Roles):
                 self._step_down(soon=False)
         elif now >= self._election_at:
             self._try_election()
+
         if now >= self._follower.pending_reads.until:
             state.reads_failed += self._follower.pending_reads.give_up()
         if now >= state.proposals.deadline:
@@ -74,6 +75,7 @@ class ReplicatedCore(Roles):
         state = self._state
         if message.ballot.epoch != state.epoch or src not in state.peers:
             return
+
         match message:
             case Append():
                 if self._admits(message.ballot) or not self._is_storing_own_vote:
@@ -168,6 +170,7 @@ class ReplicatedCore(Roles):
                 f"{', '.join(map(str, (state.me, *state.peers)))}.",
                 field="transfer",
             )
+
         if self._leader is not None and to != state.me:
             self._leader.transfer(to)
 
@@ -178,6 +181,7 @@ class ReplicatedCore(Roles):
         if state.is_promising_slowly:
             self._wait_for_peer_disks()
         state.journal.persisted(now, seq)
+
         if self._leader is not None:
             self._count()
         elif self._campaign is not None:
@@ -247,15 +251,17 @@ class ReplicatedCore(Roles):
         once it has caught up with the leader.
         """
         state = self._state
-        healing = self._repair
+        repair = self._repair
         follower = self._follower
-        forgotten = healing.forgotten
+        forgotten = repair.forgotten
         if forgotten is None:
             return
-        vow = self._renewed_promise(forgotten)
-        if vow > state.journal.promised:
-            state.journal.promise(vow)
-        if self._admits(follower.ballot) and healing.has_caught_up(follower):
+
+        promise = self._renewed_promise(forgotten)
+        if promise > state.journal.promised:
+            state.journal.promise(promise)
+
+        if self._admits(follower.ballot) and repair.has_caught_up(follower):
             state.journal.trust()
             self._status_is_due = True
 
@@ -270,6 +276,7 @@ class ReplicatedCore(Roles):
             self._leader.flush()
         else:
             self._follower.flush()
+
         state.outbox += state.journal.released()
         write = state.journal.take(state.now, state.commit)
         visible = state.visible
@@ -285,6 +292,7 @@ class ReplicatedCore(Roles):
             or state.restore is not None
         ):
             return None
+
         ready = Ready(
             visible,
             tuple(state.outbox),
@@ -296,6 +304,7 @@ class ReplicatedCore(Roles):
             state.restore,
             self.status if self._status_is_due else None,
         )
+
         state.drained()
         self._last_visible = visible
         self._status_is_due = False

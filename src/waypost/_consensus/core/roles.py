@@ -68,10 +68,12 @@ class Roles(ABC):
         self._last_visible: Index = 0
         self._status_is_due = True
         self._peers_write_until: Ns = 0
+
         election = settings.election
         is_new = state.journal.promised.round == 0
         wait = int(random() * election)
         self._election_at: Ns = now + (wait if is_new else election + wait)
+
         is_first = state.journal.promised == Ballot(epoch.number, 1, me)
         # The node designated as the first leader may skip the election only if the epoch has no
         # entries yet. If there are entries, the epoch has already had a leader.
@@ -150,6 +152,7 @@ class Roles(ABC):
             else:
                 wait = half + int(state.random() * half)
                 self._election_at = max(self._election_at, now + wait)
+
         assert now >= state.now, f"Time went backward from {state.now} to {now}."
         state.now = now
 
@@ -170,6 +173,7 @@ class Roles(ABC):
         follower = self._follower
         if self._leader is not None or follower.leader != nid:
             return
+
         follower.leader_is_connected = False
         rank = sum(other < state.me for other in state.peers if other != nid)
         soon = state.now + int((rank + state.random() / 2) * state.settings.stagger)
@@ -242,6 +246,7 @@ class Roles(ABC):
         if is_pre and earlier is not None:
             self._campaign.overdue = earlier.overdue if earlier.is_pre else earlier
         self._status_is_due = True
+
         accepted, last = self._credentials()
         message = Prepare(ballot, is_pre, accepted, last, state.commit, force)
         if is_pre:
@@ -256,6 +261,7 @@ class Roles(ABC):
             state.note_ballot(ballot)
             for nid in state.peers:
                 journal.hold(nid, message)
+
         self._count_promises()
 
     def _on_promise(self, src: Nid, message: Promise) -> None:
@@ -264,6 +270,7 @@ class Roles(ABC):
         campaign = self._campaign
         if campaign is None:
             return
+
         overdue = campaign.overdue
         if campaign.take(src, message):
             self._count_promises()
@@ -288,6 +295,7 @@ class Roles(ABC):
         own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0
         if len(campaign.promises) + own < state.quorum:
             return
+
         if not campaign.is_pre:
             # On slow links, the first acks will take about as long as the promises did.
             state.election_timeout.note_pause(state.now - campaign.began, state.now)
@@ -352,11 +360,13 @@ class Roles(ABC):
         assert index <= state.log.last, (
             f"Commit index {index} is beyond the last entry {state.log.last}."
         )
+
         was_sealed = state.sealed
         state.commit = index
         proposals = state.proposals
         sealed = state.sealed
         leader = state.me if self._leader is not None else self._follower.leader
+
         proposals.committed(min(index, sealed or index))
         proposals.settle(state.log, min(index, sealed or index), leader)
         if sealed and not was_sealed:
@@ -393,6 +403,7 @@ class Roles(ABC):
         """
         if self._leader is not None:
             self._step_down(soon=False)
+
         follower = self._follower
         if self._campaign is not None or (follower.ballot, follower.leader) != (ballot, leader):
             self._campaign = None
@@ -402,6 +413,7 @@ class Roles(ABC):
             else:
                 follower.lose_leader()
                 self._follower = follower = Follower(self._state, ballot, leader)
+
         self._reset_election_timer()
         return follower
 
@@ -435,10 +447,12 @@ class Roles(ABC):
         leader = self._leader
         state = self._state
         assert leader is not None
+
         leader.fail_reads()
         self._leader = None
         self._status_is_due = True
         state.proposals.orphan(leader.ballot, state.now + 2 * state.settings.election)
+
         self._follower = Follower(state, leader.ballot, 0)
         self._reset_election_timer()
         if soon:

@@ -51,9 +51,11 @@ class SoloCore:
         assert me > 0, "A node id must be positive."
         is_damaged = boot.suspect or len(boot.faulty) > 0
         assert not is_damaged, "A single node cannot repair its log. Open the log without peers."
+
         promised = boot.hard.promised
         self._me = me
         self._ballot = Ballot(max(promised.epoch, 1), promised.round + 1, me)
+
         self._snap = boot.snap
         self._log = list(boot.entries)  # The contiguous entries after _snap.
         self._chain = self._log[-1].chain if self._log else boot.snap.chain
@@ -62,6 +64,7 @@ class SoloCore:
         self._durable = self._last
         self._commit = self._seal or self._last
         self._applied = boot.snap.index
+
         self._now: Ns = 0
         self._has_space = True
         self._uncommitted_bytes = 0
@@ -71,6 +74,7 @@ class SoloCore:
         self._unwritten: list[Entry] = []
         self._seq: Seq = 0
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
+
         self._unwritten_snap: SnapshotMeta | None = None
         self._hard_state_is_due = True
         self._status_is_due = True
@@ -145,11 +149,13 @@ class SoloCore:
         ):
             self._done.append(Done(request_id, "refused", 0, self._me))
             return
+
         entry = encode(self._last + 1, self._ballot, kind, payload, self._chain)
         self._last = entry.index
         self._chain = entry.chain
         self._log.append(entry)
         self._unwritten.append(entry)
+
         self._waiting.append((entry.index, request_id, size))
         self._uncommitted_bytes = waiting + size
         if kind == KIND_SEAL:
@@ -187,6 +193,7 @@ class SoloCore:
         writing = self._writing
         while writing and writing[0][0] <= seq:
             self._durable = writing.popleft()[1]
+
         self._commit = commit = min(self._durable, self._seal or self._durable)
         waiting = self._waiting
         while waiting and waiting[0][0] <= commit:
@@ -257,6 +264,7 @@ class SoloCore:
         is_due = self._done or self._reads or self._reads_failed or self._status_is_due
         if write is None and not is_due:
             return None
+
         ready = Ready(
             self._commit,
             write=write,
@@ -265,6 +273,7 @@ class SoloCore:
             reads_failed=tuple(self._reads_failed),
             status=self.status if self._status_is_due else None,
         )
+
         self._status_is_due = False
         self._done.clear()
         self._reads.clear()
@@ -274,11 +283,13 @@ class SoloCore:
     def _next_write(self) -> Write | None:
         if not self._unwritten and self._unwritten_snap is None:
             return None
+
         self._seq += 1
         hard = (
             HardState(self._ballot, self._ballot, self._commit) if self._hard_state_is_due else None
         )
         write = Write(self._seq, hard, None, tuple(self._unwritten), self._unwritten_snap)
+
         self._writing.append((self._seq, self._last))
         self._unwritten.clear()
         self._unwritten_snap = None

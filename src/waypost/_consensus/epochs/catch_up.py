@@ -64,6 +64,7 @@ class CatchUp:
         self._targets = targets = tuple(self._log.known.peers)
         self.deadline = now if targets else FOREVER
         self._sent = -1
+
         if current in targets:
             self._position = targets.index(current)
         else:
@@ -84,6 +85,7 @@ class CatchUp:
         log = self._log
         if not self._targets or log.learner_log is None:
             return
+
         self._sent = now
         self.deadline = now + self._election
         known = log.known
@@ -98,23 +100,28 @@ class CatchUp:
         known = log.known
         if learner_log is None or known.newest is None:
             return  # Ignore the late response, because this node has stopped fetching.
+
         if message.released and message.number == known.number:
             log.release(message.number)
-        before = learner_log.commit
-        if message.after <= before:
-            log.take([parse(frame) for frame in message.frames[before - message.after :]])
+
+        previous_commit = learner_log.commit
+        if message.after <= previous_commit:
+            log.take([parse(frame) for frame in message.frames[previous_commit - message.after :]])
         if log.learner_log is None:
             return
+
         if message.number == known.number and message.leader != self.leader:
             self.leader = message.leader
             self._outbox.status_is_due = True
+
         # A learner that reaches only followers has recent data, but it cannot forward writes, and
         # the leader expires its sessions. It must count as cut off, as a follower would.
         if message.age >= 0 and src == message.leader:
             self._freshness.offer(message.echo - message.age, message.commit)
+
         if self._targets and src == self._target and message.echo == self._sent:
             is_fresh = 0 <= message.age <= STALE_AFTER_ELECTIONS * self._election
-            if log.commit == before and (known.coming is not None or not is_fresh):
+            if log.commit == previous_commit and (known.coming is not None or not is_fresh):
                 self._position += 1
             elif self.leader in self._targets:
                 # Prefer to fetch from the leader, which has new entries first. The leader also

@@ -75,8 +75,10 @@ class CatchUpSource:
                 fetch.commit, fetch.sent, fetch.number, fetch.has_voted, now, due
             )
             return
+
         if fetch.number < learner.number:
             return  # Ignore this outdated request, because a newer one has already arrived.
+
         learner.commit, learner.echo = fetch.commit, fetch.sent
         learner.number, learner.has_voted = fetch.number, fetch.has_voted
         learner.last_contact = now
@@ -98,9 +100,11 @@ class CatchUpSource:
             if now - learner.last_contact > self._forget_after and not learner.snapshot:
                 del self.learners[nid]
                 continue
+
             if learner.commit < compacted and not learner.snapshot:
                 learner.snapshot = compacted
                 self._outbox.send_snapshot.append((nid, compacted))
+
             can_take = compacted <= learner.commit < committed and not learner.has_response
             if can_take or now >= learner.due:
                 learner.has_response = True
@@ -138,6 +142,7 @@ class CatchUpSource:
             if frames and size > FETCHED_BYTES_MAX:
                 break
             frames.append(frame)
+
         return tuple(frames)
 
     def snapshot_sent(self, nid: Nid, *, ok: bool) -> bool:

@@ -81,12 +81,14 @@ class Handover:
         self._outbox = outbox
         self._requests = requests
         self._now: Ns = 0
+
         self.snap = boot.snap
         self.hard = boot.hard
         self.commit: Index = boot.snap.index  # The last index that may be applied.
         self.handed: Index = applied
         self.applied: Index = applied
         self.has_space = True
+
         self.core: Core | None = None
         self.learner_log: LearnerLog | None = None
         self._base: Seq = 0  # The number of writes before the current core's first write.
@@ -119,8 +121,10 @@ class Handover:
             # cannot determine which of its earlier votes still apply, so treat the disk as having
             # lost data.
             self.hard = msgspec.structs.replace(boot.hard, commit=boot.snap.index, suspect=True)
+
         if epoch is not None:
             self._maybe_release(epoch)
+
         if known.coming is None and epoch is not None and known.is_member(epoch):
             self._run_core(epoch, boot, may_lead_first=False)
         else:
@@ -203,6 +207,7 @@ class Handover:
                 write = msgspec.structs.replace(write, seq=seq)
             if write.hard is not None:
                 self.hard = write.hard
+
         if ready.restore is not None:
             self.snap = ready.restore
             self.handed = max(self.handed, ready.restore.index)
@@ -210,6 +215,7 @@ class Handover:
         if ready.status is not None:
             self._outbox.status_is_due = True
             self._propose_opening_entry(core)
+
         requests = self._requests
         if ready.reads:
             requests.confirmed(ready.reads)
@@ -289,6 +295,7 @@ class Handover:
                     )
                     proposed = decode_proposed(entry.payload)
                     self._sealed_by = after(epoch, entry.index, entry.ballot, proposed)
+
         self.handed = self.commit
         if epoch is not None and self.known.released < epoch.number:
             self._maybe_release(epoch)
@@ -339,6 +346,7 @@ class Handover:
             return False
         if not isinstance(self.core, ExternalCore) or self._now >= self.deadline:
             return False
+
         self._awaited = epoch
         if self.deadline == FOREVER:
             self.deadline = self._now + SEAL_TIMEOUT
@@ -370,16 +378,19 @@ class Handover:
         core = self.core
         if core is None:
             return
+
         while (ready := core.ready()) is not None:
             self._outbox.step(self._step_of(core, ready))
         if self.handed < self.commit:
             self._outbox.step(self._handing_out())
         self._sealed_by = None  # Clear the pending epoch switch, which is already in progress.
+
         status = core.status
         entries = core.entries(self.snap.index + 1, status.last)
         self.learner_log = LearnerLog(
             self.snap, entries, self.handed, unreadable(entries, self.handed)
         )
+
         self.core = None
         self.commit = self.handed
         self._durable = status.durable
@@ -395,18 +406,21 @@ class Handover:
         assert learner_log is not None
         if not learner_log.holds_up_to(epoch):
             return False
+
         cut = learner_log.end_before(epoch.first)
         self.commit = learner_log.commit
         hard = learner_log.with_commit(self.hard)
         if self.known.is_member(epoch):
             accepted = Ballot(epoch.number, 0, 0)
             hard = HardState(epoch.first_ballot, accepted, learner_log.commit, self.hard.suspect)
+
         self.known.started = epoch
         self.known.coming = None
         self._outbox.status_is_due = True
         self._write(Write(self._seq, hard, cut, epoch=epoch))
         self._outbox.close_gate()
         self._maybe_release(epoch)
+
         if self.known.is_member(epoch):
             boot = Boot(
                 hard, learner_log.snap, tuple(learner_log.entries), learner_log.faulty, epoch
@@ -420,8 +434,10 @@ class Handover:
         self.learner_log = None
         self._base = self._outbox.seq
         self._active_members.clear()
+
         if not self.has_space:
             core.set_disk_space(False)
+
         self.commit = max(self.commit, core.status.commit)
         if self.applied >= boot.snap.index:  # The condition is false while the snapshot is loading.
             core.applied(self._now, self.applied)
@@ -448,8 +464,8 @@ class Handover:
             count = count_before(entries, self.known.started, self.known.coming)
             part = entries[:count]
             entries = entries[count:]
-            cut, new = learner_log.take(part)
-            self._write(Write(self._seq, learner_log.with_commit(self.hard), cut, new))
+            cut, new_entries = learner_log.take(part)
+            self._write(Write(self._seq, learner_log.with_commit(self.hard), cut, new_entries))
             self._log_grew(learner_log)
 
     def install(self, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
@@ -462,13 +478,16 @@ class Handover:
             self.release(epoch.number)
         if epoch.number > self.known.number:
             self._leave_for(epoch)
+
         if snap.index <= self.commit:
             return  # Ignore the snapshot, because this node has already caught up.
+
         learner_log = self.learner_log
         if learner_log is None:
             assert self.core is not None
             self.core.snapshot_staged(self._now, src, snap)
             return
+
         cut = learner_log.install(snap)
         self.snap = snap
         self.handed = snap.index
@@ -482,6 +501,7 @@ class Handover:
         self.commit = learner_log.commit
         if self.handed < self.commit:
             self._outbox.step(self._handing_out())
+
         coming = self.known.coming
         if coming is not None and not self._try_start() and learner_log.commit >= coming.first - 1:
             raise ProtocolViolation(
@@ -489,6 +509,7 @@ class Handover:
                 f"{coming.number}, so this node and the node that announced the epoch have "
                 "different histories. Check their data directories."
             )
+
         if coming is not None and self.known.coming is None:
             self._requests.enter_epoch(self.core, self._now, coming.first_leader)
         self._leave_if_sealed()

@@ -89,6 +89,7 @@ class LearnerLog:
                 self.cut(cut)
             new = tuple(entries[position:])
             break
+
         self.entries += new
         self.commit = entries[-1].index
         return cut, new
@@ -120,6 +121,7 @@ class LearnerLog:
         Return the index at which to truncate the on-disk log, or None if no truncation is needed.
         """
         assert snap.index > self.commit, f"Index {snap.index} is already committed."
+
         begin = self.snap.index
         first = self.commit + 1
         cut = None
@@ -131,6 +133,7 @@ class LearnerLog:
             cut = first
         elif first <= self.last:
             cut = first
+
         self.entries = []
         self._faulty.clear()
         self.snap, self.commit = snap, snap.index

@@ -101,6 +101,7 @@ class Member:
             outbox=self._outbox,
             requests=self._requests,
         )
+
         self._known = self._log.known
         self._catch_up = CatchUp(self._log, self._outbox, settings.election, random)
         self._source = CatchUpSource(self._log, self._outbox, settings.heartbeat, settings.election)
@@ -108,11 +109,13 @@ class Member:
         self._read_index = ReadIndexRequests(
             lineage, settings.election, random, self._outbox, self._requests
         )
+
         self._acted_on = (0, False)
         """The epoch number and whether a core was running, as of the last call to ``_follow_up``.
         """
         self._is_retired = False
         self._living = LivePeers(2 * settings.election)
+
         self._log.boot(now, boot)
         self._follow_up()
 
@@ -139,15 +142,16 @@ class Member:
         core = log.core
         learner_log = log.learner_log
         learners = tuple((nid, learner.commit) for nid, learner in self._source.learners.items())
+
         if core is not None:
-            of_core = core.status
-            role = of_core.role
-            ballot = of_core.ballot
-            leader = of_core.leader
-            last = of_core.last
-            durable = of_core.durable
-            fresh = of_core.fresh
-            matches = of_core.matches + learners
+            core_status = core.status
+            role = core_status.role
+            ballot = core_status.ballot
+            leader = core_status.leader
+            last = core_status.last
+            durable = core_status.durable
+            fresh = core_status.fresh
+            matches = core_status.matches + learners
         else:
             assert learner_log is not None
             role = "learner"
@@ -157,6 +161,7 @@ class Member:
             durable = log.durable
             fresh = self._catch_up.fresh
             matches = learners
+
         return MemberStatus(
             role=role,
             ballot=ballot,
@@ -258,6 +263,7 @@ class Member:
         if core is None or epoch is None or (status := core.status).role != "leader":
             self._outbox.done.append(Done(request_id, "refused", 0, self._leader))
             return
+
         validate_next_epoch(epoch, engine, members, first_leader)
         require_released(self._known, is_sealing=self._requests.is_sealing or status.sealed > 0)
         require_ready_majority(
@@ -269,6 +275,7 @@ class Member:
             self._source.learners,
             self._living.at(now),
         )
+
         proposed = Proposed(
             epoch.number + 1, engine, dict(sorted(members.items())), first_leader, dict(settings)
         )
@@ -343,6 +350,7 @@ class Member:
         if now >= self._log.deadline:
             self._log.tick()
             self._follow_up()
+
         if now >= self._catch_up.deadline:
             self._catch_up.tick(now)
         if now >= self._announcement.deadline:
@@ -373,6 +381,7 @@ class Member:
             outbox.reads += self._requests.take_reads(self._log.handed)
         if not outbox.status_is_due:
             return outbox.last_step(None, is_retired=False)
+
         outbox.status_is_due = False
         is_retired = not self._is_retired and self._log.is_removed
         self._is_retired = self._is_retired or is_retired
@@ -386,6 +395,7 @@ class Member:
         """
         if self._source.is_due:
             self._serve_learners()
+
         known = self._known
         has_core = self._log.core is not None
         newest = (known.number, has_core)
@@ -397,6 +407,7 @@ class Member:
                 self._catch_up.stop()
             else:
                 self._catch_up.start(self._now)
+
         if self._announcement.is_active and known.is_released:
             self._announcement.stop()
 
@@ -415,6 +426,7 @@ class Member:
                 f"Node {src} has lineage {lineage:#x}, but this cluster has lineage "
                 f"{self._lineage:#x}. Check that node's address."
             )
+
         self._living.record_contact(now, src)
         match message:
             case InEpoch():
@@ -432,6 +444,7 @@ class Member:
                 self._requests.read_for(self._log.core, now, src, message.number)
             case IndexAt():
                 self._read_index.on_response(message.number, message.index)
+
         self._follow_up()
 
     def _on_core_message(self, src: Nid, message: InEpoch) -> None:

@@ -88,6 +88,7 @@ class Outbox:
             or is_retired
         ):
             return None
+
         step = Step(
             send=tuple(self._send),
             done=tuple(self.done),
@@ -97,6 +98,7 @@ class Outbox:
             status=status,
             retired=is_retired,
         )
+
         self._send.clear()
         self.done.clear()
         self.reads.clear()

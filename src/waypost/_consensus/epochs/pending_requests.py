@@ -87,6 +87,7 @@ class PendingRequests:
         if core is None or core.status.role != "leader":
             self._outbox.send(nid, IndexAt(self._lineage, number, 0))
             return
+
         self._last_remote = request_id = self._last_remote + 1
         self._remote[request_id] = (nid, number)
         self.read(core, now, request_id)
@@ -102,16 +103,20 @@ class PendingRequests:
         if len(done) == 1 and done[0].request_id != OPENING_ENTRY and self._seal is None:
             del self._proposed[done[0].request_id]
             return done
-        ours: list[Done] = []
-        is_lost = False
-        for each in done:
-            if each.request_id != OPENING_ENTRY:
-                del self._proposed[each.request_id]
-                is_lost = is_lost or (each.request_id == self._seal and each.what != "committed")
-                ours.append(each)
-        if is_lost:
+
+        results: list[Done] = []
+        has_seal_failed = False
+        for result in done:
+            if result.request_id != OPENING_ENTRY:
+                del self._proposed[result.request_id]
+                has_seal_failed = has_seal_failed or (
+                    result.request_id == self._seal and result.what != "committed"
+                )
+                results.append(result)
+
+        if has_seal_failed:
             self._release_held(core, now, 0)
-        return tuple(ours)
+        return tuple(results)
 
     def confirmed(self, reads: tuple[tuple[RequestId, Index], ...]) -> None:
         """Record the reads that the core has confirmed.
@@ -135,15 +140,15 @@ class PendingRequests:
 
         If a read was made on behalf of a learner, send a rejection to that learner.
         """
-        ours: list[RequestId] = []
+        local_reads: list[RequestId] = []
         for request_id in reads:
             del self._reading[request_id]
             if request_id in self._remote:
                 nid, number = self._remote.pop(request_id)
                 self._outbox.send(nid, IndexAt(self._lineage, number, 0))
             else:
-                ours.append(request_id)
-        return tuple(ours)
+                local_reads.append(request_id)
+        return tuple(local_reads)
 
     def take_reads(self, handed: Index) -> tuple[tuple[RequestId, Index], ...]:
         """Remove and return the confirmed reads whose index is at most ``handed``."""
@@ -164,11 +169,13 @@ class PendingRequests:
         """
         self._outbox.done += [Done(request_id, "unknown") for request_id in self._proposed]
         self._proposed.clear()
+
         if core is None:
             self._outbox.reads_failed += self.failed(tuple(self._reading))
         else:
             for request_id in self._reading:
                 core.read(now, request_id)
+
         self._release_held(core, now, hint)
 
     def _release_held(self, core: Core | None, now: Ns, hint: Nid) -> None:

@@ -44,6 +44,7 @@ class ReadIndexRequests:
         if leader == 0:
             self._outbox.reads_failed.append(request_id)
             return
+
         self._number += 1
         self._pending[self._number] = (request_id, now + self._timeout)
         self.deadline = min(self.deadline, now + self._timeout)
@@ -54,6 +55,7 @@ class ReadIndexRequests:
         request = self._pending.pop(number, None)
         if request is None:
             return
+
         if index:
             self._requests.confirmed_by_leader(request[0], index)
         else:
@@ -66,5 +68,6 @@ class ReadIndexRequests:
                 break
             del self._pending[number]
             self._outbox.reads_failed.append(request_id)
+
         first = next(iter(self._pending.values()), None)
         self.deadline = FOREVER if first is None else first[1]

@@ -59,18 +59,21 @@ def validate_next_epoch(
             "nonzero ids.",
             field="members",
         )
+
     if engine == LOCAL_ENGINE and len(members) > 1:
         raise Invalid(
             f"The {engine!r} engine is for one node, but there are {len(members)} members. Choose "
             "raft or paxos.",
             field="engine",
         )
+
     if first_leader and first_leader not in members:
         raise Invalid(
             f"The first leader must be one of the members {sorted(members)}, but it is node "
             f"{first_leader}.",
             field="first leader",
         )
+
     if (engine, members) == (epoch.engine, epoch.members):
         raise Invalid(
             f"Epoch {epoch.number} already has this engine and these members, so there is "
@@ -135,6 +138,7 @@ def require_ready_majority(
             )
         else:
             ready += 1
+
     if 2 * ready <= len(members):
         raise Unavailable(
             f"The cluster would have no quorum, because only {ready} of the {len(members)} nodes "

@@ -97,17 +97,20 @@ class RealDisk:
         self.root = os.fspath(root)
         os.makedirs(self.root, mode=0o700, exist_ok=True)
         self._dir = open_directory(self.root)
+
         # Names are relative to the open directory, so that a directory that is moved or replaced
         # cannot be mistaken for it. Windows has no such calls.
         self._dir_fd: File | None = self._dir
         self._prefix = ""
         if sys.platform == "win32":
             self._dir_fd, self._prefix = None, os.path.join(os.path.abspath(self.root), "")
+
         try:
             self._lock = _lock(self.root, self._open(LOCK_NAME, os.O_RDWR | os.O_CREAT))
         except BaseException:
             os.close(self._dir)
             raise
+
         self._reserve: list[File] = []
         self._keep_reserve()
 
@@ -217,6 +220,7 @@ def _reserve(file: File, size: int) -> None:
                 raise
         else:
             return
+
     for offset in range(0, size, len(_ZEROS)):
         write_at(file, (_ZEROS[: size - offset],), offset)
 
@@ -233,6 +237,7 @@ def _lock(root: str, file: File) -> File:
     except BaseException:
         os.close(file)
         raise
+
     with contextlib.suppress(OSError):  # The process id only improves the message above.
         os.ftruncate(file, write_at(file, (f"{os.getpid()}\n".encode(),), 0))
     return file

@@ -97,6 +97,7 @@ else:
                     raise
             else:
                 return
+
         sync = os.fsync if is_directory else getattr(os, "fdatasync", os.fsync)
         sync(file)
 
@@ -115,6 +116,7 @@ def write_at(file: File, buffers: Sequence[bytes | memoryview], offset: int) -> 
     """Write the buffers at ``offset``, continuing after any partial write. Return their size."""
     size = sum(map(len, buffers))
     done = _write(file, buffers, offset)
+
     if done < size:
         rest = memoryview(b"".join(buffers))
         while done < size:

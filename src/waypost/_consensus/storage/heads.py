@@ -83,6 +83,7 @@ def encode_head(head: SegmentHead) -> bytes:
         head.durable_end,
         head.size,
     )
+
     copy = data.ljust(SECTOR - 4, b"\0")
     return (copy + zlib.crc32(copy).to_bytes(4, "little")) * 2
 
@@ -111,6 +112,7 @@ def decode_head(data: bytes) -> SegmentHead | None:
     """Decode a segment's first 1024 bytes. Return None if neither header copy is valid."""
     if head_version(data) != VERSION:
         return None
+
     start = 0 if head_version(data[:SECTOR]) == VERSION else SECTOR
     fields = _HEAD.unpack_from(data, start)
     _, _, cluster, number, segment, node, first, chain = fields[:8]

@@ -23,8 +23,8 @@ class ReadOnlyDisk:
 
     def names(self) -> list[str]:
         """Return the sorted file names, except the lock file and files passed to ``unlink``."""
-        found = {path.name for path in self._root.iterdir() if path.is_file()}
-        return sorted(found - self._removed - {LOCK_NAME})
+        names = {path.name for path in self._root.iterdir() if path.is_file()}
+        return sorted(names - self._removed - {LOCK_NAME})
 
     def bytes_of(self, name: str) -> int:
         return (self._root / name).stat().st_size

@@ -184,10 +184,20 @@ def batch_at(data: bytes, offset: int, segment: int) -> BatchHeader | None:
     """
     if offset < 0 or offset + BATCH_HEADER_BYTES > len(data):
         return None
-    magic, crc, found, at, body_bytes, frames, durable_end, last, frames_crc, notes = (
-        _BATCH.unpack_from(data, offset)
-    )
-    if magic != _BATCH_MAGIC or found != segment or at != offset:
+
+    (
+        magic,
+        crc,
+        stored_segment,
+        stored_offset,
+        body_bytes,
+        frames,
+        durable_end,
+        last,
+        frames_crc,
+        notes,
+    ) = _BATCH.unpack_from(data, offset)
+    if magic != _BATCH_MAGIC or stored_segment != segment or stored_offset != offset:
         return None
     if zlib.crc32(data[offset + 8 : offset + BATCH_HEADER_BYTES]) != crc:
         return None
@@ -270,6 +280,7 @@ def body_at(data: bytes, start: int, end: int) -> list[Frame | Gap]:
             if lost_from is None:
                 lost_from = at
             at += 8
+
     if lost_from is not None:
         parts.append(Gap(lost_from, min(at, end)))
     return parts
@@ -302,6 +313,7 @@ def _frame(data: bytes, offset: int, header: FrameHeader) -> Frame:
             record = _epoch_record(kind, payload_at(header, data, offset))
         case _:
             record = None
+
     return Frame(offset, header, is_whole, record)
 
 

@@ -104,13 +104,17 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
                 return
             at = _salvage(log, segment, at, durable_end)
             continue
+
         if header.end > len(data):  # Restore the omitted trailing zeros.
             data = data.ljust(header.end, b"\0")
         parts = _body(data, header)
-        damaged = [(p.offset, p.end) for p in parts if isinstance(p, Gap) or not p.is_sound]
+        damaged = [
+            (part.offset, part.end) for part in parts if isinstance(part, Gap) or not part.is_sound
+        ]
         if damaged and header.end > _durable_end(segment, at):
             _judge_tail(log, segment, header, damaged)
             return
+
         if damaged:
             where = Damage(file, damaged[0][0], f"A batch of {header.frames} frames is corrupt")
         else:
@@ -127,6 +131,7 @@ def _durable_end(segment: Segment, at: int) -> int:
     """
     if segment.end is not None:
         return segment.end
+
     durable_end = segment.head.durable_end
     header = next_batch(segment.data, at, segment.head.segment)
     while header is not None:

@@ -118,6 +118,7 @@ class ReplayedLog:
             if head.chain and head.chain == self.chain_at(self.last):
                 self._replaced = None
             self._distrust()
+
         self._lost_bytes = self._notes_seen = 0
         self.hard = head.hard
         self.mark = head.snap
@@ -139,10 +140,12 @@ class ReplayedLog:
         self.tail = header
         if is_damaged:
             self.notes.append(where)
+
         self._notes_seen += sum(isinstance(part, Frame) and part.is_note for part in parts)
         has_all_notes = header is not None and header.notes == self._notes_seen
         if has_all_notes:
             self._replaced = self._promises_lost = self._epoch_lost = None
+
         for part in parts:
             if isinstance(part, Frame):
                 self._take(part, where)
@@ -152,6 +155,7 @@ class ReplayedLog:
             if not has_all_notes:
                 self._promises_lost = self._epoch_lost = where
                 self._replaced = self._replaced or self._doubt_above_commit(self.last, where)
+
         if header is not None:
             self._settle(header.last, where)
             self._lost_bytes = 0
@@ -162,6 +166,7 @@ class ReplayedLog:
         lost = self._promises_lost or self._promises_damaged
         if lost is not None and self.suspicion is None:
             self.suspicion = Damage(lost.file, lost.offset, f"{lost.what}, so promises may be lost")
+
         lost = self._epoch_lost or self._epoch_damaged
         if lost is None and self.hard.promised.epoch > self._epoch_number:
             lost = Damage(
@@ -217,6 +222,7 @@ class ReplayedLog:
             where = Damage(where.file, where.offset, what)
             self._replaced = self._doubt_above_commit(index - 1, where)
             self.notes.append(where)
+
         self._distrust()
         self.entries.append(entry)
 
@@ -234,6 +240,7 @@ class ReplayedLog:
             # have held a snapshot record, after which the log continued at a higher index.
             self._restart(last + 1, 0)
             return
+
         for index in range(self.last + 1, last + 1):
             self.entries.append(_hole(index))
             self.faulty[index] = self._lost_at or where
@@ -249,6 +256,7 @@ class ReplayedLog:
         """Mark entries as faulty if an unreadable record may have replaced them."""
         if self._replaced is None:
             return
+
         commit = self._replaced.commit
         last = self._replaced.last
         where = self._replaced.where
@@ -264,6 +272,7 @@ class ReplayedLog:
         if start < self.first:
             self._restart(start, 0)
             return
+
         del self.entries[start - self.first :]
         self.low = min(self.low, start)
         self._keep_faulty(0, start - 1)

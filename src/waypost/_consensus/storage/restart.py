@@ -97,6 +97,7 @@ def recover_directory(
     files, marker = _segment_files(disk)
     expected = marker and f"{marker.removeprefix(NEWEST)}.log"
     heads = _read_heads(disk, files, cluster, node)
+
     doubts: list[Damage] = []
     if files and files[-1] not in heads:
         doubts.append(Damage(files[-1], 0, "Both copies of the segment header are unreadable"))
@@ -104,6 +105,7 @@ def recover_directory(
         doubts.append(Damage("wal-*.log", 0, f"There is a snapshot at {snap.index} but no log"))
     elif expected > max(files, default=""):
         doubts.append(Damage(expected, 0, "The newest segment is missing"))
+
     chain, log = _read_log(disk, heads, snap, accept_data_loss=accept_data_loss)
     newest = chain[-1] if chain else "wal-*.log"
     if log.first > snap.index + 1:
@@ -121,6 +123,7 @@ def recover_directory(
     if log.hard.commit > reach:
         what = f"The log ends at {reach}, but entry {log.hard.commit} was committed"
         doubts.append(Damage(newest, 0, what))
+
     faulty = sorted(index for index in log.faulty if index > snap.index)
     notes = tuple(str(damage) for damage in (*log.notes, *doubts))
     if accept_data_loss:
@@ -142,6 +145,7 @@ def recover_directory(
         min(max(log.hard.commit, snap.index), reach),
         bool(doubts),
     )
+
     entries = tuple(log.entries[snap.index + 1 - log.first :])
     return RecoveredDirectory(
         Boot(log.hard, snap, entries, tuple(faulty), log.epoch, _left(log, snap_epoch)),
@@ -189,6 +193,7 @@ def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
         frames.append(encode_truncate(log.low))
         size = len(frames[0])
         notes = 1
+
     last = log.low - 1
     for entry in log.entries[log.low - log.first :]:
         frame = entry.frame or encode_hole(entry.index)
@@ -201,6 +206,7 @@ def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
             frames = []
             size = 0
             notes = 0
+
     if frames:
         yield StoredBatch(frames, size, last, notes)
 
@@ -226,10 +232,12 @@ def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[s
         file = disk.open(name)
         data = disk.read(file, 0, BODY_START)
         disk.close(file)
+
         require_format(name, data)
         head = decode_head(data)
         if head is None:
             continue
+
         if (head.cluster, head.node) != (cluster, node):
             raise Invalid(
                 f"The data directory belongs to node {head.node} of cluster {head.cluster:#x}, "

@@ -78,11 +78,13 @@ class Segments:
         self._node = node
         self._segment_bytes = padded(segment_bytes)
         self._generate_id = generate_id
+
         self._failure: str | None = None
         self._spare: _Spare | None = None
         self._preparing = threading.Lock()
         self.sealed: list[tuple[str, SegmentHead]] = []  # Ordered from oldest to newest.
         self.marker = ""  # The name of the NEWEST file.
+
         # The active segment
         self.name = ""
         self._head: SegmentHead
@@ -147,6 +149,7 @@ class Segments:
             notes,
         )
         filler = FILLER[: -(BATCH_HEADER_BYTES + body_bytes) % SECTOR]
+
         self._disk.write(self._file, (header, *frames, filler), offset)
         self.end = padded(offset + BATCH_HEADER_BYTES + body_bytes)
         self._recorded_end = self.durable_end
@@ -173,6 +176,7 @@ class Segments:
         with self._preparing:
             need += sum(batch.padded_bytes for batch in batches)
             spare = self._take_spare(BODY_START + need)
+
         if self.durable_end < self.end:
             self.sync()
         old = (self.name, self._head)
@@ -213,6 +217,7 @@ class Segments:
             if error.errno not in (*NO_ROOM, errno.EBADF):  # EBADF means that it is read-only.
                 raise
             return
+
         self.name, self._head, self._file, self._notes = name, head, file, tail.notes
         self._size = head.size if disk.read(file, max(head.size - 1, 0), 1) else 0
         self.end = self.durable_end = tail.end
@@ -265,15 +270,18 @@ class Segments:
             durable_end=BODY_START + sum(batch.padded_bytes for batch in batches),
             size=spare.size,
         )
+
         for batch in batches:
             self.append(batch)
         assert self.end == self._head.durable_end
         self._disk.write(self._file, (encode_head(self._head),), 0)
         self.sync()
         self._recorded_end = self.end
+
         self.name = segment_name(number)
         self._disk.rename(spare.name, self.name)
         self._disk.sync_names()
+
         if old >= 0:
             self._disk.close(old)
         self._note_newest()
@@ -313,6 +321,7 @@ class Segments:
                 f"The disk is full and has no room for a log segment of {size} bytes. Free some "
                 "space, and writes will resume automatically."
             ) from error
+
         return _Spare(name, file, size)
 
     def drop_sealed(self, count: int) -> None:

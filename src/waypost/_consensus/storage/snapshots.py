@@ -139,6 +139,7 @@ class SnapshotStore:
         name = _name(snap.index)
         self._disk.rename(temporary, name)
         self._disk.sync_names()
+
         retained = sorted({snap.index, *self._retained}, reverse=True)
         self._retained = retained[:RETAINED_SNAPSHOTS]
         files = [_name(index) for index in self._retained]
@@ -171,12 +172,14 @@ class SnapshotWriter:
         self._adopt = adopt
         self._name = f"snap-{snap.index:016x}.tmp"
         self._file: File = -1
+
         header = _encode_header(snap, epoch, cluster, node)
         self._end = len(header)
         self._synced = 0
         self._count = 0
         self._bytes = 0
         self._digest = hashlib.sha256()
+
         try:
             self._file = disk.create(self._name, 0)
             disk.write(self._file, (header,), 0)
@@ -188,6 +191,7 @@ class SnapshotWriter:
         assert 0 < len(chunk) <= CHUNK_BYTES_MAX, f"Invalid chunk size {len(chunk)}."
         crc = zlib.crc32(chunk)
         self._digest.update(chunk)
+
         try:
             self._disk.write(self._file, (_CHUNK.pack(crc, len(chunk)), chunk), self._end)
             self._end += _CHUNK.size + len(chunk)
@@ -198,6 +202,7 @@ class SnapshotWriter:
                 self._synced = self._end
         except OSError as error:
             raise self._failed_write(error) from error
+
         self._count += 1
         self._bytes += len(chunk)
 
@@ -209,8 +214,8 @@ class SnapshotWriter:
             self._disk.sync(self._file)
             self._disk.close(self._file)
             self._file = -1
-            found = _verify(self._disk, self._name, self._cluster, self._node).snap
-            assert found == self._snap, f"Wrote {self._snap}, but read back {found}."
+            read_back = _verify(self._disk, self._name, self._cluster, self._node).snap
+            assert read_back == self._snap, f"Wrote {self._snap}, but read back {read_back}."
             self._adopt(self._name, self._snap)
         except OSError as error:
             raise self._failed_write(error) from error
@@ -243,6 +248,7 @@ class SnapshotWriter:
 def backup(snap: SnapshotMeta, chunks: Iterable[bytes], *, cluster: int) -> Iterator[bytes]:
     """Yield the bytes of a backup, which is a snapshot file without a node id or an epoch."""
     yield _encode_header(snap, None, cluster, 0)
+
     count = size = 0
     digest = hashlib.sha256()
     for chunk in chunks:
@@ -251,6 +257,7 @@ def backup(snap: SnapshotMeta, chunks: Iterable[bytes], *, cluster: int) -> Iter
         count += 1
         size += len(chunk)
         digest.update(chunk)
+
     yield _encode_footer(count, size, digest.digest())
 
 
@@ -363,7 +370,8 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
     data = disk.read(file, 0, _HEADER.size)
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise _damaged(name, 0, "this is not a snapshot")
-    _, version, crc, theirs, owner, kind, index, *ballot, chain, epoch_bytes, epoch_crc = (
+
+    _, version, crc, cluster, node, kind, index, *ballot, chain, epoch_bytes, epoch_crc = (
         _HEADER.unpack(data)
     )
     if zlib.crc32(data[:12] + bytes(4) + data[16:]) != crc:
@@ -372,6 +380,7 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
         raise _damaged(
             name, 0, f"it has format {version}, but this version of Waypost reads format {VERSION}"
         )
+
     epoch_data = disk.read(file, _HEADER.size, epoch_bytes)
     if len(epoch_data) != epoch_bytes or zlib.crc32(epoch_data) != epoch_crc:
         raise _damaged(name, _HEADER.size, "the epoch does not match its checksum")
@@ -379,8 +388,9 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
         epoch = decode_epoch(epoch_data) if epoch_data else None
     except msgspec.MsgspecError as error:
         raise _damaged(name, _HEADER.size, f"the epoch cannot be read ({error})") from None
+
     snap = SnapshotMeta(index, Ballot(*ballot), kind, chain)
-    return _Head(snap, epoch, _HEADER.size + epoch_bytes, theirs, owner)
+    return _Head(snap, epoch, _HEADER.size + epoch_bytes, cluster, node)
 
 
 def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[bytes]:
@@ -397,14 +407,17 @@ def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[byte
         crc, length = _CHUNK.unpack(head)
         if length == 0:
             break
+
         chunk = disk.read(file, offset + _CHUNK.size, length) if length <= CHUNK_BYTES_MAX else b""
         if len(chunk) != length or zlib.crc32(chunk) != crc:
             raise _damaged(name, offset, f"chunk {count} does not match its checksum")
+
         digest.update(chunk)
         offset += _CHUNK.size + length
         count += 1
         size += length
         yield chunk
+
     if disk.read(file, offset, _FOOTER.size + 1) != _encode_footer(count, size, digest.digest()):
         raise _damaged(name, offset, "the footer does not match the chunks")
 

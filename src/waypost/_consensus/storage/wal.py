@@ -146,6 +146,7 @@ class Wal:
         """
         segments = self._segments
         segments.check()
+
         frames: list[bytes] = []
         last = self._last
         chain = self._chain
@@ -155,6 +156,7 @@ class Wal:
         left = self._left
         entries = 0
         sync = False
+
         for write in writes:
             if write.left is not None:
                 left = write.left
@@ -188,6 +190,7 @@ class Wal:
                 hard = write.hard
                 frames.append(encode_hard_state(hard))
             sync = sync or write.sync
+
         if (commit := min(applied, last)) > hard.commit:
             hard = HardState(hard.promised, hard.accepted, commit, hard.suspect)
             frames.append(encode_hard_state(hard))
@@ -206,6 +209,7 @@ class Wal:
                 segments.sync()
         except OSError as error:
             raise segments.failed(f"writing {segments.name}", error) from error
+
         self._last = last
         self._chain = chain
         self._hard = hard
@@ -265,6 +269,7 @@ class Wal:
         )
         if not segments.is_open:
             return
+
         firsts = [head.first for _, head in segments.sealed[1:]] + [segments.first]
         count = 0
         while count < len(segments.sealed) and firsts[count] <= index + 1:
@@ -313,6 +318,7 @@ def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: boo
         chain = head.chain
         previous = head.previous
         previous_end = head.previous_end
+
     segments.begin(
         LogPosition(first, chain, log.hard, log.mark),
         number=found.number + 1,

@@ -59,6 +59,7 @@ class DiskThread:
         self._on_durable = on_durable
         self._on_failed = on_failed
         self._on_space = on_space
+
         self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
         self._writes: list[Write] = []
         """The writes that have left the queue, but are not on the disk yet."""
@@ -68,10 +69,12 @@ class DiskThread:
         self._applied = 0
         self._is_idle = False
         self._preparing: threading.Thread | None = None
+
         self.syncs = 0
         self._on_synced = on_synced
         """Called on the disk thread with the duration of each sync, in seconds."""
         self.seconds = 0.0
+
         self._stopped = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="waypost-disk", daemon=True)
         self._thread.start()
@@ -140,13 +143,16 @@ class DiskThread:
             self._timeout = _MARK_AFTER_SECONDS
         else:
             self._timeout = _SPACE_CHECK_INTERVAL_S
+
         for item in items:
             if item is not None and not isinstance(item, Write):
                 item()
+
         if any(item is None for item in items):
             self._wal.mark(0 if self._writes else applied)
             self._wal.sync_commit()
             return False
+
         self._prepare()
         return True
 
@@ -156,6 +162,7 @@ class DiskThread:
         with contextlib.suppress(Empty):
             items.append(self._queue.get(timeout=timeout))
         self._is_idle = not (items and isinstance(items[0], Write))
+
         # Read the index before draining the queue. Otherwise, it could refer to an entry whose
         # write is still queued, and mark the entry that this write replaces as committed.
         applied = self._applied
@@ -181,6 +188,7 @@ class DiskThread:
             # succeed eventually, so the caller retries these writes when space is available.
             self._found_space(False)
             return False
+
         self._on_synced(seconds := time.perf_counter() - begun)
         self.seconds += seconds
         self.syncs += 1

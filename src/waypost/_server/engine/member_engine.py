@@ -90,6 +90,7 @@ class MemberEngine:
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run whenever ``members`` or ``peers`` may have changed."""
         self.on_failed_entry: Callable[[FailedEntry], None] | None = None
+
         self._fresh_ns = member.fresh
         self._fresh_at_ns = time_of_member.now
         self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
@@ -102,6 +103,7 @@ class MemberEngine:
         self._file_loss = ""
         self._is_stopping = False
         self._failure: BaseException | None = None
+
         self._loop = asyncio.get_running_loop()
         self._wakeups = wakeups()
         self._alarm = Alarm(time_of_member.clock, self._tick)
@@ -140,6 +142,7 @@ class MemberEngine:
         external = self._external
         if external is not None:  # Changes of an external log are costly to detect.
             return self._status_of(status, external)
+
         epoch = status.epoch
         # Cache the status, because many requests read it.
         inputs = epoch, status.leader, status.role, status.released, self._writable, self._failure
@@ -154,6 +157,7 @@ class MemberEngine:
         nodes = epoch.members if external is None else external.members
         members = {peer.name: peer.address for peer in nodes.values()}
         is_writable = self._writable and (external is None or external.is_writable)
+
         return EngineStatus(
             engine=epoch.engine,
             role=status.role if external is None else MEMBER,
@@ -330,14 +334,17 @@ class MemberEngine:
         """Finish the writes in flight and close the log."""
         if self._external_logs is not None:
             await self._external_logs.stop()
+
         self._is_stopping = True
         self._alarm.stop()
         await self._snapshots.close()
         if self._loading is not None:
             await cancel_all([self._loading])
+
         for future in self._changes.values():
             if not future.done():
                 future.set_exception(Unavailable("This node is shutting down. Try another node."))
+
         if self._disk is not None:
             await self._disk.stop()
         if self._storage is not None:
@@ -492,10 +499,12 @@ class MemberEngine:
         if self._external_logs is not None:
             self._external_logs.moved(status)
         self.trace.moved(status)
+
         if status.role == "recovering" != self._driver.status.role:
             log.error("%s", RECOVERING)
         elif self._driver.status.role == "recovering" != status.role:
             log.warning("This node has recovered its lost data from the other members.")
+
         _log_role_change(self._driver.status, status, all_append=self._external is not None)
         self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
 
@@ -579,12 +588,14 @@ class MemberEngine:
         """Stop acknowledging writes after another program has removed a file of the log."""
         if self._is_stopping:
             return
+
         problem = f"The log file {path} was deleted, moved or replaced while this node was running."
         if self._member.status.epoch.members.keys() != {self._me}:
             # The other members must not rely on votes and entries that this node cannot recover.
             fix = "Put the files back, or replace this node as you would after a lost disk."
             self.fail(StorageFailed(f"{problem} {fix}"))
             return
+
         # The only member keeps serving reads, because its memory may hold the last copy.
         self._file_loss = (
             f"{problem} The node is read-only. Run 'waypost snapshot save' before you stop it, and "
@@ -641,5 +652,6 @@ def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: boo
         summary = f"this node's role is {now.role}"
     else:
         return
+
     epoch = now.epoch
     write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)

@@ -52,9 +52,11 @@ class Alarm:
         """Schedule the alarm for ``deadline_ns``. An earlier alarm stays, unless it is imminent."""
         if deadline_ns == self._at_ns or self._is_stopped:
             return
+
         now_ns = self._clock()
         if deadline_ns > self._at_ns and not 0 < self._at_ns - now_ns < _IMMINENT_NS:
             return
+
         if self._timer is not None:
             self._timer.cancel()
         self._at_ns = deadline_ns

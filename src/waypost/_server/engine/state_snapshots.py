@@ -161,6 +161,7 @@ class OwnSnapshots:
             and driver.applied_bytes < COMPACT_BYTES
         ):
             return False
+
         self._compacted = driver.applied
         driver.applied_bytes = 0
         driver.member.compact(driver.capture()[0])
@@ -202,6 +203,7 @@ class OwnSnapshots:
         self._task = None
         if task.cancelled():
             return
+
         # The log is still complete, so a failed snapshot wastes space but loses no data.
         error = task.exception()
         self._failure = ""
@@ -223,10 +225,12 @@ class OwnSnapshots:
         disk = self._disk
         assert storage is not None
         assert disk is not None
+
         self._size = await _store(storage.snapshots, snap, epoch, chunks)
         self._driver.member.compact(snap)
         self._run()  # Record the snapshot in the log before old segments are deleted.
         await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
+
         if self._size >= _LARGE_BYTES or self._began_s >= self._released_s + QUIET_S:
             self._released_s = self._began_s
             await asyncio.to_thread(_release_free_memory)
@@ -251,6 +255,7 @@ class OwnSnapshots:
             chunks = self._staged
             self._staged = None
             return await asyncio.to_thread(self._sink.load, iter(chunks))
+
         retained = await asyncio.to_thread(self._storage.snapshots.newest)
         if retained is None or retained.snap.index != snap.index:
             raise CorruptData(
@@ -272,11 +277,11 @@ async def _store(
 ) -> int:
     """Write a snapshot on a worker thread, and return its size once it is durable and verified."""
     writer = await asyncio.to_thread(store.begin, snap, epoch)
-    left = iter(chunks)
+    remaining = iter(chunks)
     size = 0
     turn_s = 0.0
     try:
-        while chunk := _made_within(left, turn_s):
+        while chunk := _made_within(remaining, turn_s):
             size += len(chunk)
             paused_s = time.thread_time()
             await asyncio.to_thread(writer.add, chunk)
@@ -297,13 +302,13 @@ def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
     At least one chunk is encoded if any remain. Joining the chunks reduces overhead, because the
     writer thread must wait for the GIL several times per write.
     """
-    some: list[bytes] = []
+    encoded: list[bytes] = []
     until_s = time.thread_time() + seconds
     for chunk in chunks:
-        some.append(chunk)
-        if time.thread_time() >= until_s or sum(map(len, some)) >= _TURN_BYTES_MAX:
+        encoded.append(chunk)
+        if time.thread_time() >= until_s or sum(map(len, encoded)) >= _TURN_BYTES_MAX:
             break
-    return b"".join(some)
+    return b"".join(encoded)
 
 
 def _release_free_memory() -> None:

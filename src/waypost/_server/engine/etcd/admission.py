@@ -59,6 +59,7 @@ def _require_same_secret(
                 field="secret",
             )
         return
+
     for name, other in running.items():
         if other.fingerprint not in ("", node.fingerprint):
             raise Invalid(

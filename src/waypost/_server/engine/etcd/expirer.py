@@ -57,6 +57,7 @@ class Expirer:
         self.snapshot_failure = ""
         """The reason why this node's latest snapshot failed, or "" if it succeeded."""
         self._retry_at_ns = 0
+
         owners = NodeSessions(
             self._owner_names, self._sessions_of, self._count_of, self._last_contact_ns
         )
@@ -78,10 +79,10 @@ class Expirer:
             await self._snapshot_if_due()
 
     async def _snapshot_if_due(self) -> None:
-        ordered = self._log
+        etcd_log = self._log
         is_retry_due = self.snapshot_failure and self._clock() >= self._retry_at_ns
         if is_retry_due or is_due(
-            ordered.snapshot, ordered.entries_since_snapshot, ordered.bytes_since_snapshot
+            etcd_log.snapshot, etcd_log.entries_since_snapshot, etcd_log.bytes_since_snapshot
         ):
             try:
                 await self.snapshot()
@@ -91,8 +92,9 @@ class Expirer:
 
     def _expire_lost(self, guard: Guard) -> None:
         self._lost_nodes.tick(self._clock())
-        due = [each for each in self._due if not self._node.writes.is_shut_out([each])]
+        due = [command for command in self._due if not self._node.writes.is_shut_out([command])]
         self._due.clear()
+
         for start in range(0, len(due), _EXPIRES_PER_BATCH):
             part = encode_part(due[start : start + _EXPIRES_PER_BATCH])
             payload = encode_batch(self._node.writes.cluster_ms(self._clock()), [part])
@@ -114,14 +116,15 @@ class Expirer:
 
     async def snapshot(self) -> None:
         """Write a snapshot of the current state, and delete the log entries that it covers."""
-        ordered = self._log
-        index = ordered.index
-        at = ordered.position
-        if index != self._engine.applied or ordered.is_sealed:
+        etcd_log = self._log
+        index = etcd_log.index
+        at = etcd_log.position
+        if index != self._engine.applied or etcd_log.is_sealed:
             return  # Skip the snapshot while the state is loading or after the epoch has ended.
-        ordered.entries_since_snapshot = ordered.bytes_since_snapshot = 0
+
+        etcd_log.entries_since_snapshot = etcd_log.bytes_since_snapshot = 0
         chain = self._core.chain
         _, chunks = self._node.dump()
-        head = await write_snapshot(ordered.client, ordered.keys, index, at, chunks, chain=chain)
+        head = await write_snapshot(etcd_log.client, etcd_log.keys, index, at, chunks, chain=chain)
         if head is not None:
-            ordered.snapshot = head
+            etcd_log.snapshot = head

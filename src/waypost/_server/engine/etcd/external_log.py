@@ -94,6 +94,7 @@ class EtcdEpoch:
         self.epoch = epoch
         self.client = client
         self.keys = keys_of(root, me.hello.cluster, epoch)
+
         node = me.node
         self.log = EtcdLog(client, self.keys, node.name, self, node.clock)
         self._own = LiveNode(
@@ -103,6 +104,7 @@ class EtcdEpoch:
             client, self.keys, node.name, self._own, node.clock, self._nodes_changed
         )
         self.members = self._list_members()
+
         self.expirer: Expirer
         self.is_over = False
         """True once the node has left the epoch. Events from etcd are then ignored."""
@@ -148,7 +150,7 @@ class EtcdEpoch:
     def _list_members(self) -> dict[int, Peer]:
         # This node stays in its own list even while it has lost its lease.
         alive = self.node_leases.alive | {self._me.node.name: self._own}
-        running = {each.nid: Peer(name, each.address, each.key) for name, each in alive.items()}
+        running = {node.nid: Peer(name, node.address, node.key) for name, node in alive.items()}
         stored = {nid: peer for nid, peer in self.epoch.members.items() if peer != NO_MEMBER}
         return running | stored
 
@@ -184,6 +186,7 @@ class EtcdEpoch:
                     self._join_failure = error.message
                     log.warning("Cannot join epoch %d: %s", self.epoch.number, error)
                 await asyncio.sleep(_RETRY_S)
+
         await self.node_leases.start()
         for task in self.node_leases.tasks:
             self._me.node.problems.watch(task, "etcd lease task")
@@ -202,6 +205,7 @@ class EtcdEpoch:
         """Submit the core's pending appends and reads to etcd. Return True if there were any."""
         if self.is_over or not self.log.is_started:
             return False
+
         self._core.fresh_at(self.log.fresh_ns)
         requests = self._core.take_requests()
         for request in requests:
@@ -218,13 +222,16 @@ class EtcdEpoch:
         self._engine, core = engine, self._core
         self.expirer = Expirer(self._me.node, engine, core, self.log, self.node_leases)
         await self._until_applied()
+
         found = await self._find()
         admit = None if self._me.hello.has_disk else partial(self._admit, found)
         # A diskless node has no directory that would show the operator what a recovery discards.
         engine.on_failed_entry = partial(log_loss, found)
+
         await self.log.start(found, admit)
         await self._until_applied()
         engine.on_failed_entry = None
+
         if not self.is_over:
             engine.external_log_changed()
             log.info("Joined epoch %d in etcd at %s.", self.epoch.number, self.client.endpoint)
@@ -275,6 +282,7 @@ class EtcdEpoch:
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
         if self.is_over:
             return
+
         core = self._core
         if index <= core.last:
             if not core.holds(index, kind, payload):
@@ -283,6 +291,7 @@ class EtcdEpoch:
                     "copy, so the logs have diverged. Stop this node and compare the two logs."
                 )
             return
+
         if kind == KIND_SEAL and not self._me.hello.has_disk:
             error = Unavailable(
                 "The cluster has switched to a new log, which this node cannot follow while "
@@ -292,6 +301,7 @@ class EtcdEpoch:
                 raise error
             self.ended(error)  # The watch would take a raised error for an outage of etcd.
             return
+
         core.entry(self._engine.now(), index, kind, payload, request_id)
         self._engine.external_log_changed()
 
@@ -303,6 +313,7 @@ class EtcdEpoch:
             snap = SnapshotMeta(index, epoch.seal_ballot, KIND_SEAL, chain)
         else:
             snap = SnapshotMeta(index, ballot_in(epoch), KIND_BATCH, chain)
+
         await _until(lambda: not engine.is_taking_snapshot)
         await engine.stage(snap, epoch, chunks)
         if not self.is_over:
@@ -319,6 +330,7 @@ class EtcdEpoch:
         if not request_id:
             log.warning("Could not expire the sessions of a lost node, will retry: %s", error)
             return
+
         what: Outcome = "unknown" if isinstance(error, TimedOut) else "refused"
         self._core.completed(self._engine.now(), request_id, what, error)
         self._engine.external_log_changed()
@@ -366,6 +378,7 @@ class EtcdLogs:
         settings = self._where(epoch.settings)
         client = self._client(settings)
         client.cluster_id = int(epoch.settings.get(ETCD, "0"), 16)
+
         self.present = EtcdEpoch(self._me, epoch, core, client, settings.prefix)
         if self._engine is not None:
             self.present.start(self._engine)
@@ -396,11 +409,13 @@ class EtcdLogs:
         await asyncio.to_thread(load_grpc)  # Importing gRPC would block the event loop.
         if self._me.node.catalog.identities.is_enforced:
             await self.require_private(settings)
+
         where = self._where(settings)
         state_bytes = 0
         for chunk in dump(self._me.node.catalog):
             state_bytes += len(chunk)
             await asyncio.sleep(0)
+
         client = self._client(where)
         try:
             if findings := await preflight(client, where.prefix, state_bytes=state_bytes):
@@ -410,6 +425,7 @@ class EtcdLogs:
         except BaseException:
             client.close()
             raise
+
         # Keep the connection open, so that the new epoch can reuse it and start faster.
         self._ready = where, client
         return f"{client.cluster_id:x}"
@@ -419,6 +435,7 @@ class EtcdLogs:
         # Do not cancel these tasks, which would leave the leases of earlier epochs running.
         self._is_stopping = True
         await asyncio.gather(*self._finishing, return_exceptions=True)
+
         present = self.present
         self.present = None
         if present is not None:

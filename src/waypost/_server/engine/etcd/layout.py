@@ -59,25 +59,25 @@ class Keys:
     """The etcd keys of one epoch."""
 
     def __init__(self, prefix: str) -> None:
-        p = prefix.encode()
+        base = prefix.encode()
         self.prefix = prefix
-        self.init = p + b"/init"
-        self.head = p + b"/head"
-        self.log = p + b"/log/"
-        self.log_end = p + b"/log0"
+        self.init = base + b"/init"
+        self.head = base + b"/head"
+        self.log = base + b"/log/"
+        self.log_end = base + b"/log0"
         """The exclusive end of the log's key range.
 
         The range from ``head`` to this key includes ``init`` and all log entries, but no snapshot
         chunks.
         """
-        self.seal = p + b"/seal"
-        self.chunk = p + b"/chunk/"
-        self.snap = p + b"/snap/"
-        self.snaphead = p + b"/snaphead"
-        self.alive = p + b"/alive/"
-        self.alive_end = p + b"/alive0"
-        self.expirer = p + b"/expirer"
-        self._owner = p + b"/owner/"
+        self.seal = base + b"/seal"
+        self.chunk = base + b"/chunk/"
+        self.snap = base + b"/snap/"
+        self.snaphead = base + b"/snaphead"
+        self.alive = base + b"/alive/"
+        self.alive_end = base + b"/alive0"
+        self.expirer = base + b"/expirer"
+        self._owner = base + b"/owner/"
 
     def entry(self, ulid: bytes) -> bytes:
         """Return the key of the log entry with this ULID."""
@@ -212,6 +212,7 @@ def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
         for event in events
         if event.kv.key.startswith(keys.log) and not event.is_delete
     }
+
     for event in events:
         head = event.kv
         if head.key == keys.head and head.version > 1:

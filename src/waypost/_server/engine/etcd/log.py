@@ -164,10 +164,12 @@ class EtcdLog:
         await self._take(found)
         if self.is_sealed:
             return
+
         if admit is not None:
             await admit()
         await self.writer.take_over()
         self.fresh_ns = self._confirmed_ns = self._clock()
+
         parts = (
             self.writer.run,
             self._watch,
@@ -186,6 +188,7 @@ class EtcdLog:
                     await self.writer.drained()
         except TimeoutError:
             log.warning("Disconnected from etcd with a write still in flight.")
+
         await cancel_all(self.tasks)
         if is_graceful:
             try:
@@ -337,6 +340,7 @@ class EtcdLog:
         if entry.version != expected:
             evidence = f"the log continues with entry {entry.version} instead of {expected}"
             raise restore_error(self.client, evidence)
+
         self.position = Position(entry.version, entry.mod_revision)
         self.bytes_since_snapshot += len(entry.payload)
         self.entries_since_snapshot += 1
@@ -356,7 +360,7 @@ class EtcdLog:
 
     async def _take(self, found: Found) -> None:
         """Deliver the snapshot in ``found``, if there is one, and then its entries."""
-        begun = found.snapshot
+        snapshot = found.snapshot
         init = found.init
         if found.chunks:
             # This node's pending appends may be included in the snapshot, but there is no way to
@@ -367,12 +371,16 @@ class EtcdLog:
                     "snapshot. Check the current state before retrying."
                 )
             )
-            index, chain = (init.s, init.chain) if begun is None else (begun.index, begun.chain)
+            index, chain = (
+                (init.s, init.chain) if snapshot is None else (snapshot.index, snapshot.chain)
+            )
             await self._follower.restored(index, chain, found.chunks)
-        if begun is not None:
-            self.snapshot = begun
-            self.position = Position(begun.version, begun.mod_revision)
+
+        if snapshot is not None:
+            self.snapshot = snapshot
+            self.position = Position(snapshot.version, snapshot.mod_revision)
             self.bytes_since_snapshot = self.entries_since_snapshot = 0
+
         for entry in found.entries:
             self._deliver(entry)
         self.position = found.position
@@ -392,10 +400,12 @@ class EtcdLog:
                     await self._read_wanted.wait()
             except TimeoutError:
                 pass
+
             self._read_wanted.clear()
             self._fail_late_requests()
             request_ids = self._barriers
             self._barriers = []
+
             requested_at = asyncio.get_running_loop().time()
             requested_ns = self._clock()
             known = self.position.version  # Saved now, because the position may advance meanwhile.
@@ -416,14 +426,16 @@ class EtcdLog:
                     self._follower.refused(request_id, failed)
                 self.writer.on_no_response(requested_at, error)
                 continue
+
             self.writer.on_response()
-            head, owner, seal, init = (each.one for each in response.ranges)
+            head, owner, seal, init = (result.one for result in response.ranges)
             if seal.create_revision and not head.create_revision:
                 # The other nodes have moved to the next epoch and deleted this log.
                 over = Unavailable("The cluster has switched to a new log. Retry in a moment.")
                 for request_id in request_ids:
                     self._follower.refused(request_id, over)
                 continue
+
             self.writer.check_owner(owner)
             if head.version < known:
                 raise CorruptData(
@@ -431,12 +443,14 @@ class EtcdLog:
                     f"node has already seen version {known}. This means that etcd was restored "
                     "from a backup."
                 )
+
             stored = decoded(init.value, Init, self.keys.init)
             if (stored.cluster_id, stored.registry_id) != (
                 f"{self.client.cluster_id:x}",
                 self._registry_id,
             ):
                 raise CorruptData("Another node found that etcd was restored from a backup.")
+
             self._passing.append((head.version, requested_ns, request_ids))
             self._pass_barriers()
 

@@ -91,9 +91,10 @@ async def read_chunks(
     state = hashlib.sha256()
     for k in range(count):
         request = rpc.range_request(chunk_key(prefix, ulid, k), revision=revision)
-        found = (await client.range(request)).one
-        state.update(found.value)
-        chunks.append(found.value)
+        stored = (await client.range(request)).one
+        state.update(stored.value)
+        chunks.append(stored.value)
+
     if state.hexdigest() != digest:
         raise CorruptData(
             f"The state under {prefix.decode()}{ulid} in etcd does not match its digest. Another "
@@ -112,12 +113,14 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
         [rpc.get(key) for key in (keys.init, keys.head, keys.snaphead, keys.seal)]
     )
     revision = response.header.revision
-    init_kv, head, snap_kv, seal = (each.one for each in response.ranges)
+    init_kv, head, snap_kv, seal = (result.one for result in response.ranges)
+
     if not init_kv.create_revision:
         if after is not None:
             raise loss_error(keys)
         return None
     init = decoded(init_kv.value, Init, keys.init)
+
     if seal.create_revision and not head.create_revision:
         raise Unavailable(
             f"The cluster has switched from the etcd log under {keys.prefix} to a new log. Try "
@@ -130,11 +133,13 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
             f"already seen version {seen}. The key was deleted, or etcd was restored from a "
             "backup."
         )
+
     snapshot = (
         decoded(snap_kv.value, SnapshotHead, keys.snaphead) if snap_kv.create_revision else None
     )
     if snapshot is not None and after is not None and snapshot.version <= after.version:
         snapshot = None
+
     chunks: list[bytes] = []
     if snapshot is not None:
         start = Position(snapshot.version, snapshot.mod_revision)
@@ -155,6 +160,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
             chunks = await read_chunks(
                 client, keys.chunk, init.ulid, init.chunks, init.digest, revision=revision
             )
+
     entries = await _entries(client, keys, start, head.version, revision)
     return Found(init, snapshot, chunks, entries, Position(head.version, revision))
 
@@ -163,7 +169,7 @@ async def _entries(
     client: EtcdClient, keys: Keys, start: Position, version: int, revision: int
 ) -> list[LogEntry]:
     """Read the entries after position ``start``, and return them in log order."""
-    found: list[rpc.KeyValue] = []
+    stored: list[rpc.KeyValue] = []
     key = keys.log
     while version > start.version:
         page = await client.range(
@@ -175,15 +181,17 @@ async def _entries(
                 min_mod_revision=start.revision + 1,
             )
         )
-        found += page.kvs
+        stored += page.kvs
         if not page.more or not page.kvs:
             break
         key = page.kvs[-1].key + b"\0"
-    if len(found) != version - start.version:
+
+    if len(stored) != version - start.version:
         raise CorruptData(
             f"Expected {version - start.version} entries under {keys.prefix}/log in etcd, but "
-            f"found {len(found)}. Another program changed or deleted keys under this prefix. "
+            f"found {len(stored)}. Another program changed or deleted keys under this prefix. "
             "Restore etcd from a backup."
         )
-    found.sort(key=lambda kv: kv.mod_revision)
-    return [at(keys, kv, start.version + 1 + rank) for rank, kv in enumerate(found)]
+
+    stored.sort(key=lambda kv: kv.mod_revision)
+    return [at(keys, kv, start.version + 1 + rank) for rank, kv in enumerate(stored)]

@@ -73,6 +73,7 @@ async def create_registry(client: EtcdClient, root: str) -> bool:
     nid = secrets.randbelow((1 << 32) - 1) + 1
     epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: NO_MEMBER}, first=1)
     value = _current(cluster, epoch, has_log=False)
+
     for _ in range(_ATTEMPTS):
         try:
             response = await client.txn(
@@ -94,8 +95,8 @@ async def init_registry(client: EtcdClient, root: str) -> bool:
     prefix = f"{root.rstrip('/')}/".encode()
     # Read the keys first. Otherwise, a registry that is being created could look like leftovers.
     stored = await client.range(rpc.range_request(prefix, prefix[:-1] + b"0", keys_only=True))
-    named = (await client.range(rpc.range_request(key))).one
-    if not named.create_revision:
+    current_kv = (await client.range(rpc.range_request(key))).one
+    if not current_kv.create_revision:
         if any(_EPOCH_KEY.match(kv.key, len(prefix)) for kv in stored.kvs):
             raise CorruptData(
                 f"The etcd key {key.decode()} is missing, but other keys of a registry remain. "
@@ -103,18 +104,19 @@ async def init_registry(client: EtcdClient, root: str) -> bool:
                 "whole prefix first."
             )
         return await create_registry(client, root)
+
     keys = keys_of(root, *await find_epoch(client, root, may_create=False))
     await require_not_restored(client, keys)
-    await _require_never_created(client, keys, key, named)
+    await _require_never_created(client, keys, key, current_kv)
     return False
 
 
 async def require_usable_prefix(client: EtcdClient, root: str, cluster: str) -> None:
     """Raise ``Invalid`` if the etcd prefix ``root`` belongs to anything except ``cluster``."""
     key = current_key(root)
-    named = (await client.range(rpc.range_request(key))).one
+    current_kv = (await client.range(rpc.range_request(key))).one
     try:
-        _check_root(root, cluster, key, named)
+        _check_root(root, cluster, key, current_kv)
     except CorruptData as error:
         raise Invalid(error.message, field="etcd-prefix") from None
 
@@ -132,7 +134,7 @@ async def find_epoch(
         Invalid: There is no registry, and ``may_create`` is False.
     """
     key = current_key(root)
-    while not (found := (await client.range(rpc.range_request(key))).one).create_revision:
+    while not (current_kv := (await client.range(rpc.range_request(key))).one).create_revision:
         if not may_create:
             raise Invalid(
                 f"The etcd at {client.endpoint} has no registry under {root}. If you expected "
@@ -148,9 +150,11 @@ async def find_epoch(
                 client.endpoint,
                 root,
             )
-    current = decoded(found.value, Current, key)
+
+    current = decoded(current_kv.value, Current, key)
     if current.format != FORMAT:
         raise unsupported_format(f"The registry under {root} in etcd", current.format, FORMAT)
+
     epoch = decode_epoch(current.epoch)
     if accept_restored:
         await accept_restore(client, keys_of(root, current.cluster, epoch))
@@ -187,7 +191,7 @@ async def open_epoch(
         Unavailable: Another node must create the log first.
     """
     keys = keys_of(root, cluster, epoch)
-    s = epoch.first - 1
+    base_index = epoch.first - 1
     current = current_key(root)
     uploaded: State | None = None
     for _ in range(_ATTEMPTS):
@@ -200,21 +204,24 @@ async def open_epoch(
             if is_member and held == 1 and not (uploaded and uploaded.digest == found.init.digest):
                 await _compare_state(keys, found.init, state())
             return found
+
         if held > 1:
             raise loss_error(keys)
         if not held:
             raise Unavailable(
                 f"The log under {keys.prefix} has not been created yet. This node will retry."
             )
-        named = (await client.range(rpc.range_request(current))).one
-        _check_root(root, cluster, current, named)
+
+        current_kv = (await client.range(rpc.range_request(current))).one
+        _check_root(root, cluster, current, current_kv)
         if not is_member:
-            await _require_never_created(client, keys, current, named)
+            await _require_never_created(client, keys, current, current_kv)
             await check(client, root)
+
         uploaded = await upload(client, keys.chunk, in_chunks(state()))
         init = Init(
             FORMAT,
-            s,
+            base_index,
             epoch.seal_ballot,
             uploaded.digest,
             uploaded.ulid,
@@ -224,12 +231,13 @@ async def open_epoch(
             chain,
             fingerprint=fingerprint if is_member else "",
         )
+
         try:
             response = await client.txn(
                 [
                     rpc.created_at(keys.init, 0),
                     rpc.created_at(keys.head, 0),
-                    rpc.modified_at(current, named.mod_revision),
+                    rpc.modified_at(current, current_kv.mod_revision),
                 ],
                 [
                     rpc.put(keys.init, msgspec.json.encode(init)),
@@ -276,6 +284,7 @@ async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> 
         digest.update(chunk)
         count += 1
         size += len(chunk)
+
     await read_chunks(client, prefix, ulid, count, digest.hexdigest())
     return State(ulid, count, digest.hexdigest(), size)
 

@@ -131,6 +131,7 @@ class NodeLeases:
     async def _renew(self) -> None:
         if self._lease and await self._client.keep_alive(self._lease):
             return
+
         self.guard = None
         lease = await self._client.grant(LEASE_S)
         await self._announce(self._own, lease)
@@ -159,18 +160,21 @@ class NodeLeases:
             [rpc.get(keys.alive, keys.alive_end), rpc.get(keys.expirer)]
         )
         living, expirer = response.ranges
+
         known = set(self.alive)
         for kv in living.kvs:
             known.discard(self._mark_alive(kv))
         for name in sorted(known):
             self._mark_lost(name)
         self._on_change()
+
         if not expirer.kvs:
             await self._apply_for_expirer()
         elif expirer.one.value == _value(self._node, self._lease):
             # This node already holds the expirer key. An earlier transaction created the key, but
             # the response may have been lost.
             self.guard = (keys.expirer, expirer.one.create_revision)
+
         start = response.header.revision + 1
         # Watch the liveness and expirer keys as a single key range. That range also contains the
         # keys of the initial state, but those are only written before any node joins.

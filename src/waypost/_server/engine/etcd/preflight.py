@@ -51,6 +51,7 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
             )
     except WaypostError as error:
         return [f"The status check failed: {error.message.rstrip('.')}."]
+
     trials: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
         ("transaction", lambda: _check_txn(client, scratch)),
         ("watch", lambda: _check_watch(client, scratch)),
@@ -59,6 +60,7 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
         ("lease", lambda: _check_lease(client)),
         ("delete", lambda: client.delete(scratch, scratch[:-1] + b"0")),
     )
+
     for name, trial in trials:
         try:
             async with asyncio.timeout(_TIMEOUT_S):

@@ -31,7 +31,9 @@ _POLL_S: Final = 1.0
 
 def log_loss(found: Found, failed: FailedEntry) -> None:
     """Log the writes that a recovery discards."""
-    for line in describe_loss(each for at, each in _batches(found).items() if at >= failed.index):
+    for line in describe_loss(
+        payload for index, payload in _batches(found).items() if index >= failed.index
+    ):
         log.error("%s", line)
 
 
@@ -47,6 +49,7 @@ async def discard_failed_entry(
     # Members with a data directory would not follow. They use 'waypost cluster recover'.
     if NO_MEMBER not in epoch.members.values():
         return
+
     while True:
         # A node whose version can apply the entry keeps writing, so read the log after this.
         is_in_use = bool((await client.range(rpc.range_request(keys.alive, keys.alive_end))).kvs)
@@ -57,10 +60,12 @@ async def discard_failed_entry(
             text = "Nothing was discarded, because --shut-out does not name the failed write."
             log.error(text, exc_info=failed.__cause__)
             raise failed
+
         if not is_in_use:
             break
         log.warning("The recovery is waiting until all other nodes have stopped.")
         await asyncio.sleep(_POLL_S)
+
     log_loss(found, failed)
     state = _state_before(found, failed.index)
     new = replace(epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch))
@@ -79,8 +84,8 @@ def _failure_in(found: Found) -> FailedEntry | None:
 
 
 def _batches(found: Found) -> dict[int, bytes]:
-    entries = (each for each in found.entries if each.kind == KIND_BATCH and each.payload)
-    return {found.init.s + each.version - 1: each.payload for each in entries}
+    entries = (entry for entry in found.entries if entry.kind == KIND_BATCH and entry.payload)
+    return {found.init.s + entry.version - 1: entry.payload for entry in entries}
 
 
 def _state_before(found: Found, end: int) -> Catalog:

@@ -63,15 +63,17 @@ async def require_not_restored(
         Unavailable: etcd did not respond.
     """
     response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.head)])
-    stored, head = (each.one for each in response.ranges)
+    stored, head = (result.one for result in response.ranges)
     if not (stored.create_revision and head.create_revision):
         return  # The log has not been created yet or was deleted, which the caller handles.
+
     init = decoded(stored.value, Init, keys.init)
     header = response.header
     if init.cluster_id == _RESTORED:
         raise restore_error(client, "another node has detected the restore")
     if init.cluster_id != f"{client.cluster_id:x}":
         raise restore_error(client, f"its id is {client.cluster_id:x} instead of {init.cluster_id}")
+
     index = await _raft_index(client, header.revision)
     if head.version < version or header.revision < revision:
         evidence = "it lacks changes that this node has seen"
@@ -84,6 +86,7 @@ async def require_not_restored(
         with contextlib.suppress(Unavailable, Invalid):
             await _update(client, keys, stored, await _with_position(client, keys, init, index))
         return
+
     with contextlib.suppress(Unavailable, Invalid):
         value = msgspec.json.encode(replace(init, cluster_id=_RESTORED))
         await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
@@ -102,14 +105,17 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
         is_detected = True
     else:
         is_detected = False
+
     response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.alive, keys.alive_end)])
     stored = response.ranges[0].one
     alive = response.ranges[1].kvs
     if not stored.create_revision:
         return
+
     init = decoded(stored.value, Init, keys.init)
     if init.registry_id and alive and not is_detected:
         return
+
     init = replace(init, cluster_id=f"{client.cluster_id:x}", registry_id=secrets.token_hex(8))
     index = await _raft_index(client, response.header.revision)
     # Write unconditionally, because a starting node may update the key at the same time.

@@ -77,6 +77,7 @@ async def write_snapshot(
     before = (await client.range(rpc.range_request(keys.snaphead))).one
     if before.create_revision and decoded(before.value, SnapshotHead, keys.snaphead).index >= index:
         return None
+
     state = await upload(client, keys.snap, in_chunks(slices))
     head = SnapshotHead(
         index, at.version, at.revision, state.ulid, state.chunks, state.digest, state.bytes, chain
@@ -89,11 +90,13 @@ async def write_snapshot(
         )
     except TimedOut as error:
         log.info("%s", error)  # The read below shows whether the write succeeded.
-    now = (await client.range(rpc.range_request(keys.snaphead))).one
-    if now.value != value:
+
+    published = (await client.range(rpc.range_request(keys.snaphead))).one
+    if published.value != value:
         prefix = keys.snap + state.ulid.encode()
         await client.delete(prefix + b"/", prefix + b"0")
         return None
+
     await _delete_covered(client, keys, head)
     return head
 
@@ -103,6 +106,7 @@ async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) ->
     await client.delete(keys.snap, keys.snap + ulid)
     await client.delete(keys.snap + ulid + b"0", keys.snap[:-1] + b"0")
     await client.delete(keys.chunk, keys.chunk[:-1] + b"0")
+
     request = rpc.range_request(
         keys.log, keys.log_end, keys_only=True, max_mod_revision=head.mod_revision
     )

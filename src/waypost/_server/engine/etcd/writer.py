@@ -86,12 +86,14 @@ class Writer:
         self.owner_key = keys.owner(node)
         self._on_failed = on_failed
         self._on_settled = on_settled
+
         self._queue: deque[Item] = deque()
         self._wake = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
         self._created = 0
         self._version = 0
+
         self.is_reachable = True
         """True if etcd responded to the most recent write or read."""
         self.failure = ""
@@ -117,6 +119,7 @@ class Writer:
             )
             self._on_failed(item, error)
             return
+
         self._queue.append(item)
         self._idle.clear()
         self._wake.set()
@@ -193,12 +196,14 @@ class Writer:
                 self._idle.set()
                 self._wake.clear()
                 await self._wake.wait()
+
             item = self._queue.popleft()
             try:
                 await self._put(item)
             except (Superseded, CorruptData) as error:
                 self._on_failed(item, _unknown(error.message))
                 raise
+
             if not self._queue:
                 self._idle.set()
             self._on_settled()
@@ -230,6 +235,7 @@ class Writer:
                 # This attempt was rejected, but an earlier attempt may have succeeded.
                 self._on_failed(item, _unknown(error.message) if failures else reported)
                 return
+
             self.on_response()
             if response.succeeded:
                 self._version += 1
@@ -255,6 +261,7 @@ class Writer:
             rpc.put(owner, item.ulid),
         ]
         gets = [rpc.get(owner), rpc.get(keys.seal), rpc.get(keys.init)]
+
         if item.guard is not None:
             compares.append(rpc.created_at(*item.guard))
         if item.kind == KIND_SEAL:
@@ -266,10 +273,11 @@ class Writer:
 
         Return True if the write is finished, or False if it must be retried.
         """
-        owner, seal, init = (each.one for each in response.ranges)
+        owner, seal, init = (result.one for result in response.ranges)
         if seal.create_revision and not owner.create_revision:
             self._on_failed(item, _unknown("The log has ended and was deleted."))
             return True
+
         self.check_owner(owner)
         if owner.version != self._version:
             assert owner.version > self._version
@@ -282,6 +290,7 @@ class Writer:
             # If the owner key contains this entry's ULID, an earlier attempt succeeded and the
             # watch will deliver the entry. Otherwise, the entry must be sent again.
             return owner.value == item.ulid
+
         # The owner key is unchanged, so no attempt has written the entry. Determine which of the
         # other conditions failed.
         if not init.create_revision:
@@ -290,6 +299,7 @@ class Writer:
             error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
             self._on_failed(item, error)
             return True
+
         assert item.guard is not None, "The guard is the only remaining condition that can fail."
         self._on_failed(
             item, Unavailable("This node no longer holds the etcd key that guards the write.")
