@@ -208,7 +208,7 @@ class Driver:
         if step.restore is not None or self._loading is not None:
             self._backlog.append(step)
             if self._loading is None:
-                self._work_off()
+                self._apply_backlog()
         else:
             self._apply(step)
 
@@ -277,11 +277,11 @@ class Driver:
 
         self._is_running = True  # New steps must wait until the queued steps have run.
         try:
-            self._work_off()
+            self._apply_backlog()
         finally:
             self._is_running = False
 
-    def _work_off(self) -> None:
+    def _apply_backlog(self) -> None:
         """Apply the queued steps, stopping at the next snapshot that must be loaded."""
         backlog = self._backlog
         while backlog and not self.is_over:

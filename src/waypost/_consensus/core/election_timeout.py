@@ -34,15 +34,16 @@ The period is long so that the election timeout does not shrink again between oc
 class ElectionTimeout:
     """The election timeout of one member."""
 
-    __slots__ = ("_before", "_election", "_planned", "_until", "_worst", "limit")
+    __slots__ = ("_election", "_period_end", "_planned", "_previous_worst", "_worst", "limit")
 
     def __init__(self, election: Ns, planned: Ns = 0) -> None:
         """``planned`` is subtracted from each gap, so that rare heartbeats delay no failover."""
         self._election = election
         self._planned = planned
+        # The longest pauses of the current and the previous period of SAMPLES_MAX timeouts.
         self._worst: Ns = 0
-        self._before: Ns = 0
-        self._until: Ns = 0
+        self._previous_worst: Ns = 0
+        self._period_end: Ns = 0
         self.limit: Ns = election
         """The current election timeout, which is never less than the configured timeout."""
 
@@ -52,13 +53,13 @@ class ElectionTimeout:
             return  # Ignore the gap, because it indicates an outage rather than a pause.
 
         silence -= self._planned
-        if now >= self._until:
-            self._before = self._worst
+        if now >= self._period_end:
+            self._previous_worst = self._worst
             self._worst = 0
-            self._until = now + SAMPLES_MAX * self._election
+            self._period_end = now + SAMPLES_MAX * self._election
         elif silence <= self._worst:
             return
 
         self._worst = max(self._worst, silence)
-        worst = max(self._worst, self._before)
+        worst = max(self._worst, self._previous_worst)
         self.limit = min(max(self._election, PAUSE_FACTOR * worst), LONGEST * self._election)

@@ -97,9 +97,8 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
         """A zero-copy view of the entry's payload."""
         frame = self.frame
         assert frame, f"Entry {self.index} is unreadable and must be repaired before it is applied."
-        return memoryview(frame)[
-            HEADER_BYTES : HEADER_BYTES + int.from_bytes(frame[8:12], "little")
-        ]
+        length = int.from_bytes(frame[8:12], "little")
+        return memoryview(frame)[HEADER_BYTES : HEADER_BYTES + length]
 
     @property
     def chain(self) -> int:
@@ -130,7 +129,8 @@ class FrameHeader(msgspec.Struct, frozen=True, gc=False):
     @property
     def frame_bytes(self) -> int:
         """The size of the whole frame, including the padding."""
-        return HEADER_BYTES + (self.length + 7 & ~7)
+        padding = -self.length % 8
+        return HEADER_BYTES + self.length + padding
 
 
 def encode(index: Index, ballot: Ballot, kind: int, payload: bytes, prev: int) -> Entry:
@@ -149,7 +149,7 @@ def pack(
 ) -> bytes:
     """Encode a log entry or a local record as a frame, with header, checksums and padding."""
     length = len(payload)
-    pad = _PADS[-length & 7]
+    pad = _PADS[-length % 8]
     tail = _TAIL.pack(
         zlib.crc32(pad, zlib.crc32(payload)),
         length,

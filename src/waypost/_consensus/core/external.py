@@ -91,21 +91,22 @@ class ExternalCore:
         self._now = now
         self._hard = boot.hard
 
-        self._log = log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
+        log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
+        self._log = log
         self._snap = boot.snap
-        self._cut: Index | None = None
+        self._truncate_from: Index | None = None
         if log.faulty:
             # Truncate the log at the first damaged entry. The removed entries can be fetched again
             # from the external log.
-            self._cut = log.first_fault
-            log.truncate(self._cut)
+            self._truncate_from = log.first_fault
+            log.truncate(self._truncate_from)
         self._durable = log.last
 
         self._unwritten: list[Entry] = []
         self._unwritten_snap: SnapshotMeta | None = None
         self._restore: SnapshotMeta | None = None
         self._seq: Seq = 0
-        self._writing: list[tuple[Seq, Index]] = []
+        self._writing: list[tuple[Seq, Index]] = []  # Writes in flight, as (seq, last index).
 
         self._last_number = 0
         self._outbox: list[ExternalRequest] = []
@@ -114,7 +115,7 @@ class ExternalCore:
         self._has_space = True
         self._fresh: Ns = 0
         self._matches: dict[Nid, Index] = {}
-        self._beat = now
+        self._next_beat = now
 
         self._send: list[tuple[Nid, Message]] = []
         self._done: list[Done] = []
@@ -163,12 +164,13 @@ class ExternalCore:
         ``number`` is the number of the request that proposed the entry, or 0 if the entry came from
         another node.
         """
-        self._see(now)
+        self._set_time(now)
         log = self._log
         if index != log.last + 1 or log.seal:
+            detail = ", which ends the epoch" if log.seal else ""
             raise CorruptData(
                 f"The external log has diverged from this node's copy. Entry {index} arrived "
-                f"after entry {log.last}" + (", which ends the epoch" if log.seal else "") + "."
+                f"after entry {log.last}{detail}."
             )
 
         entry = encode(index, self._ballot, kind, payload, log.chain)
@@ -187,7 +189,7 @@ class ExternalCore:
         self, now: Ns, number: int, what: Outcome, why: WaypostError | None = None
     ) -> None:
         """Report that request ``number`` failed or that its outcome is unknown."""
-        self._see(now)
+        self._set_time(now)
         self._settle(number, what, why=why)
 
     def confirmed(self, now: Ns, number: int) -> None:
@@ -196,7 +198,7 @@ class ExternalCore:
         The caller guarantees that the local log has every entry that was committed before the read
         started.
         """
-        self._see(now)
+        self._set_time(now)
         self._settle(number, "committed", self._log.last)
 
     def fresh_at(self, timestamp: Ns) -> None:
@@ -226,9 +228,17 @@ class ExternalCore:
     @property
     def deadline(self) -> Ns:
         """The time of the next progress broadcast or request timeout, whichever is earlier."""
-        waiting = self._pending[self._outbox[0].number].until if self._outbox else FOREVER
-        beats = self._others or self._log.last < self._first
-        return min(self._beat if beats else FOREVER, waiting)
+        needs_beat = bool(self._others) or self._log.last < self._first
+        next_beat = self._next_beat if needs_beat else FOREVER
+        return min(next_beat, self._oldest_request_expiry)
+
+    @property
+    def _oldest_request_expiry(self) -> Ns:
+        """The time at which the oldest request that is not submitted yet is rejected."""
+        if not self._outbox:
+            return FOREVER
+        oldest = self._outbox[0]
+        return self._pending[oldest.number].until
 
     @property
     def status(self) -> Status:
@@ -251,9 +261,9 @@ class ExternalCore:
 
     def tick(self, now: Ns) -> None:
         """Broadcast this node's progress and reject requests that were not submitted in time."""
-        self._see(now)
-        if now >= self._beat:
-            self._beat = now + self._settings.election // 2
+        self._set_time(now)
+        if now >= self._next_beat:
+            self._next_beat = now + self._settings.election // 2
             # This ack is a progress report, not a response to a heartbeat. Its heartbeat round
             # number is therefore 0.
             ack = Ack(self._ballot, True, self._durable, self._log.last, 0, sent=now)
@@ -263,12 +273,13 @@ class ExternalCore:
                 # the caller to propose that entry again.
                 self._status_is_due = True
 
-        while self._outbox and self._pending[self._outbox[0].number].until <= now:
-            self._settle(self._outbox.pop(0).number, "refused")
+        while self._outbox and self._oldest_request_expiry <= now:
+            expired = self._outbox.pop(0)
+            self._settle(expired.number, "refused")
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
         """Record another member's progress."""
-        self._see(now)
+        self._set_time(now)
         if isinstance(message, Ack):
             self._matches[src] = max(message.match, self._matches.get(src, 0))
 
@@ -287,7 +298,7 @@ class ExternalCore:
     def _send_request(
         self, now: Ns, kind: int | None, payload: bytes, request_id: RequestId
     ) -> None:
-        self._see(now)
+        self._set_time(now)
 
         size = len(payload)
         is_full = (
@@ -295,11 +306,12 @@ class ExternalCore:
             and self._waiting_bytes + size > self._settings.uncommitted_bytes_max
         )
         is_read = kind is None
-        if self._log.seal or (not is_read and (is_full or not self._has_space)):
-            if is_read:
-                self._reads_failed.append(request_id)
-            else:
-                self._done.append(Done(request_id, "refused", 0, self._me))
+        if is_read and self._log.seal:
+            self._reads_failed.append(request_id)
+            return
+        accepts_writes = self._has_space and not is_full and not self._log.seal
+        if not is_read and not accepts_writes:
+            self._done.append(Done(request_id, "refused", 0, self._me))
             return
 
         is_opening = kind == KIND_BATCH and not payload
@@ -320,7 +332,7 @@ class ExternalCore:
 
     def transfer(self, now: Ns, to: Nid) -> None:
         """Raise ``Invalid``, because an external log has no leader."""
-        self._see(now)
+        self._set_time(now)
         raise Invalid(
             f"Leadership cannot be transferred to node {to:#x}, because epoch "
             f"{self._ballot.epoch} has no leader and every member appends directly.",
@@ -329,18 +341,23 @@ class ExternalCore:
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
         """Ignore the exit of a peer. This core has no leader, so no election is needed."""
-        self._see(now)
+        self._set_time(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
         """Record that all writes up to ``seq`` are durable on the local disk."""
-        self._see(now)
+        self._set_time(now)
         assert seq <= self._seq, f"Write {seq} was never issued. The last write is {self._seq}."
-        while self._writing and self._writing[0][0] <= seq:
-            self._durable = max(self._durable, self._writing.pop(0)[1])
+
+        while self._writing:
+            write_seq, last = self._writing[0]
+            if write_seq > seq:
+                break
+            del self._writing[0]
+            self._durable = max(self._durable, last)
 
     def applied(self, now: Ns, index: Index) -> None:
         """Check that ``index`` is in the log. This core does not store the applied index."""
-        self._see(now)
+        self._set_time(now)
         assert index <= self._log.last, (
             f"Applied index {index} is beyond the last entry {self._log.last}."
         )
@@ -367,13 +384,13 @@ class ExternalCore:
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:  # noqa: ARG002
         """Replace the local log with ``snap`` if the snapshot is ahead of the log."""
-        self._see(now)
+        self._set_time(now)
         log = self._log
         if snap.index <= log.last:
             return
 
         if log.last > log.base:
-            self._cut = min(self._cut or FOREVER, log.base + 1)
+            self._truncate_from = min(self._truncate_from or FOREVER, log.base + 1)
         log.restart(snap)
         self._unwritten.clear()
         self._snap = self._unwritten_snap = self._restore = snap
@@ -384,7 +401,7 @@ class ExternalCore:
 
         This core never sends snapshots, so the result belongs to a transfer from an earlier epoch.
         """
-        self._see(now)
+        self._set_time(now)
 
     def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
         """Record whether the disk has free space.
@@ -427,21 +444,21 @@ class ExternalCore:
         return ready
 
     def _next_write(self) -> Write | None:
-        if not self._unwritten and self._unwritten_snap is None and self._cut is None:
+        if not self._unwritten and self._unwritten_snap is None and self._truncate_from is None:
             return None
 
         self._seq += 1
         hard = self._hard
         self._hard = HardState(hard.promised, hard.accepted, self._log.last, hard.suspect)
         write = Write(
-            self._seq, self._hard, self._cut, tuple(self._unwritten), self._unwritten_snap
+            self._seq, self._hard, self._truncate_from, tuple(self._unwritten), self._unwritten_snap
         )
 
         self._writing.append((self._seq, self._log.last))
         self._unwritten.clear()
-        self._unwritten_snap = self._cut = None
+        self._unwritten_snap = self._truncate_from = None
         return write
 
-    def _see(self, now: Ns) -> None:
+    def _set_time(self, now: Ns) -> None:
         assert now >= self._now, f"Time went backward from {self._now} to {now}."
         self._now = now

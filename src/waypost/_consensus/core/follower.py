@@ -78,8 +78,10 @@ class Follower:
 
         if message.frames:
             self._is_ack_due = True
-        if message.echo and (timestamp := state.time_of_echo(message.echo) - message.age) > 0:
-            state.freshness.offer(timestamp, message.commit)
+        if message.echo:
+            confirmed_at = state.time_of_echo(message.echo) - message.age
+            if confirmed_at > 0:
+                state.freshness.offer(confirmed_at, message.commit)
 
     def accept(self, end: Index) -> None:
         """Record that the log matches the leader's log up to ``end``."""
@@ -142,19 +144,18 @@ class Follower:
         # By sending an ack, this node promises not to follow an older leader. The promise must
         # survive a crash, so send the ack only after the hard state has been written to disk. If
         # the disk is slow, send acks that promise nothing, so that the leader keeps waiting.
-        journal = state.journal
-        if (
-            self._is_ack_due
-            and (
-                journal.hard_state_is_durable or (state.is_promising_slowly and not journal.suspect)
+        if self._is_ack_due:
+            journal = state.journal
+            may_ack = journal.hard_state_is_durable or (
+                state.is_promising_slowly and not journal.suspect
             )
-            and (self._is_ack_urgent or state.durable >= self.verified)
-        ):
-            self._is_ack_due = self._is_ack_urgent = False
-            state.send(self.leader, self._ack())
+            if may_ack and (self._is_ack_urgent or state.durable >= self.verified):
+                self._is_ack_due = self._is_ack_urgent = False
+                state.send(self.leader, self._ack())
 
         # The response takes two round trips, which can exceed an election timeout on slow links.
-        if number := self.pending_reads.next(state.now + LONGEST * state.settings.election):
+        number = self.pending_reads.next(state.now + LONGEST * state.settings.election)
+        if number:
             state.send(self.leader, Read(self.ballot, number))
 
     def _ack(self) -> Ack:
@@ -167,19 +168,19 @@ class Follower:
         journal = state.journal
         is_promising = not journal.hard_state_is_durable
         is_voter = not journal.suspect and not is_promising
-        self._acked = match = self.match if is_voter else 0
+        self._acked = self.match if is_voter else 0
 
         return Ack(
-            self.ballot,
-            hint is None,
-            match,
-            self.verified,
-            self._round if is_voter else 0,
-            hint or 0,
-            self._ballot_at(hint) if hint else NO_BALLOT,
-            state.echo_of(state.now),
-            journal.latency(state.now),
-            is_promising,
+            ballot=self.ballot,
+            ok=hint is None,
+            match=self._acked,
+            held=self.verified,
+            round=self._round if is_voter else 0,
+            hint=hint or 0,
+            hint_ballot=self._ballot_at(hint) if hint else NO_BALLOT,
+            sent=state.echo_of(state.now),
+            disk=journal.latency(state.now),
+            promising=is_promising,
         )
 
     def _ballot_at(self, hint: Index) -> Ballot:

@@ -13,9 +13,27 @@ is durable (guarantee G1 in ``contract``).
 
 from collections import deque
 
+import msgspec
+
 from waypost._consensus.core.contract import HardState, Message, Seq, SnapshotMeta, Write
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
+
+
+class _PendingWrite(msgspec.Struct, frozen=True, gc=False):
+    """A write that is in flight. Once it finishes, the log is durable up to ``last``."""
+
+    seq: Seq
+    last: Index
+    began: Ns
+
+
+class _HeldMessage(msgspec.Struct, frozen=True, gc=False):
+    """A message that must not be sent until write ``seq`` is durable."""
+
+    seq: Seq
+    dst: Nid
+    message: Message
 
 
 class Journal:
@@ -60,10 +78,8 @@ class Journal:
         self._snap: SnapshotMeta | None = None
         self._is_restarted = False  # True if _snap replaces the whole log.
         self._hard_state_is_due = False
-        self._pending: deque[tuple[Seq, Index, Ns]] = (
-            deque()
-        )  # Writes in flight, as (seq, last index, start time).
-        self._held: deque[tuple[Seq, Nid, Message]] = deque()
+        self._pending: deque[_PendingWrite] = deque()
+        self._held: deque[_HeldMessage] = deque()
         self.last_latency: Ns = 0
         """The duration of the last finished write."""
 
@@ -74,7 +90,7 @@ class Journal:
 
     def waited(self, now: Ns) -> Ns:
         """Return the age of the oldest write in flight, or 0 if all writes are durable."""
-        return now - self._pending[0][2] if self._pending else 0
+        return now - self._pending[0].began if self._pending else 0
 
     def latency(self, now: Ns) -> Ns:
         """Return the duration of the last write, or the age of a slower write in flight."""
@@ -133,7 +149,10 @@ class Journal:
         The entries become durable again only through a write that starts after this call.
         """
         self.durable = min(self.durable, index - 1)
-        self._pending = deque((seq, min(last, index - 1), at) for seq, last, at in self._pending)
+        self._pending = deque(
+            _PendingWrite(write.seq, min(write.last, index - 1), write.began)
+            for write in self._pending
+        )
 
     def mark(self, snap: SnapshotMeta) -> None:
         """Record a durable snapshot in the next write."""
@@ -149,26 +168,23 @@ class Journal:
 
     def hold(self, dst: Nid, message: Message) -> None:
         """Delay sending ``message`` until all changes recorded so far have been written to disk."""
-        self._held.append((self.seq + 1 if self._is_due else self.seq, dst, message))
+        awaited_seq = self.seq + 1 if self._is_due else self.seq
+        self._held.append(_HeldMessage(awaited_seq, dst, message))
 
     def released(self) -> list[tuple[Nid, Message]]:
         """Remove and return the delayed messages that no longer have to wait for a disk write."""
-        held = self._held
-        if not held or held[0][0] > self.durable_seq:
-            return []
-
-        free: list[tuple[Nid, Message]] = []
-        while held and held[0][0] <= self.durable_seq:
-            _, dst, message = held.popleft()
-            free.append((dst, message))
-        return free
+        released: list[tuple[Nid, Message]] = []
+        while self._held and self._held[0].seq <= self.durable_seq:
+            held = self._held.popleft()
+            released.append((held.dst, held.message))
+        return released
 
     def take(self, now: Ns, commit: Index) -> Write | None:
         """Return a write with all pending changes, or None if there are none."""
         if not self._is_due:
             return None
 
-        self.seq = seq = self.seq + 1
+        self.seq += 1
         log = self._log
         # Within one write, the entries are stored before the snapshot. A snapshot that replaces the
         # whole log would discard those entries, so defer them to the next write.
@@ -178,10 +194,10 @@ class Journal:
         hard = None
         if self._hard_state_is_due:
             hard = HardState(self.promised, self.accepted, min(commit, last), self.suspect)
-        write = Write(seq, hard, self._truncate, entries, self._snap)
+        write = Write(self.seq, hard, self._truncate, entries, self._snap)
 
         self._written = last
-        self._pending.append((seq, last, now))
+        self._pending.append(_PendingWrite(self.seq, last, now))
         self._truncate = self._snap = None
         self._is_restarted = self._hard_state_is_due = False
         return write
@@ -190,8 +206,11 @@ class Journal:
         """Record that all writes up to ``seq`` are durable."""
         assert seq <= self.seq, f"Write {seq} was never issued. The last write is {self.seq}."
         self.last_latency = self.waited(now)
-        under_way = self._pending
-        while under_way and under_way[0][0] <= seq:
-            self.durable_seq, last, _ = under_way.popleft()
-            assert last >= self.durable, f"The durable index fell from {self.durable} to {last}."
-            self.durable = last
+
+        while self._pending and self._pending[0].seq <= seq:
+            write = self._pending.popleft()
+            self.durable_seq = write.seq
+            assert write.last >= self.durable, (
+                f"The durable index fell from {self.durable} to {write.last}."
+            )
+            self.durable = write.last

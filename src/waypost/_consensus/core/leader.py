@@ -30,6 +30,11 @@ _SNAPSHOT_TIMEOUT = 4
 The peer needs time to install the snapshot, and resending a snapshot is expensive, so the wait is
 long.
 """
+_FULL_DISK_RETRY = 20
+"""How often a leader with a full disk tries to hand over, as a multiple of the election timeout.
+
+Proposals are rejected during each attempt, so attempts are rare.
+"""
 _FASTER_DISK = 4
 """How many times faster a peer's disk must be before it takes over from a slow leader.
 
@@ -197,12 +202,13 @@ class Leader:
         # the stall continues. If no peer has a faster disk, a new leader would not help.
         stalled = state.journal.waited(now)
         if stalled > 2 * election and (successor := self._peer_with_faster_disk(stalled)):
-            if stalled > max(2 * election, _FASTER_DISK * successor.disk) + election // 2:
+            transfer_began = max(2 * election, _FASTER_DISK * successor.disk)
+            if stalled > transfer_began + election // 2:
                 return False
             if not self.target:
                 self.transfer(successor.nid)
         elif not state.has_space and now >= self.retry_space:
-            self.retry_space = now + 20 * election
+            self.retry_space = now + _FULL_DISK_RETRY * election
             self._hand_over_to_anyone()
         return True
 
@@ -235,13 +241,12 @@ class Leader:
         state = self._state
         # A peer's latency may be out of date until the peer has stored the same entries.
         needed = min(state.log.last, state.journal.durable + 1)
-        faster = [
-            peer
-            for peer in self._peers.values()
-            if peer.match >= needed
-            and _FASTER_DISK * peer.disk < stalled
-            and state.now - peer.last_contact < state.election_timeout.limit
-        ]
+        faster: list[Progress] = []
+        for peer in self._peers.values():
+            is_faster = _FASTER_DISK * peer.disk < stalled
+            is_reachable = state.now - peer.last_contact < state.election_timeout.limit
+            if peer.match >= needed and is_faster and is_reachable:
+                faster.append(peer)
         return max(faster, key=lambda peer: (peer.match, -peer.disk, peer.nid), default=None)
 
     def _hand_over_to_anyone(self) -> None:
@@ -319,9 +324,8 @@ class Leader:
                 self._stream(peer, last)
 
             # Send the new commit index immediately to peers with no appends in flight.
-            if peer.is_due or (
-                peer.sent_commit < state.commit and not peer.window and not peer.is_probing
-            ):
+            is_idle = not peer.window and not peer.is_probing
+            if peer.is_due or (is_idle and peer.sent_commit < state.commit):
                 self._append(peer, ())
 
             if peer.nid == self.target and not self._handed_over and peer.match >= last:
@@ -359,24 +363,21 @@ class Leader:
 
         peer.is_due = False
         peer.sent_commit = state.commit
-        state.outbox.append(
-            (
-                peer.nid,
-                Append(
-                    self.ballot,
-                    prev,
-                    log.ballot_at(prev),
-                    frames,
-                    state.commit,
-                    rounds.newest,
-                    self._base,
-                    self._was_connected,
-                    state.now - rounds.confirmed_at if knows_time else 0,
-                    peer.echo if knows_time else 0,
-                    peer.match,
-                ),
-            )
+
+        message = Append(
+            ballot=self.ballot,
+            prev=prev,
+            prev_ballot=log.ballot_at(prev),
+            frames=frames,
+            commit=state.commit,
+            round=rounds.newest,
+            base=self._base,
+            connected=self._was_connected,
+            age=state.now - rounds.confirmed_at if knows_time else 0,
+            echo=peer.echo if knows_time else 0,
+            acked=peer.match,
         )
+        state.outbox.append((peer.nid, message))
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
         """Schedule a retry in case the peer never acknowledges the snapshot."""

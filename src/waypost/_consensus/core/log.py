@@ -126,13 +126,14 @@ class Log:
     def put(self, entries: Sequence[Entry]) -> None:
         """Append entries from another member. If they overlap the log, truncate the log first."""
         first = entries[0].index
-        before = first - self.base - 2
-        known = self._entries[before] if before >= 0 else None
-        chain = known.chain if known else self._chain  # This is 0 for an unreadable entry.
-        ballot = known.ballot if known else self.base_ballot
+        previous_position = first - self.base - 2
+        previous = self._entries[previous_position] if previous_position >= 0 else None
+        chain = previous.chain if previous else self._chain  # This is 0 for an unreadable entry.
+        ballot = previous.ballot if previous else self.base_ballot
 
         for index, entry in enumerate(entries, first):
-            if entry.index != index or (chain and entry.prev != chain) or entry.ballot < ballot:
+            breaks_chain = bool(chain) and entry.prev != chain
+            if entry.index != index or breaks_chain or entry.ballot < ballot:
                 raise ProtocolViolation(
                     f"Entry {entry.index} of ballot {entry.ballot} does not follow entry "
                     f"{index - 1} of ballot {ballot}. The sender's log is damaged."
@@ -164,13 +165,17 @@ class Log:
             return
         entry = self.at(upto)
         del self._entries[: upto - self.base]
-        self.base, self.base_ballot, self._chain = upto, entry.ballot, entry.chain
+        self.base = upto
+        self.base_ballot = entry.ballot
+        self._chain = entry.chain
         del self.faulty[: bisect_right(self.faulty, upto)]
 
     def rebase(self, snap: SnapshotMeta) -> None:
         """Drop the entries that ``snap`` covers, even if they are damaged."""
         del self._entries[: snap.index - self.base]
-        self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
+        self.base = snap.index
+        self.base_ballot = snap.ballot
+        self._chain = snap.chain
         del self.faulty[: bisect_right(self.faulty, snap.index)]
         # If the Seal was unreadable in this log, only the snapshot shows that the epoch has ended.
         if snap.kind == KIND_SEAL and snap.ballot.epoch == self._epoch:
@@ -249,7 +254,8 @@ class Log:
     def _look_for_seal(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.kind == KIND_SEAL and entry.ballot.epoch == self._epoch:
-                self.seal = self.seal or entry.index
+                if not self.seal:
+                    self.seal = entry.index
                 return
 
 

@@ -44,7 +44,8 @@ def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...
     # Skip committed entries. They always match, and compaction may already have removed them from
     # the local log. See openraft issue 511.
     end = first + len(frames)
-    for index in range(max(first, min(state.commit, log.first_fault - 1) + 1), end):
+    last_skipped = min(state.commit, log.first_fault - 1)
+    for index in range(max(first, last_skipped + 1), end):
         if index > log.last:
             return index
 

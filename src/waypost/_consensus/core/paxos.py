@@ -71,12 +71,15 @@ class PaxosCore(ReplicatedCore):
         if (accepted, last) <= (message.accepted, message.last) or last < first:
             return Promise(message.ballot, message.pre, True, accepted, last)
 
-        if first <= log.base or (log.faulty and log.faulty[-1] >= first):
-            return Promise(message.ballot, message.pre, True, accepted, last, withheld=True)
-        frames, _ = log.frames(first, self._state.settings.suffix_bytes_max)
-        if first + len(frames) <= last:
+        is_compacted = first <= log.base
+        is_damaged = bool(log.faulty) and log.faulty[-1] >= first
+        if is_compacted or is_damaged:
             return Promise(message.ballot, message.pre, True, accepted, last, withheld=True)
 
+        frames, _ = log.frames(first, self._state.settings.suffix_bytes_max)
+        is_too_large = first + len(frames) <= last
+        if is_too_large:
+            return Promise(message.ballot, message.pre, True, accepted, last, withheld=True)
         return Promise(message.ballot, message.pre, True, accepted, last, first, frames)
 
     def _credentials(self) -> tuple[Ballot, Index]:

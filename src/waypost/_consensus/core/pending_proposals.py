@@ -11,9 +11,27 @@ committed, and its result is *unknown* if that takes too long.
 
 from collections import deque
 
+import msgspec
+
 from waypost._consensus.core.contract import FOREVER, Done, RequestId
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
+
+
+class WaitingProposal(msgspec.Struct, frozen=True, gc=False):
+    """A proposal that the current leader has appended at ``index``."""
+
+    index: Index
+    request_id: RequestId
+    size: int
+
+
+class _Orphan(msgspec.Struct, frozen=True, order=True, gc=False):
+    """A proposal that was still pending when its leader stepped down."""
+
+    index: Index
+    ballot: Ballot
+    request_id: RequestId
 
 
 class PendingProposals:
@@ -23,9 +41,8 @@ class PendingProposals:
 
     def __init__(self, me: Nid) -> None:
         self._me = me
-        # Each item is (log index, request id, payload size).
-        self._waiting: deque[tuple[Index, RequestId, int]] = deque()
-        self._orphans: list[tuple[Index, Ballot, RequestId]] = []
+        self._waiting: deque[WaitingProposal] = deque()
+        self._orphans: list[_Orphan] = []
         self.done: list[Done] = []
         self.uncommitted_bytes = 0
         self.deadline: Ns = FOREVER
@@ -40,16 +57,16 @@ class PendingProposals:
 
     def expect(self, index: Index, request_id: RequestId, size: int) -> None:
         """Track a proposal that was appended at ``index``."""
-        self._waiting.append((index, request_id, size))
+        self._waiting.append(WaitingProposal(index, request_id, size))
         self.uncommitted_bytes += size
 
     def committed(self, upto: Index) -> None:
         """Report this leader's proposals up to index ``upto`` as committed."""
         waiting = self._waiting
-        while waiting and waiting[0][0] <= upto:
-            index, request_id, size = waiting.popleft()
-            self.uncommitted_bytes -= size
-            self.done.append(Done(request_id, "committed", index, self._me))
+        while waiting and waiting[0].index <= upto:
+            proposal = waiting.popleft()
+            self.uncommitted_bytes -= proposal.size
+            self.done.append(Done(proposal.request_id, "committed", proposal.index, self._me))
 
     def orphan(self, ballot: Ballot, until: Ns) -> None:
         """Mark the pending proposals as orphaned, because this node is no longer the leader.
@@ -58,7 +75,8 @@ class PendingProposals:
         deadline ``until``.
         """
         if self._waiting:
-            self._orphans += [(index, ballot, request_id) for index, request_id, _ in self._waiting]
+            for proposal in self._waiting:
+                self._orphans.append(_Orphan(proposal.index, ballot, proposal.request_id))
             self._orphans.sort()
             self._waiting.clear()
             self.uncommitted_bytes = 0
@@ -70,39 +88,39 @@ class PendingProposals:
         The outcome is known once the proposal's index is committed. The proposal succeeded if the
         entry at that index has the proposal's ballot.
         """
-        if not self._orphans or self._orphans[0][0] > commit:
+        if not self._orphans or self._orphans[0].index > commit:
             return
 
-        rest: list[tuple[Index, Ballot, RequestId]] = []
-        for index, ballot, request_id in self._orphans:
-            if index > commit:
-                rest.append((index, ballot, request_id))
-            elif index <= log.base:
-                self.done.append(Done(request_id, "unknown", 0, leader))
-            elif log.ballot_at(index) == ballot:
-                self.done.append(Done(request_id, "committed", index, leader))
+        undecided: list[_Orphan] = []
+        for orphan in self._orphans:
+            if orphan.index > commit:
+                undecided.append(orphan)
+            elif orphan.index <= log.base:
+                self.done.append(Done(orphan.request_id, "unknown", 0, leader))
+            elif log.ballot_at(orphan.index) == orphan.ballot:
+                self.done.append(Done(orphan.request_id, "committed", orphan.index, leader))
             else:
-                self.done.append(Done(request_id, "lost", 0, leader))
-        self._keep(rest)
+                self.done.append(Done(orphan.request_id, "lost", 0, leader))
+        self._keep(undecided)
 
     def lose_beyond(self, seal: Index, leader: Nid) -> None:
         """Fail all proposals after index ``seal``, because the epoch ends at that index."""
-        while self._waiting and self._waiting[-1][0] > seal:
-            _, request_id, size = self._waiting.pop()
-            self.uncommitted_bytes -= size
-            self.done.append(Done(request_id, "lost", 0, leader))
+        while self._waiting and self._waiting[-1].index > seal:
+            proposal = self._waiting.pop()
+            self.uncommitted_bytes -= proposal.size
+            self.done.append(Done(proposal.request_id, "lost", 0, leader))
 
-        for index, _, request_id in self._orphans:
-            if index > seal:
-                self.done.append(Done(request_id, "lost", 0, leader))
-        self._keep([orphan for orphan in self._orphans if orphan[0] <= seal])
+        for orphan in self._orphans:
+            if orphan.index > seal:
+                self.done.append(Done(orphan.request_id, "lost", 0, leader))
+        self._keep([orphan for orphan in self._orphans if orphan.index <= seal])
 
     def give_up(self, leader: Nid) -> None:
         """Stop waiting for this node's earlier proposals, and report their outcome as unknown."""
-        self.done += [Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]
+        self.done += [Done(orphan.request_id, "unknown", 0, leader) for orphan in self._orphans]
         self._keep([])
 
-    def _keep(self, orphans: list[tuple[Index, Ballot, RequestId]]) -> None:
+    def _keep(self, orphans: list[_Orphan]) -> None:
         self._orphans = orphans
         if not orphans:
             self.deadline = FOREVER

@@ -93,8 +93,12 @@ class Progress:
         """Record that the peer has received entries up to ``held`` and synced up to ``match``."""
         self.match = max(self.match, match)
         window = self.window
-        while window and window[0][0] <= held:
-            self.window_bytes -= window.popleft()[1]
+        while window:
+            last, size = window[0]
+            if last > held:
+                break
+            window.popleft()
+            self.window_bytes -= size
 
         if self.is_probing:
             self.is_probing = self.is_paused = False

@@ -11,8 +11,27 @@ The read index is the commit index when the read arrived, or the leader's barrie
 
 from collections import deque
 
+import msgspec
+
 from waypost._consensus.core.contract import FOREVER, RequestId
 from waypost._consensus.core.entry import Index, Nid, Ns
+
+
+class _Round(msgspec.Struct, frozen=True, gc=False):
+    """A heartbeat round, with the time and the commit index at its start."""
+
+    number: int
+    began: Ns
+    commit: Index
+
+
+class _WaitingRead(msgspec.Struct, frozen=True, gc=False):
+    """A read that may be served at ``index`` once a quorum has acknowledged ``round``."""
+
+    round: int
+    requester: Nid
+    request_id: int
+    index: Index
 
 
 class ReadRounds:
@@ -34,8 +53,8 @@ class ReadRounds:
         """The start time of the latest heartbeat round that a quorum acknowledged, or 0 if none."""
         self.confirmed_commit: Index = 0
         """The value that the commit index had at the time ``confirmed_at``."""
-        self._pending: deque[tuple[int, Ns, Index]] = deque()  # (round, start time, commit index)
-        self._waiting: deque[tuple[int, Nid, int, Index]] = deque()  # (round, requester, id, index)
+        self._pending: deque[_Round] = deque()
+        self._waiting: deque[_WaitingRead] = deque()
 
     @property
     def is_idle(self) -> bool:
@@ -45,7 +64,7 @@ class ReadRounds:
     @property
     def is_wanted(self) -> bool:
         """True if a read is waiting for a heartbeat round that has not started yet."""
-        return bool(self._waiting) and self._waiting[-1][0] > self.newest
+        return bool(self._waiting) and self._waiting[-1].round > self.newest
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -53,35 +72,37 @@ class ReadRounds:
     def begin(self, now: Ns, commit: Index) -> None:
         """Start the next heartbeat round, and record its start time and commit index."""
         self.newest += 1
-        self._pending.append((self.newest, now, commit))
+        self._pending.append(_Round(self.newest, now, commit))
 
     def read(self, requester: Nid, request_id: int, index: Index) -> None:
         """Queue a read until a quorum acknowledges the next heartbeat round."""
-        self._waiting.append((self.newest + 1, requester, request_id, index))
+        self._waiting.append(_WaitingRead(self.newest + 1, requester, request_id, index))
 
     def confirm(self, round_: int) -> None:
         """Record that a quorum has acknowledged ``round_``."""
         assert round_ <= self.newest, f"Round {round_} is beyond the latest round {self.newest}."
         self.confirmed = max(self.confirmed, round_)
-        under_way = self._pending
-        while under_way and under_way[0][0] <= round_:
-            _, self.confirmed_at, self.confirmed_commit = under_way.popleft()
+
+        while self._pending and self._pending[0].number <= round_:
+            finished = self._pending.popleft()
+            self.confirmed_at = finished.began
+            self.confirmed_commit = finished.commit
 
     def take(self, barrier: Index, commit: Index) -> list[tuple[Nid, int, Index]]:
         """Remove and return the confirmed reads as (requester, request id, index) tuples."""
         waiting = self._waiting
-        if not waiting or waiting[0][0] > self.confirmed or commit < barrier:
+        if not waiting or commit < barrier:
             return []
 
         confirmed: list[tuple[Nid, int, Index]] = []
-        while waiting and waiting[0][0] <= self.confirmed:
-            _, requester, request_id, index = waiting.popleft()
-            confirmed.append((requester, request_id, max(index, barrier)))
+        while waiting and waiting[0].round <= self.confirmed:
+            read = waiting.popleft()
+            confirmed.append((read.requester, read.request_id, max(read.index, barrier)))
         return confirmed
 
     def give_up(self) -> list[tuple[Nid, int]]:
         """Remove and return all waiting reads so that the caller can fail them."""
-        waiting = [(requester, request_id) for _, requester, request_id, _ in self._waiting]
+        waiting = [(read.requester, read.request_id) for read in self._waiting]
         self._waiting.clear()
         return waiting
 

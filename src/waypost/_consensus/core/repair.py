@@ -14,7 +14,7 @@ missing.
 """
 
 from waypost._consensus.core.contract import FOREVER
-from waypost._consensus.core.entry import Ballot, Index, Nid, Ns, parse
+from waypost._consensus.core.entry import Ballot, Nid, Ns, parse
 from waypost._consensus.core.follower import Follower
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import LogHello, LogHelloAck, Repair, Repaired
@@ -32,7 +32,7 @@ class DiskRepair:
         self._state = state
         self._nonce = int(state.random() * (1 << 52))
         self._responses: dict[Nid, Ballot] = {}
-        self._target: tuple[Ballot, Index] | None = None  # The leader's ballot and last index.
+        self._target: LogHelloAck | None = None  # The response of the newest leader.
         self.at: Ns = state.now if self._is_needed else FOREVER
         """The time at which to send the next repair requests."""
 
@@ -66,8 +66,8 @@ class DiskRepair:
             # next entry, so entries are repaired from last to first. Request the last damaged
             # entries. Also include the first damaged index, so that the leader can resend its log
             # from there.
-            faulty = state.log.faulty
-            indexes = (faulty[0], *faulty[1:][-_REPAIRS_AT_ONCE:])
+            first, *later = state.log.faulty
+            indexes = (first, *later[-_REPAIRS_AT_ONCE:])
             for nid in state.peers:
                 state.send(nid, Repair(promised, indexes))
 
@@ -76,8 +76,9 @@ class DiskRepair:
         if message.nonce != self._nonce or not self._state.journal.suspect:
             return
         self._responses[src] = max(message.ballot, self._responses.get(src, message.ballot))
-        if message.leads and (self._target is None or message.ballot > self._target[0]):
-            self._target = (message.ballot, message.last)
+        is_newest = self._target is None or message.ballot > self._target.ballot
+        if message.leads and is_newest:
+            self._target = message
 
     def has_caught_up(self, follower: Follower) -> bool:
         """Return True if this node has recovered every entry that it may have acknowledged."""
@@ -86,11 +87,10 @@ class DiskRepair:
         if target is None or self.forgotten is None or state.log.faulty or state.repaired_from:
             return False
 
-        ballot, last = target
         return (
-            follower.ballot == ballot
+            follower.ballot == target.ballot
             and follower.is_synchronised
-            and min(follower.match, state.commit) >= last
+            and min(follower.match, state.commit) >= target.last
         )
 
     def on_repair(self, src: Nid, message: Repair) -> None:
@@ -114,7 +114,8 @@ class DiskRepair:
         """Replace damaged entries with the copies from a peer, after verifying each copy."""
         state = self._state
         is_healed = False
-        for entry in reversed([parse(frame) for frame in message.frames]):
+        entries = [parse(frame) for frame in message.frames]
+        for entry in reversed(entries):
             if state.log.repair(entry):
                 state.repaired(entry.index)
                 is_healed = True

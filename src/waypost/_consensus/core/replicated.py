@@ -57,7 +57,7 @@ class ReplicatedCore(Roles):
         state = self._state
         if self._leader is not None:
             if self._leader.tick():
-                self._count()
+                self._commit_and_serve_reads()
             else:
                 self._step_down(soon=False)
         elif now >= self._election_at:
@@ -127,21 +127,21 @@ class ReplicatedCore(Roles):
         leader = self._leader
         proposals = state.proposals
         size = len(payload)
+        is_backlog_full = (
+            proposals.uncommitted_bytes > 0
+            and proposals.uncommitted_bytes + size > state.settings.uncommitted_bytes_max
+        )
+        is_disk_full = not (state.has_space or state.has_reserve)
+
         if leader is None:
             proposals.refuse(request_id, self._follower.leader)
         elif leader.target:
             proposals.refuse(request_id, leader.target)
-        elif (
-            state.log.seal
-            or not (state.has_space or state.has_reserve)
-            or (
-                proposals.uncommitted_bytes
-                and proposals.uncommitted_bytes + size > state.settings.uncommitted_bytes_max
-            )
-        ):
+        elif state.log.seal or is_disk_full or is_backlog_full:
             proposals.refuse(request_id, state.me)
         else:
-            proposals.expect(self._put(kind, payload), request_id, size)
+            index = self._put(kind, payload)
+            proposals.expect(index, request_id, size)
 
     def read(self, now: Ns, request_id: RequestId) -> None:
         """Request the index at which a linearizable read can be served.
@@ -183,7 +183,7 @@ class ReplicatedCore(Roles):
         state.journal.persisted(now, seq)
 
         if self._leader is not None:
-            self._count()
+            self._commit_and_serve_reads()
         elif self._campaign is not None:
             self._count_promises()
         else:
@@ -280,7 +280,7 @@ class ReplicatedCore(Roles):
         state.outbox += state.journal.released()
         write = state.journal.take(state.now, state.commit)
         visible = state.visible
-        if not (
+        has_work = (
             write is not None
             or state.outbox
             or visible != self._last_visible
@@ -290,7 +290,8 @@ class ReplicatedCore(Roles):
             or state.reads_failed
             or state.send_snapshot
             or state.restore is not None
-        ):
+        )
+        if not has_work:
             return None
 
         ready = Ready(

@@ -58,9 +58,8 @@ class Roles(ABC):
         settings: Settings,
         random: Callable[[], float],
     ) -> None:
-        self._state = state = MemberState(
-            me, epoch, boot, now=now, settings=settings, random=random
-        )
+        state = MemberState(me, epoch, boot, now=now, settings=settings, random=random)
+        self._state = state
         self._leader: Leader | None = None
         self._campaign: Campaign | None = None
         self._follower = Follower(state, state.journal.promised, 0)
@@ -175,8 +174,9 @@ class Roles(ABC):
             return
 
         follower.leader_is_connected = False
-        rank = sum(other < state.me for other in state.peers if other != nid)
-        soon = state.now + int((rank + state.random() / 2) * state.settings.stagger)
+        earlier_candidates = [other for other in state.peers if other < state.me and other != nid]
+        turn = len(earlier_candidates) + state.random() / 2
+        soon = state.now + int(turn * state.settings.stagger)
         self._election_at = min(self._election_at, soon)
 
     # Campaigning
@@ -240,7 +240,8 @@ class Roles(ABC):
     def _start_campaign(self, *, is_pre: bool, force: bool = False) -> None:
         state = self._state
         journal = state.journal
-        ballot = Ballot(state.epoch, max(state.seen.round, journal.promised.round) + 1, state.me)
+        highest_round = max(state.seen.round, journal.promised.round)
+        ballot = Ballot(state.epoch, highest_round + 1, state.me)
         earlier = self._campaign
         self._campaign = Campaign(ballot, state.commit, state.now, is_pre=is_pre)
         if is_pre and earlier is not None:
@@ -272,19 +273,17 @@ class Roles(ABC):
             return
 
         overdue = campaign.overdue
+        if overdue is not None and overdue.ballot != self._state.journal.promised:
+            overdue = None  # This member has promised a later ballot since that election.
+        is_outdated = not message.ok and message.ballot.round > campaign.ballot.round
+
         if campaign.take(src, message):
             self._count_promises()
-        elif (
-            overdue is not None
-            and overdue.ballot == self._state.journal.promised
-            and overdue.take(src, message)
-        ):
+        elif overdue is not None and overdue.take(src, message):
             self._campaign = overdue
             self._status_is_due = True
             self._count_promises()
-        elif (
-            not message.ok and not campaign.is_pre and message.ballot.round > campaign.ballot.round
-        ):
+        elif is_outdated and not campaign.is_pre:
             self._campaign = None
             self._status_is_due = True
 
@@ -345,7 +344,7 @@ class Roles(ABC):
             self._state.note_ballot(message.ballot)
             self._step_down(soon=True)
 
-    def _count(self) -> None:
+    def _commit_and_serve_reads(self) -> None:
         """Advance the commit index and serve the confirmed reads."""
         leader = self._leader
         assert leader is not None
@@ -367,8 +366,9 @@ class Roles(ABC):
         sealed = state.sealed
         leader = state.me if self._leader is not None else self._follower.leader
 
-        proposals.committed(min(index, sealed or index))
-        proposals.settle(state.log, min(index, sealed or index), leader)
+        last_in_epoch = min(index, sealed) if sealed else index
+        proposals.committed(last_in_epoch)
+        proposals.settle(state.log, last_in_epoch, leader)
         if sealed and not was_sealed:
             proposals.lose_beyond(sealed, leader)
             self._status_is_due = True
@@ -433,7 +433,8 @@ class Roles(ABC):
         have lost promises, so fetching the entries again is not enough.
         """
         state = self._state
-        if min(message.prev, state.log.last + 1) <= message.acked and not self._is_damaged:
+        missing_index = min(message.prev, state.log.last + 1)
+        if missing_index <= message.acked and not self._is_damaged:
             state.journal.distrust()
             self._repair = DiskRepair(state)
             self._status_is_due = True

@@ -33,6 +33,7 @@ from waypost._consensus.core.contract import (
     Write,
 )
 from waypost._consensus.core.entry import encode
+from waypost._consensus.core.pending_proposals import WaitingProposal
 from waypost.errors import Invalid, ProtocolViolation
 
 UNCOMMITTED_BYTES_MAX = 16 << 20
@@ -69,8 +70,7 @@ class SoloCore:
         self._has_space = True
         self._uncommitted_bytes = 0
         self._uncommitted_bytes_max = uncommitted_bytes_max
-        # Each item is (log index, request id, payload size).
-        self._waiting: deque[tuple[Index, RequestId, int]] = deque()
+        self._waiting: deque[WaitingProposal] = deque()
         self._unwritten: list[Entry] = []
         self._seq: Seq = 0
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
@@ -142,11 +142,8 @@ class SoloCore:
         self._set_time(now)
         size = len(payload)
         waiting = self._uncommitted_bytes
-        if (
-            self._seal
-            or not self._has_space
-            or (waiting and waiting + size > self._uncommitted_bytes_max)
-        ):
+        is_backlog_full = waiting > 0 and waiting + size > self._uncommitted_bytes_max
+        if self._seal or not self._has_space or is_backlog_full:
             self._done.append(Done(request_id, "refused", 0, self._me))
             return
 
@@ -156,7 +153,7 @@ class SoloCore:
         self._log.append(entry)
         self._unwritten.append(entry)
 
-        self._waiting.append((entry.index, request_id, size))
+        self._waiting.append(WaitingProposal(entry.index, request_id, size))
         self._uncommitted_bytes = waiting + size
         if kind == KIND_SEAL:
             self._seal = entry.index
@@ -190,17 +187,20 @@ class SoloCore:
         """Commit the entries that have become durable."""
         self._set_time(now)
         assert seq <= self._seq, f"Write {seq} was never issued. The last write is {self._seq}."
-        writing = self._writing
-        while writing and writing[0][0] <= seq:
-            self._durable = writing.popleft()[1]
 
-        self._commit = commit = min(self._durable, self._seal or self._durable)
-        waiting = self._waiting
-        while waiting and waiting[0][0] <= commit:
-            index, request_id, size = waiting.popleft()
-            self._uncommitted_bytes -= size
-            self._done.append(Done(request_id, "committed", index, self._me))
-            if index == self._seal:
+        while self._writing:
+            write_seq, last = self._writing[0]
+            if write_seq > seq:
+                break
+            self._writing.popleft()
+            self._durable = last
+        self._commit = min(self._durable, self._seal) if self._seal else self._durable
+
+        while self._waiting and self._waiting[0].index <= self._commit:
+            proposal = self._waiting.popleft()
+            self._uncommitted_bytes -= proposal.size
+            self._done.append(Done(proposal.request_id, "committed", proposal.index, self._me))
+            if proposal.index == self._seal:
                 self._status_is_due = True
 
     def applied(self, now: Ns, index: Index) -> None:
@@ -285,9 +285,9 @@ class SoloCore:
             return None
 
         self._seq += 1
-        hard = (
-            HardState(self._ballot, self._ballot, self._commit) if self._hard_state_is_due else None
-        )
+        hard = None
+        if self._hard_state_is_due:
+            hard = HardState(self._ballot, self._ballot, self._commit)
         write = Write(self._seq, hard, None, tuple(self._unwritten), self._unwritten_snap)
 
         self._writing.append((self._seq, self._last))

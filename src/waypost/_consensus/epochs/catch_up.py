@@ -34,7 +34,7 @@ class CatchUp:
         self._random = random
         self._targets: tuple[Nid, ...] = ()
         self._position = 0
-        self._sent: Ns = -1
+        self._sent: Ns = -1  # The time of the latest request, or -1 if there was none.
         self.deadline: Ns = FOREVER
         """The time at which to send or retry the next ``Fetch`` request."""
         self._freshness = Freshness()
@@ -106,7 +106,8 @@ class CatchUp:
 
         previous_commit = learner_log.commit
         if message.after <= previous_commit:
-            log.take([parse(frame) for frame in message.frames[previous_commit - message.after :]])
+            new_frames = message.frames[previous_commit - message.after :]
+            log.take([parse(frame) for frame in new_frames])
         if log.learner_log is None:
             return
 
@@ -119,13 +120,18 @@ class CatchUp:
         if message.age >= 0 and src == message.leader:
             self._freshness.offer(message.echo - message.age, message.commit)
 
-        if self._targets and src == self._target and message.echo == self._sent:
-            is_fresh = 0 <= message.age <= STALE_AFTER_ELECTIONS * self._election
-            if log.commit == previous_commit and (known.coming is not None or not is_fresh):
-                self._position += 1
-            elif self.leader in self._targets:
-                # Prefer to fetch from the leader, which has new entries first. The leader also
-                # needs to track this node's progress before it can promote the node to a voting
-                # member.
-                self._position = self._targets.index(self.leader)
+        is_awaited = bool(self._targets) and src == self._target and message.echo == self._sent
+        if is_awaited:
+            self._choose_target(message, has_advanced=log.commit != previous_commit)
             self._send_request(now)
+
+    def _choose_target(self, response: Fetched, *, has_advanced: bool) -> None:
+        """Choose the peer for the next request, based on the current peer's response."""
+        is_fresh = 0 <= response.age <= STALE_AFTER_ELECTIONS * self._election
+        expects_entries = self._log.known.coming is not None
+        if not has_advanced and (expects_entries or not is_fresh):
+            self._position += 1
+        elif self.leader in self._targets:
+            # Prefer to fetch from the leader, which has new entries first. The leader also needs to
+            # track this node's progress before it can promote the node to a voting member.
+            self._position = self._targets.index(self.leader)

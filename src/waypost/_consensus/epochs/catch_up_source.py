@@ -79,8 +79,10 @@ class CatchUpSource:
         if fetch.number < learner.number:
             return  # Ignore this outdated request, because a newer one has already arrived.
 
-        learner.commit, learner.echo = fetch.commit, fetch.sent
-        learner.number, learner.has_voted = fetch.number, fetch.has_voted
+        learner.commit = fetch.commit
+        learner.echo = fetch.sent
+        learner.number = fetch.number
+        learner.has_voted = fetch.has_voted
         learner.last_contact = now
         learner.due = due
         learner.has_response = False
@@ -117,6 +119,14 @@ class CatchUpSource:
         frames: tuple[bytes, ...] = ()
         if log.snap.index <= learner.commit < log.handed:
             frames = self._frames_after(learner.commit)
+
+        if fresh == FOREVER:
+            age = 0
+        elif fresh:
+            age = now - fresh
+        else:
+            age = -1  # This node has never been known to be up to date.
+
         return Fetched(
             lineage=known.lineage,
             number=known.number,
@@ -125,7 +135,7 @@ class CatchUpSource:
             commit=log.handed,
             leader=leader,
             echo=learner.echo,
-            age=0 if fresh == FOREVER else now - fresh if fresh else -1,
+            age=age,
             released=known.is_released,
         )
 

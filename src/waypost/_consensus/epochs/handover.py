@@ -91,7 +91,7 @@ class Handover:
 
         self.core: Core | None = None
         self.learner_log: LearnerLog | None = None
-        self._base: Seq = 0  # The number of writes before the current core's first write.
+        self._seq_offset: Seq = 0  # The number of writes before the core's first write.
         # The next two attributes are only used while this node is a learner (a non-voting node).
         self._durable: Index = boot.snap.index + len(boot.entries)
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
@@ -191,7 +191,7 @@ class Handover:
         if core is not None and ready is not None:
             self._outbox.step(self._step_of(core, ready))
         elif self.handed < self.commit:
-            self._outbox.step(self._handing_out())
+            self._outbox.step(self._step_of_new_entries())
         self._leave_if_sealed()
 
     def _step_of(self, core: Core, ready: Ready) -> Step:
@@ -202,8 +202,9 @@ class Handover:
         """
         write = ready.write
         if write is not None:
-            self._outbox.seq = seq = self._base + write.seq
-            if self._base:
+            seq = self._seq_offset + write.seq
+            self._outbox.seq = seq
+            if self._seq_offset:
                 write = msgspec.structs.replace(write, seq=seq)
             if write.hard is not None:
                 self.hard = write.hard
@@ -241,12 +242,11 @@ class Handover:
         epoch = self.known.started
         lineage = self.known.lineage
         active = self._active_members
-        return tuple(
-            [
-                (nid, InEpoch(lineage, message, None if nid in active else epoch))
-                for nid, message in messages
-            ]
-        )
+        wrapped: list[tuple[Nid, InEpoch]] = []
+        for nid, message in messages:
+            definition = None if nid in active else epoch
+            wrapped.append((nid, InEpoch(lineage, message, definition)))
+        return tuple(wrapped)
 
     def receive(self, src: Nid, number: int, message: CoreMessage) -> None:
         """Pass a message to the core, unless ``number`` differs from the core's epoch number."""
@@ -266,15 +266,19 @@ class Handover:
 
     def persisted(self, seq: Seq) -> None:
         """Record that all writes up to ``seq`` are durable."""
-        writing = self._writing
-        while writing and writing[0][0] <= seq:
-            self._durable = writing.popleft()[1]
-        if self.core is not None and seq > self._base:
-            self.core.persisted(self._now, seq - self._base)
+        while self._writing:
+            write_seq, last = self._writing[0]
+            if write_seq > seq:
+                break
+            self._writing.popleft()
+            self._durable = last
+
+        if self.core is not None and seq > self._seq_offset:
+            self.core.persisted(self._now, seq - self._seq_offset)
 
     # Delivering committed entries
 
-    def _handing_out(self) -> Step:
+    def _step_of_new_entries(self) -> Step:
         return Step(entries=self._hand_out(), reads=self._requests.take_reads(self.handed))
 
     def _hand_out(self) -> tuple[Entry, ...]:
@@ -354,9 +358,8 @@ class Handover:
 
     def knows_epoch(self, number: int) -> bool:
         """Return True if epoch ``number`` is known, even if this node has not moved to it yet."""
-        return number <= self.known.number or (
-            self._awaited is not None and number <= self._awaited.number
-        )
+        is_awaited = self._awaited is not None and number <= self._awaited.number
+        return number <= self.known.number or is_awaited
 
     def tick(self) -> None:
         """Stop waiting for the current epoch's last entry, and move to the announced epoch."""
@@ -370,7 +373,7 @@ class Handover:
         self._outbox.status_is_due = True
         self._stop_core()
         if not self._try_start():
-            self._write(Write(self._seq, left=epoch))
+            self._write(Write(self._next_seq, left=epoch))
         self._requests.enter_epoch(self.core, self._now, epoch.first_leader)
 
     def _stop_core(self) -> None:
@@ -382,7 +385,7 @@ class Handover:
         while (ready := core.ready()) is not None:
             self._outbox.step(self._step_of(core, ready))
         if self.handed < self.commit:
-            self._outbox.step(self._handing_out())
+            self._outbox.step(self._step_of_new_entries())
         self._sealed_by = None  # Clear the pending epoch switch, which is already in progress.
 
         status = core.status
@@ -417,7 +420,7 @@ class Handover:
         self.known.started = epoch
         self.known.coming = None
         self._outbox.status_is_due = True
-        self._write(Write(self._seq, hard, cut, epoch=epoch))
+        self._write(Write(self._next_seq, hard, cut, epoch=epoch))
         self._outbox.close_gate()
         self._maybe_release(epoch)
 
@@ -432,7 +435,7 @@ class Handover:
     def _run_core(self, epoch: Epoch, boot: Boot, *, may_lead_first: bool) -> None:
         self.core = core = self._make_core(epoch, boot, may_lead_first)
         self.learner_log = None
-        self._base = self._outbox.seq
+        self._seq_offset = self._outbox.seq
         self._active_members.clear()
 
         if not self.has_space:
@@ -465,7 +468,7 @@ class Handover:
             part = entries[:count]
             entries = entries[count:]
             cut, new_entries = learner_log.take(part)
-            self._write(Write(self._seq, learner_log.with_commit(self.hard), cut, new_entries))
+            self._write(Write(self._next_seq, learner_log.with_commit(self.hard), cut, new_entries))
             self._log_grew(learner_log)
 
     def install(self, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
@@ -492,7 +495,7 @@ class Handover:
         self.snap = snap
         self.handed = snap.index
         self._write(
-            Write(self._seq, learner_log.with_commit(self.hard), cut, snap=snap), restore=snap
+            Write(self._next_seq, learner_log.with_commit(self.hard), cut, snap=snap), restore=snap
         )
         self._log_grew(learner_log)
 
@@ -500,18 +503,18 @@ class Handover:
         """Deliver newly fetched entries to the driver, and start the next epoch if possible."""
         self.commit = learner_log.commit
         if self.handed < self.commit:
-            self._outbox.step(self._handing_out())
+            self._outbox.step(self._step_of_new_entries())
 
         coming = self.known.coming
-        if coming is not None and not self._try_start() and learner_log.commit >= coming.first - 1:
-            raise ProtocolViolation(
-                f"Committed entry {coming.first - 1} is not the entry that precedes epoch "
-                f"{coming.number}, so this node and the node that announced the epoch have "
-                "different histories. Check their data directories."
-            )
-
-        if coming is not None and self.known.coming is None:
-            self._requests.enter_epoch(self.core, self._now, coming.first_leader)
+        if coming is not None:
+            if self._try_start():
+                self._requests.enter_epoch(self.core, self._now, coming.first_leader)
+            elif learner_log.commit >= coming.first - 1:
+                raise ProtocolViolation(
+                    f"Committed entry {coming.first - 1} is not the entry that precedes epoch "
+                    f"{coming.number}, so this node and the node that announced the epoch have "
+                    "different histories. Check their data directories."
+                )
         self._leave_if_sealed()
 
     def compact(self, snap: SnapshotMeta) -> None:
@@ -522,7 +525,7 @@ class Handover:
             else:
                 assert self.learner_log is not None
                 self.learner_log.compact(snap)
-                self._write(Write(self._seq, snap=snap))
+                self._write(Write(self._next_seq, snap=snap))
             self.snap = snap
 
     def _write(self, write: Write, restore: SnapshotMeta | None = None) -> None:
@@ -535,7 +538,7 @@ class Handover:
         self._outbox.write(write, restore)
 
     @property
-    def _seq(self) -> Seq:
+    def _next_seq(self) -> Seq:
         """The sequence number of the next write."""
 
         return self._outbox.seq + 1

@@ -27,7 +27,9 @@ class LearnerLog:
         self._faulty: set[Index] = {index for index in faulty if index > snap.index}
         # An unreadable entry cannot be applied. Set the commit index to just before the first
         # unreadable entry, so that the entry is fetched again from a peer.
-        self.commit = max(snap.index, min([commit, *(index - 1 for index in self._faulty)]))
+        if self._faulty:
+            commit = min(commit, min(self._faulty) - 1)
+        self.commit = max(snap.index, commit)
         assert self.commit <= self.last, (
             f"Commit index {self.commit} is beyond the last entry {self.last}."
         )
@@ -122,21 +124,19 @@ class LearnerLog:
         """
         assert snap.index > self.commit, f"Index {snap.index} is already committed."
 
-        begin = self.snap.index
-        first = self.commit + 1
-        cut = None
         if snap.index <= self.last:
-            if self.entries[snap.index - begin - 1].ballot == snap.ballot:
+            own = self.entries[snap.index - self.snap.index - 1]
+            if own.ballot == snap.ballot:
                 self._drop_up_to(snap)
                 self.commit = snap.index
                 return None
-            cut = first
-        elif first <= self.last:
-            cut = first
 
+        # The log does not lead up to the snapshot, so its uncommitted entries are removed.
+        cut = self.commit + 1 if self.commit < self.last else None
         self.entries = []
         self._faulty.clear()
-        self.snap, self.commit = snap, snap.index
+        self.snap = snap
+        self.commit = snap.index
         return cut
 
     def compact(self, snap: SnapshotMeta) -> None:

@@ -181,7 +181,8 @@ class Member:
     @property
     def members(self) -> dict[Nid, Peer]:
         """The value of ``status.epoch.members``, which periodic work needs without the rest."""
-        return {} if (newest := self._known.newest) is None else newest.members
+        newest = self._known.newest
+        return {} if newest is None else newest.members
 
     @property
     def fresh(self) -> Ns:
@@ -194,8 +195,10 @@ class Member:
         """The current or expected leader, or 0 if unknown."""
         if self._log.core is not None:
             return self._log.core.status.leader
+        if self._catch_up.leader:
+            return self._catch_up.leader
         newest = self._known.newest
-        return self._catch_up.leader or (newest.first_leader if newest is not None else 0)
+        return 0 if newest is None else newest.first_leader
 
     # Requests from the driver
 
@@ -226,9 +229,8 @@ class Member:
         """
         self._set_time(now)
         core = self._log.core
-        self._requests.append(
-            core, now, payload, request_id, 0 if core is not None else self._leader
-        )
+        hint = self._leader if core is None else 0
+        self._requests.append(core, now, payload, request_id, hint)
 
     def read(self, now: Ns, request_id: RequestId) -> None:
         """Request the log index at which a linearizable read can be served.
@@ -400,7 +402,8 @@ class Member:
         has_core = self._log.core is not None
         newest = (known.number, has_core)
         if newest != self._acted_on:
-            if known.number > self._acted_on[0] and not known.is_released:
+            previous_number, _ = self._acted_on
+            if known.number > previous_number and not known.is_released:
                 self._announcement.start(self._now)
             self._acted_on = newest
             if has_core:

@@ -31,9 +31,11 @@ class PendingRequests:
         self._me = me
         self._lineage = lineage
         self._outbox = outbox
+        # These two dictionaries are used as ordered sets.
         self._proposed: dict[RequestId, None] = {}
         self._reading: dict[RequestId, None] = {}
         self._confirmed: list[tuple[RequestId, Index]] = []  # Reads whose index is not applied yet.
+        # The learner and its request number, for each read that is made on behalf of a learner.
         self._remote: dict[RequestId, tuple[Nid, int]] = {}
         self._last_remote = _FIRST_REMOTE
         self._seal: RequestId | None = None
@@ -88,7 +90,8 @@ class PendingRequests:
             self._outbox.send(nid, IndexAt(self._lineage, number, 0))
             return
 
-        self._last_remote = request_id = self._last_remote + 1
+        self._last_remote += 1
+        request_id = self._last_remote
         self._remote[request_id] = (nid, number)
         self.read(core, now, request_id)
 
@@ -107,12 +110,12 @@ class PendingRequests:
         results: list[Done] = []
         has_seal_failed = False
         for result in done:
-            if result.request_id != OPENING_ENTRY:
-                del self._proposed[result.request_id]
-                has_seal_failed = has_seal_failed or (
-                    result.request_id == self._seal and result.what != "committed"
-                )
-                results.append(result)
+            if result.request_id == OPENING_ENTRY:
+                continue
+            del self._proposed[result.request_id]
+            if result.request_id == self._seal and result.what != "committed":
+                has_seal_failed = True
+            results.append(result)
 
         if has_seal_failed:
             self._release_held(core, now, 0)
@@ -154,10 +157,13 @@ class PendingRequests:
         """Remove and return the confirmed reads whose index is at most ``handed``."""
         if not self._confirmed:
             return ()
-        reads = tuple([read for read in self._confirmed if read[1] <= handed])
-        if reads:
-            self._confirmed = [read for read in self._confirmed if read[1] > handed]
-        return reads
+
+        servable = [(request_id, index) for request_id, index in self._confirmed if index <= handed]
+        if servable:
+            self._confirmed = [
+                (request_id, index) for request_id, index in self._confirmed if index > handed
+            ]
+        return tuple(servable)
 
     # Epoch changes
 

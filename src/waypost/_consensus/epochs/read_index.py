@@ -56,18 +56,18 @@ class ReadIndexRequests:
         if request is None:
             return
 
+        request_id, _ = request
         if index:
-            self._requests.confirmed_by_leader(request[0], index)
+            self._requests.confirmed_by_leader(request_id, index)
         else:
-            self._outbox.reads_failed.append(request[0])
+            self._outbox.reads_failed.append(request_id)
 
     def tick(self, now: Ns) -> None:
         """Fail the requests that have timed out."""
         for number, (request_id, until) in list(self._pending.items()):
             if now < until:
-                break
+                self.deadline = until
+                return
             del self._pending[number]
             self._outbox.reads_failed.append(request_id)
-
-        first = next(iter(self._pending.values()), None)
-        self.deadline = FOREVER if first is None else first[1]
+        self.deadline = FOREVER

@@ -30,10 +30,10 @@ The number is limited because every write is replicated to every member.
 class LivePeers:
     """Tracks which peers have recently sent a message."""
 
-    __slots__ = ("_for", "_last_contact")
+    __slots__ = ("_last_contact", "_living_for")
 
     def __init__(self, living_for: Ns) -> None:
-        self._for = living_for
+        self._living_for = living_for
         self._last_contact: dict[Nid, Ns] = {}  # The time of each peer's last message.
 
     def record_contact(self, now: Ns, nid: Nid) -> None:
@@ -45,7 +45,7 @@ class LivePeers:
         return {
             nid
             for nid, last_contact in self._last_contact.items()
-            if now - last_contact <= self._for
+            if now - last_contact <= self._living_for
         }
 
 
@@ -110,15 +110,18 @@ def require_ready_majority(
     ready = 0
     for nid, peer in members.items():
         shown = f"{peer.name or 'node'} ({nid:#010x})"
+        learner = learners.get(nid)
         if nid == me:
             ready += 1
         elif nid in epoch.members:
             # Count an existing member only if it has acknowledged at least one entry. A member
             # without any acknowledgment has either not responded to this leader yet, or has lost
             # data and cannot vote.
-            ready += nid in living and matches.get(nid, 0) >= max(floor, min(last, 1))
+            needed = max(floor, min(last, 1))
+            if nid in living and matches.get(nid, 0) >= needed:
+                ready += 1
         elif (
-            (learner := learners.get(nid)) is None
+            learner is None
             or nid not in living
             or learner.number < epoch.number  # The learner's last report is from an earlier epoch.
         ):

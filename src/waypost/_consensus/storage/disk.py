@@ -103,7 +103,8 @@ class RealDisk:
         self._dir_fd: File | None = self._dir
         self._prefix = ""
         if sys.platform == "win32":
-            self._dir_fd, self._prefix = None, os.path.join(os.path.abspath(self.root), "")
+            self._dir_fd = None
+            self._prefix = os.path.join(os.path.abspath(self.root), "")
 
         try:
             self._lock = _lock(self.root, self._open(LOCK_NAME, os.O_RDWR | os.O_CREAT))

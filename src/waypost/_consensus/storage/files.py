@@ -27,13 +27,25 @@ if sys.platform == "win32":
     _WRITE = 0x40000000
     _SHARE_ALL = 7
     _BACKUP_SEMANTICS = 0x02000000
-    _DISPOSITIONS: Final = {os.O_CREAT | os.O_EXCL: 1, 0: 3, os.O_CREAT: 4}
+    _CREATE_NEW = 1
+    _OPEN_EXISTING = 3
+    _OPEN_ALWAYS = 4
+    _DISPOSITIONS: Final = {
+        os.O_CREAT | os.O_EXCL: _CREATE_NEW,
+        0: _OPEN_EXISTING,
+        os.O_CREAT: _OPEN_ALWAYS,
+    }
     _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
     _create_file = _kernel.CreateFileW
     _create_file.restype = wintypes.HANDLE
     _create_file.argtypes = (
-        *(wintypes.LPCWSTR, wintypes.DWORD, wintypes.DWORD, wintypes.LPVOID),
-        *(wintypes.DWORD, wintypes.DWORD, wintypes.HANDLE),
+        wintypes.LPCWSTR,  # lpFileName
+        wintypes.DWORD,  # dwDesiredAccess
+        wintypes.DWORD,  # dwShareMode
+        wintypes.LPVOID,  # lpSecurityAttributes
+        wintypes.DWORD,  # dwCreationDisposition
+        wintypes.DWORD,  # dwFlagsAndAttributes
+        wintypes.HANDLE,  # hTemplateFile
     )
 
     def open_file(path: str | Path, flags: int, dir_fd: File | None = None) -> File:

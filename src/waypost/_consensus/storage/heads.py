@@ -92,12 +92,11 @@ def head_version(data: bytes) -> int | None:
     """Return the format version in a segment header, or None if both header copies are damaged."""
     for start in (0, SECTOR):
         copy = data[start : start + SECTOR]
-        if (
-            len(copy) == SECTOR
-            and copy.startswith(_HEAD_MAGIC)
-            and zlib.crc32(copy[:-4]) == int.from_bytes(copy[-4:], "little")
-        ):
-            return int.from_bytes(copy[8:12], "little")
+        content = copy[:-4]
+        checksum = int.from_bytes(copy[-4:], "little")
+        is_header = len(copy) == SECTOR and copy.startswith(_HEAD_MAGIC)
+        if is_header and zlib.crc32(content) == checksum:
+            return int.from_bytes(copy[8:12], "little")  # The version follows the magic bytes.
     return None
 
 
@@ -114,11 +113,40 @@ def decode_head(data: bytes) -> SegmentHead | None:
         return None
 
     start = 0 if head_version(data[:SECTOR]) == VERSION else SECTOR
-    fields = _HEAD.unpack_from(data, start)
-    _, _, cluster, number, segment, node, first, chain = fields[:8]
-    hard = HardState(Ballot(*fields[8:11]), Ballot(*fields[11:14]), fields[14], bool(fields[15]))
-    snap = SnapshotMeta(fields[16], Ballot(*fields[17:20]), fields[20], fields[21])
-    previous, previous_end, durable_end, size = fields[22:]
+    (
+        _magic,
+        _version,
+        cluster,
+        number,
+        segment,
+        node,
+        first,
+        chain,
+        promised_epoch,
+        promised_round,
+        promised_node,
+        accepted_epoch,
+        accepted_round,
+        accepted_node,
+        commit,
+        suspect,
+        snap_index,
+        snap_epoch,
+        snap_round,
+        snap_node,
+        snap_kind,
+        snap_chain,
+        previous,
+        previous_end,
+        durable_end,
+        size,
+    ) = _HEAD.unpack_from(data, start)
+
+    promised = Ballot(promised_epoch, promised_round, promised_node)
+    accepted = Ballot(accepted_epoch, accepted_round, accepted_node)
+    hard = HardState(promised, accepted, commit, bool(suspect))
+    snap_ballot = Ballot(snap_epoch, snap_round, snap_node)
+    snap = SnapshotMeta(snap_index, snap_ballot, snap_kind, snap_chain)
     return SegmentHead(
         cluster,
         node,

@@ -157,7 +157,7 @@ class Gap(msgspec.Struct, frozen=True, gc=False):
 
 def padded(offset: int) -> int:
     """Round ``offset`` up to the next sector boundary."""
-    return -(-offset // SECTOR) * SECTOR
+    return offset + (-offset % SECTOR)
 
 
 def encode_batch_header(
@@ -288,33 +288,31 @@ def body_at(data: bytes, start: int, end: int) -> list[Frame | Gap]:
 
 def _frame(data: bytes, offset: int, header: FrameHeader) -> Frame:
     is_whole = payload_is_whole(header, data, offset)
-    record: Record | None
-    match header.kind:
-        case kind if kind < LOCAL_KINDS:
-            raw = data[offset : offset + header.frame_bytes]
-            record = Entry(header.index, header.ballot, kind, raw)
-        case _ if not is_whole:
-            record = None
-        case kind if kind == KIND_HARD and header.length == _ACCEPTED.size:
-            epoch, round_, node, _ = _ACCEPTED.unpack_from(data, offset + HEADER_BYTES)
-            record = HardState(
-                header.ballot,
-                Ballot(epoch, round_, node),
-                header.index,
-                bool(header.flags & _SUSPECT),
-            )
-        case kind if kind == KIND_TRUNCATE:
-            record = Truncate(header.index)
-        case kind if kind == KIND_SNAPMARK:
-            record = SnapshotMeta(header.index, header.ballot, header.flags, header.prev)
-        case kind if kind == KIND_HOLE:
-            record = Hole(header.index)
-        case kind if kind in (KIND_EPOCH, KIND_LEFT):
-            record = _epoch_record(kind, payload_at(header, data, offset))
-        case _:
-            record = None
+    return Frame(offset, header, is_whole, _record(data, offset, header, is_whole=is_whole))
 
-    return Frame(offset, header, is_whole, record)
+
+def _record(data: bytes, offset: int, header: FrameHeader, *, is_whole: bool) -> Record | None:
+    """Decode a frame. Return None for a local record that is damaged or of an unknown kind."""
+    kind = header.kind
+    if kind < LOCAL_KINDS:
+        return Entry(header.index, header.ballot, kind, data[offset : offset + header.frame_bytes])
+    if not is_whole:
+        return None
+
+    record: Record | None = None
+    if kind == KIND_HARD and header.length == _ACCEPTED.size:
+        epoch, round_, node, _ = _ACCEPTED.unpack_from(data, offset + HEADER_BYTES)
+        is_suspect = bool(header.flags & _SUSPECT)
+        record = HardState(header.ballot, Ballot(epoch, round_, node), header.index, is_suspect)
+    elif kind == KIND_TRUNCATE:
+        record = Truncate(header.index)
+    elif kind == KIND_SNAPMARK:
+        record = SnapshotMeta(header.index, header.ballot, header.flags, header.prev)
+    elif kind == KIND_HOLE:
+        record = Hole(header.index)
+    elif kind in (KIND_EPOCH, KIND_LEFT):
+        record = _epoch_record(kind, payload_at(header, data, offset))
+    return record
 
 
 def payload_at(header: FrameHeader, data: bytes, offset: int) -> bytes:

@@ -108,15 +108,13 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
         if header.end > len(data):  # Restore the omitted trailing zeros.
             data = data.ljust(header.end, b"\0")
         parts = _body(data, header)
-        damaged = [
-            (part.offset, part.end) for part in parts if isinstance(part, Gap) or not part.is_sound
-        ]
+        damaged = [part for part in parts if isinstance(part, Gap) or not part.is_sound]
         if damaged and header.end > _durable_end(segment, at):
             _judge_tail(log, segment, header, damaged)
             return
 
         if damaged:
-            where = Damage(file, damaged[0][0], f"A batch of {header.frames} frames is corrupt")
+            where = Damage(file, damaged[0].offset, f"A batch of {header.frames} frames is corrupt")
         else:
             where = Damage(file, at, "The entry was already unreadable at an earlier start")
         log.apply(parts, header, where, is_damaged=bool(damaged))
@@ -148,9 +146,8 @@ def _body(data: bytes, header: BatchHeader) -> list[Frame | Gap]:
     """
     parts = body_at(data, header.body, header.body + header.body_bytes)
     crcs = [data[part.offset : part.offset + 4] for part in parts if isinstance(part, Frame)]
-    if len(crcs) == len(parts) and (
-        len(crcs) != header.frames or frames_crc(crcs) != header.frames_crc
-    ):
+    has_gaps = len(crcs) != len(parts)
+    if not has_gaps and (len(crcs) != header.frames or frames_crc(crcs) != header.frames_crc):
         return [Gap(header.body, header.end)]
     return parts
 
@@ -182,7 +179,7 @@ def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
 
 
 def _judge_tail(
-    log: ReplayedLog, segment: Segment, header: BatchHeader, damaged: list[tuple[int, int]]
+    log: ReplayedLog, segment: Segment, header: BatchHeader, damaged: list[Frame | Gap]
 ) -> None:
     """Handle a damaged batch at the end of the log.
 
@@ -190,8 +187,8 @@ def _judge_tail(
     acknowledged writes may have been lost.
     """
 
-    if any(sector_is_missing(segment.data, start, end) for start, end in damaged):
+    if any(sector_is_missing(segment.data, part.offset, part.end) for part in damaged):
         log.notes.append(Damage(segment.file, header.offset, "A torn batch was discarded"))
     else:
         what = "A torn write cannot explain this damage, so acknowledged writes may be lost"
-        log.suspicion = Damage(segment.file, damaged[0][0], what)
+        log.suspicion = Damage(segment.file, damaged[0].offset, what)

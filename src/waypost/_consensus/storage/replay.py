@@ -141,7 +141,9 @@ class ReplayedLog:
         if is_damaged:
             self.notes.append(where)
 
-        self._notes_seen += sum(isinstance(part, Frame) and part.is_note for part in parts)
+        for part in parts:
+            if isinstance(part, Frame) and part.is_note:
+                self._notes_seen += 1
         has_all_notes = header is not None and header.notes == self._notes_seen
         if has_all_notes:
             self._replaced = self._promises_lost = self._epoch_lost = None
@@ -154,7 +156,8 @@ class ReplayedLog:
             self._lost_at = where
             if not has_all_notes:
                 self._promises_lost = self._epoch_lost = where
-                self._replaced = self._replaced or self._doubt_above_commit(self.last, where)
+                if self._replaced is None:
+                    self._replaced = self._doubt_above_commit(self.last, where)
 
         if header is not None:
             self._settle(header.last, where)

@@ -95,7 +95,7 @@ def recover_directory(
 ) -> RecoveredDirectory:
     """Recover the log. Raise ``CorruptData`` if it has damage that cannot be repaired."""
     files, marker = _segment_files(disk)
-    expected = marker and f"{marker.removeprefix(NEWEST)}.log"
+    expected = f"{marker.removeprefix(NEWEST)}.log" if marker else ""
     heads = _read_heads(disk, files, cluster, node)
 
     doubts: list[Damage] = []
@@ -115,14 +115,8 @@ def recover_directory(
         raise _refusal(doubts[0], snap.index + 1)  # Peers cannot repair this kind of damage.
 
     doubts += _join(log, snap, newest, has_peers=has_peers)
-    if log.suspicion is not None:
-        doubts.append(log.suspicion)
-    elif log.hard.suspect:
-        doubts.append(Damage(newest, 0, "An earlier start found possible data loss"))
     reach = max(log.last, snap.index)
-    if log.hard.commit > reach:
-        what = f"The log ends at {reach}, but entry {log.hard.commit} was committed"
-        doubts.append(Damage(newest, 0, what))
+    doubts += _signs_of_lost_writes(log, newest, reach)
 
     faulty = sorted(index for index in log.faulty if index > snap.index)
     notes = tuple(str(damage) for damage in (*log.notes, *doubts))
@@ -137,25 +131,46 @@ def recover_directory(
     elif not has_peers and doubts:
         raise _refusal(doubts[0], reach + 1)
 
+    # A node must never go back on a promise, so use the highest promised ballot from all segment
+    # headers, including those of obsolete segments.
+    promises = [head.hard.promised for head in heads.values()]
+    commit = max(log.hard.commit, snap.index)
     log.hard = HardState(
-        # A node must never go back on a promise, so use the highest promised ballot from all
-        # segment headers, including those of obsolete segments.
-        max([log.hard.promised, *(head.hard.promised for head in heads.values())]),
-        log.hard.accepted,
-        min(max(log.hard.commit, snap.index), reach),
-        bool(doubts),
+        promised=max([log.hard.promised, *promises]),
+        accepted=log.hard.accepted,
+        commit=min(commit, reach),
+        suspect=bool(doubts),
     )
 
     entries = tuple(log.entries[snap.index + 1 - log.first :])
+    numbers = [_segment_number(file) for file in (*files, expected) if file]
     return RecoveredDirectory(
-        Boot(log.hard, snap, entries, tuple(faulty), log.epoch, _left(log, snap_epoch)),
-        log,
-        tuple((file, heads[file]) for file in chain),
-        tuple(file for file in files if file not in chain),
-        max((int(file[4:-4], 16) for file in (*files, expected) if file), default=0),
-        notes,
-        marker,
+        boot=Boot(log.hard, snap, entries, tuple(faulty), log.epoch, _left(log, snap_epoch)),
+        log=log,
+        chain=tuple((file, heads[file]) for file in chain),
+        stale=tuple(file for file in files if file not in chain),
+        number=max(numbers, default=0),
+        notes=notes,
+        marker=marker,
     )
+
+
+def _segment_number(name: str) -> int:
+    return int(name.removeprefix("wal-").removesuffix(".log"), 16)
+
+
+def _signs_of_lost_writes(log: ReplayedLog, file: str, reach: Index) -> list[Damage]:
+    """Return the reasons to suspect data loss in a log that ends at index ``reach``."""
+    doubts: list[Damage] = []
+    if log.suspicion is not None:
+        doubts.append(log.suspicion)
+    elif log.hard.suspect:
+        doubts.append(Damage(file, 0, "An earlier start found possible data loss"))
+
+    if log.hard.commit > reach:
+        what = f"The log ends at {reach}, but entry {log.hard.commit} was committed"
+        doubts.append(Damage(file, 0, what))
+    return doubts
 
 
 def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
@@ -179,7 +194,10 @@ def epochs_of(epoch: Epoch | None, left: Epoch | None, last: Index) -> tuple[Sto
         frames.append(encode_started(epoch))
     if left is not None:
         frames.append(encode_left(left))
-    return (StoredBatch(frames, sum(map(len, frames)), last, len(frames)),) if frames else ()
+    if not frames:
+        return ()
+    batch = StoredBatch(frames, body_bytes=sum(map(len, frames)), last=last, notes=len(frames))
+    return (batch,)
 
 
 def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
@@ -196,8 +214,10 @@ def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
 
     last = log.low - 1
     for entry in log.entries[log.low - log.first :]:
-        frame = entry.frame or encode_hole(entry.index)
-        notes += not entry.frame
+        frame = entry.frame
+        if not frame:
+            frame = encode_hole(entry.index)
+            notes += 1
         frames.append(frame)
         size += len(frame)
         last = entry.index
@@ -293,23 +313,20 @@ def _read_used(disk: Disk, file: File) -> tuple[bytes, int]:
 
 def _join(log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool) -> list[Damage]:
     """Align the log with the snapshot, and return any inconsistencies between the two."""
-    doubts: list[Damage] = []
     if log.last < snap.index:
         what = f"The log ends at {log.last}, before the snapshot at {snap.index}"
-    elif snap.index < log.first or log.entries[snap.index - log.first].ballot in (
-        snap.ballot,
-        NO_BALLOT,
-    ):
-        return doubts
+    elif snap.index < log.first:
+        return []
     else:
+        entry = log.entries[snap.index - log.first]
+        if entry.ballot in (snap.ballot, NO_BALLOT):
+            return []
         what = f"Entry {snap.index} does not match the snapshot"
-    if not has_peers:
-        doubts.append(Damage(file, 0, what))
-        # Report a mismatch only if the node has no peers. In a cluster, a mismatch can be harmless:
-        # the node may have crashed after saving a peer's snapshot but before recording that
-        # snapshot in the log.
+
     log.restart_after(snap)
-    return doubts
+    # In a cluster, a mismatch can be harmless: the node may have crashed after saving a peer's
+    # snapshot but before recording that snapshot in the log.
+    return [] if has_peers else [Damage(file, 0, what)]
 
 
 def _refusal(damage: Damage, index: Index) -> CorruptData:

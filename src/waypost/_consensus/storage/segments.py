@@ -126,7 +126,8 @@ class Segments:
     @property
     def needs_mark(self) -> bool:
         """True if all batches have been synced, but no header on disk records that fact yet."""
-        return self._recorded_end < self.durable_end == self.end < self._size
+        is_synced = self.durable_end == self.end
+        return is_synced and self._recorded_end < self.durable_end and self.end < self._size
 
     def has_room(self, need: int) -> bool:
         """Return True if ``need`` more bytes fit in the active segment."""
@@ -148,7 +149,8 @@ class Segments:
             frames_crc(frames),
             notes,
         )
-        filler = FILLER[: -(BATCH_HEADER_BYTES + body_bytes) % SECTOR]
+        filler_bytes = -(BATCH_HEADER_BYTES + body_bytes) % SECTOR
+        filler = FILLER[:filler_bytes]
 
         self._disk.write(self._file, (header, *frames, filler), offset)
         self.end = padded(offset + BATCH_HEADER_BYTES + body_bytes)
@@ -218,8 +220,13 @@ class Segments:
                 raise
             return
 
-        self.name, self._head, self._file, self._notes = name, head, file, tail.notes
-        self._size = head.size if disk.read(file, max(head.size - 1, 0), 1) else 0
+        self.name = name
+        self._head = head
+        self._file = file
+        self._notes = tail.notes
+        # A file that is shorter than it was allocated has no reserved space for new batches.
+        last_byte = disk.read(file, max(head.size - 1, 0), 1)
+        self._size = head.size if last_byte else 0
         self.end = self.durable_end = tail.end
         self._recorded_end = tail.durable_end
         disk.sync_names()
@@ -254,7 +261,9 @@ class Segments:
         batches: Sequence[StoredBatch],
     ) -> None:
         old = self._file
-        self._file, self._size, self._notes = spare.file, spare.size, 0
+        self._file = spare.file
+        self._size = spare.size
+        self._notes = 0
         self.end = self.durable_end = BODY_START
         self._head = SegmentHead(
             cluster=self._cluster,
@@ -307,10 +316,11 @@ class Segments:
         try:
             file = self._disk.create(name, size)
             self._disk.sync(file)
-            for offset in range(0, size if is_filled else 0, len(_ZEROS)):
-                self._disk.write(file, (_ZEROS[: size - offset],), offset)
-                # Sync after each chunk, because one large sync would delay log writes.
-                self._disk.sync(file)
+            if is_filled:
+                for offset in range(0, size, len(_ZEROS)):
+                    self._disk.write(file, (_ZEROS[: size - offset],), offset)
+                    # Sync after each chunk, because one large sync would delay log writes.
+                    self._disk.sync(file)
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise self.failed("preparing a segment", error) from error

@@ -86,7 +86,8 @@ class SnapshotStore:
                 if name.startswith("snap-") and name.endswith(".tmp"):
                     discard(disk, name)
                 elif re.fullmatch(r"snap-[0-9a-f]{16}\.snap", name):
-                    self._retained.insert(0, int(name[5:-5], 16))
+                    index = int(name.removeprefix("snap-").removesuffix(".snap"), 16)
+                    self._retained.insert(0, index)
         except OSError as error:
             raise _failed("reading the snapshot directory", error) from error
 
@@ -97,11 +98,9 @@ class SnapshotStore:
         The value is 0 until there are two snapshots. If the only snapshot were damaged, the whole
         log would be needed to rebuild the state.
         """
-        return (
-            self._retained[RETAINED_SNAPSHOTS - 1]
-            if len(self._retained) >= RETAINED_SNAPSHOTS
-            else 0
-        )
+        if len(self._retained) < RETAINED_SNAPSHOTS:
+            return 0
+        return self._retained[RETAINED_SNAPSHOTS - 1]
 
     def begin(self, snap: SnapshotMeta, epoch: Epoch) -> "SnapshotWriter":
         """Start writing a new snapshot, which becomes visible when ``finish`` is called."""
@@ -374,7 +373,8 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
     _, version, crc, cluster, node, kind, index, *ballot, chain, epoch_bytes, epoch_crc = (
         _HEADER.unpack(data)
     )
-    if zlib.crc32(data[:12] + bytes(4) + data[16:]) != crc:
+    without_crc = data[:12] + bytes(4) + data[16:]  # The checksum covers its own field as zeros.
+    if zlib.crc32(without_crc) != crc:
         raise _damaged(name, 0, "the header does not match its checksum")
     if version != VERSION:
         raise _damaged(
@@ -418,7 +418,9 @@ def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[byte
         size += length
         yield chunk
 
-    if disk.read(file, offset, _FOOTER.size + 1) != _encode_footer(count, size, digest.digest()):
+    # Read one more byte, so that data after the footer also counts as damage.
+    footer = disk.read(file, offset, _FOOTER.size + 1)
+    if footer != _encode_footer(count, size, digest.digest()):
         raise _damaged(name, offset, "the footer does not match the chunks")
 
 

@@ -173,7 +173,8 @@ class Wal:
                     last += 1
                     assert entry.index == last, f"Expected entry {last}, got {entry.index}."
                     frames.append(entry.frame or encode_hole(last))
-                    entries += entry.frame != b""
+                    if entry.frame:
+                        entries += 1
                 chain = write.entries[-1].chain
             if write.snap is not None:
                 mark = write.snap
@@ -191,7 +192,8 @@ class Wal:
                 frames.append(encode_hard_state(hard))
             sync = sync or write.sync
 
-        if (commit := min(applied, last)) > hard.commit:
+        commit = min(applied, last)
+        if commit > hard.commit:
             hard = HardState(hard.promised, hard.accepted, commit, hard.suspect)
             frames.append(encode_hard_state(hard))
 
@@ -291,16 +293,21 @@ def _start(segments: Segments, found: RecoveredDirectory) -> None:
     segments.marker = found.marker
     with contextlib.suppress(ReadOnly):
         _copy_newest(segments, found)
-    if not (segments.is_open or found.notes or log.is_restarted) and log.tail is not None:
+
+    is_intact = not found.notes and not log.is_restarted
+    if not segments.is_open and is_intact and log.tail is not None:
         segments.sealed = list(found.chain[:-1])
-        segments.resume(*found.chain[-1], log.tail)
+        name, head = found.chain[-1]
+        segments.resume(name, head, log.tail)
+
     try:
         if not segments.is_open:
             _copy_newest(segments, found, is_small=True)
     except ReadOnly:
         if not found.chain:
             raise
-        segments.sync_unused(found.chain[-1][0])
+        name, _ = found.chain[-1]
+        segments.sync_unused(name)
 
 
 def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: bool = False) -> None:
@@ -313,7 +320,7 @@ def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: boo
         previous_end = 0
     else:
         segments.sealed = list(found.chain[:-1])
-        head = found.chain[-1][1]
+        _, head = found.chain[-1]
         first = head.first
         chain = head.chain
         previous = head.previous
@@ -330,4 +337,6 @@ def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: boo
         ],
         is_small=is_small,
     )
-    segments.delete((*found.stale, *(name for name, _ in found.chain[len(segments.sealed) :])))
+
+    replaced = [name for name, _ in found.chain[len(segments.sealed) :]]
+    segments.delete((*found.stale, *replaced))
