@@ -137,7 +137,8 @@ class DiskThread:
         items, applied = self._take(self._timeout)
         self._writes += [item for item in items if isinstance(item, Write)]
         if not self._writes:
-            self._timeout = self._rest(applied, waited=0 if items else self._timeout or 0)
+            waited = 0 if items or self._timeout is None else self._timeout
+            self._timeout = self._rest(applied, waited=waited)
         elif self._write(self._writes, applied):
             self._writes = []
             self._timeout = _MARK_AFTER_SECONDS
@@ -161,7 +162,8 @@ class DiskThread:
         items: list[Write | _Job | None] = []
         with contextlib.suppress(Empty):
             items.append(self._queue.get(timeout=timeout))
-        self._is_idle = not (items and isinstance(items[0], Write))
+        has_write = bool(items) and isinstance(items[0], Write)
+        self._is_idle = not has_write
 
         # Read the index before draining the queue. Otherwise, it could refer to an entry whose
         # write is still queued, and mark the entry that this write replaces as committed.
@@ -189,7 +191,8 @@ class DiskThread:
             self._found_space(False)
             return False
 
-        self._on_synced(seconds := time.perf_counter() - begun)
+        seconds = time.perf_counter() - begun
+        self._on_synced(seconds)
         self.seconds += seconds
         self.syncs += 1
         self._call(self._on_durable, durable, len(writes))

@@ -98,7 +98,7 @@ class MemberEngine:
         self._last_change = -1
         self._loading: asyncio.Task[None] | None = None
         self._writes_under_way = 0
-        self._status: tuple[object, EngineStatus] | None = None
+        self._status_cache: tuple[object, EngineStatus] | None = None
         self._writable = True
         self._file_loss = ""
         self._is_stopping = False
@@ -146,9 +146,14 @@ class MemberEngine:
         epoch = status.epoch
         # Cache the status, because many requests read it.
         inputs = epoch, status.leader, status.role, status.released, self._writable, self._failure
-        if self._status is None or self._status[0] != inputs:
-            self._status = inputs, self._status_of(status, None)
-        return self._status[1]
+        if self._status_cache is not None:
+            cached_inputs, cached_status = self._status_cache
+            if cached_inputs == inputs:
+                return cached_status
+
+        engine_status = self._status_of(status, None)
+        self._status_cache = (inputs, engine_status)
+        return engine_status
 
     def _status_of(self, status: MemberStatus, external: ExternalLog | None) -> EngineStatus:
         epoch = status.epoch
@@ -195,7 +200,9 @@ class MemberEngine:
 
         These are the members and, on a node with a copy of the log, those of the previous epoch.
         """
-        return (self._member.status.peers if self._storage is not None else {}) | self.members
+        if self._storage is None:
+            return dict(self.members)
+        return self._member.status.peers | self.members
 
     @property
     def can_append(self) -> bool:
@@ -442,8 +449,9 @@ class MemberEngine:
         self._driver.run(self._time.see())
 
     def _pump(self) -> bool:
-        was_cut = self._storage is None and self._snapshots.compact_memory()
-        return (self._external is not None and self._external.pump()) or was_cut
+        has_compacted = self._storage is None and self._snapshots.compact_memory()
+        has_submitted = self._external is not None and self._external.pump()
+        return has_submitted or has_compacted
 
     # The driver's Environment interface
 
@@ -500,13 +508,16 @@ class MemberEngine:
             self._external_logs.moved(status)
         self.trace.moved(status)
 
-        if status.role == "recovering" != self._driver.status.role:
+        was_recovering = self._driver.status.role == "recovering"
+        is_recovering = status.role == "recovering"
+        if is_recovering and not was_recovering:
             log.error("%s", RECOVERING)
-        elif self._driver.status.role == "recovering" != status.role:
+        elif was_recovering and not is_recovering:
             log.warning("This node has recovered its lost data from the other members.")
-
         _log_role_change(self._driver.status, status, all_append=self._external is not None)
-        self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
+
+        self._fresh_ns = status.fresh
+        self._fresh_at_ns = self._time.clock()
 
     def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
         """Update the peer connections after a status change, and notify the node of the change."""
@@ -645,8 +656,12 @@ def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: boo
     if (before.leader, before.epoch.number) != (now.leader, now.epoch.number):
         write = log.info
         leader = now.epoch.members.get(now.leader)
-        summary = f"the leader is {leader.name}" if leader else "there is no leader"
-        summary = "all nodes write directly" if all_append else summary
+        if all_append:
+            summary = "all nodes write directly"
+        elif leader:
+            summary = f"the leader is {leader.name}"
+        else:
+            summary = "there is no leader"
     elif before.role != now.role:
         write = log.debug
         summary = f"this node's role is {now.role}"

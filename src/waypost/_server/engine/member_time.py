@@ -54,7 +54,8 @@ class Alarm:
             return
 
         now_ns = self._clock()
-        if deadline_ns > self._at_ns and not 0 < self._at_ns - now_ns < _IMMINENT_NS:
+        is_imminent = 0 < self._at_ns - now_ns < _IMMINENT_NS
+        if deadline_ns > self._at_ns and not is_imminent:
             return
 
         if self._timer is not None:
@@ -75,11 +76,11 @@ class Alarm:
             # The process was stalled, so heartbeats from the leader may be waiting in the sockets.
             # Running the tick first could start an unnecessary election. Defer the tick by two
             # event loop iterations, so that the loop reads from its sockets first.
-            self._loop.call_soon(self._loop.call_soon, self._now)
+            self._loop.call_soon(self._loop.call_soon, self._run_tick)
         else:
-            self._now()
+            self._run_tick()
 
-    def _now(self) -> None:
+    def _run_tick(self) -> None:
         self._at_ns = FOREVER
         if not self._is_stopped:
             self._tick()

@@ -164,7 +164,8 @@ class OwnSnapshots:
 
         self._compacted = driver.applied
         driver.applied_bytes = 0
-        driver.member.compact(driver.capture()[0])
+        snap, _ = driver.capture()
+        driver.member.compact(snap)
         return True
 
     @property
@@ -189,7 +190,8 @@ class OwnSnapshots:
     def begin(self) -> "asyncio.Task[None]":
         """Return a task that writes a durable snapshot and then truncates the log."""
         if self._task is None:
-            self._driver.applied_bytes, self._began_s = 0, time.monotonic()
+            self._driver.applied_bytes = 0
+            self._began_s = time.monotonic()
             # Capture the log position and the state now, because more entries may be applied before
             # the task runs. The position must come from the driver. The state's revision can lag
             # behind, because entries that change nothing do not increase it.

@@ -80,15 +80,17 @@ class Expirer:
 
     async def _snapshot_if_due(self) -> None:
         etcd_log = self._log
-        is_retry_due = self.snapshot_failure and self._clock() >= self._retry_at_ns
-        if is_retry_due or is_due(
+        is_retry_due = bool(self.snapshot_failure) and self._clock() >= self._retry_at_ns
+        has_grown = is_due(
             etcd_log.snapshot, etcd_log.entries_since_snapshot, etcd_log.bytes_since_snapshot
-        ):
+        )
+        if is_retry_due or has_grown:
             try:
                 await self.snapshot()
                 self.snapshot_failure = ""
             except WaypostError as error:
-                self.snapshot_failure, self._retry_at_ns = error.message, self._clock() + _RETRY_NS
+                self.snapshot_failure = error.message
+                self._retry_at_ns = self._clock() + _RETRY_NS
 
     def _expire_lost(self, guard: Guard) -> None:
         self._lost_nodes.tick(self._clock())

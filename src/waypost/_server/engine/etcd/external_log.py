@@ -219,8 +219,8 @@ class EtcdEpoch:
 
     async def enter(self, engine: MemberEngine) -> None:
         """Open or create the log in etcd, and wait until this node has applied all entries."""
-        self._engine, core = engine, self._core
-        self.expirer = Expirer(self._me.node, engine, core, self.log, self.node_leases)
+        self._engine = engine
+        self.expirer = Expirer(self._me.node, engine, self._core, self.log, self.node_leases)
         await self._until_applied()
 
         found = await self._find()
@@ -250,6 +250,7 @@ class EtcdEpoch:
         me = self._me
         epoch = self.epoch
         core = self._core
+        # The version of the head key at this node's last entry. Version 1 is the empty log.
         held = max(0, core.last - epoch.first + 2)
         if held == 1:
             await self._wait_for_turn()
@@ -268,9 +269,11 @@ class EtcdEpoch:
 
     async def _wait_for_turn(self) -> None:
         epoch = self.epoch
+        # The first leader has the first turn, and the others follow in the order of their ids.
         order = sorted(epoch.members, key=lambda nid: (nid != epoch.first_leader, nid))
         loop = asyncio.get_running_loop()
         until = loop.time() + order.index(self._me.nid) * TURN_S
+
         request = rpc.range_request(self.keys.init, keys_only=True)
         while loop.time() < until:
             if (await self.client.range(request)).kvs:
@@ -369,13 +372,13 @@ class EtcdLogs:
         self._engine: MemberEngine | None = None
         self._finishing: set[asyncio.Task[None]] = set()
         self._is_stopping = False
-        self._ready: tuple[EtcdSettings, EtcdClient] | None = None
+        self._preflight_client: tuple[EtcdSettings, EtcdClient] | None = None
 
     def make(self, epoch: Epoch, boot: Boot, now: Ns) -> ExternalCore:
         """Create the core for an epoch and start joining the epoch."""
         self._leave()
         core = ExternalCore(self._me.nid, epoch, boot, now=now, settings=self._settings)
-        settings = self._where(epoch.settings)
+        settings = self._etcd_settings(epoch.settings)
         client = self._client(settings)
         client.cluster_id = int(epoch.settings.get(ETCD, "0"), 16)
 
@@ -398,7 +401,7 @@ class EtcdLogs:
     async def require_private(self, settings: dict[str, str]) -> None:
         """Raise ``Invalid`` if etcd is not secured, unless an admin passed ``--anyway``."""
         if ANYWAY not in settings:
-            await require_private(self._where(settings), "pass --anyway")
+            await require_private(self._etcd_settings(settings), "pass --anyway")
 
     async def preflight(self, settings: dict[str, str]) -> str:
         """Check that this node's credentials allow it to use etcd. Return the etcd cluster id.
@@ -410,7 +413,7 @@ class EtcdLogs:
         if self._me.node.catalog.identities.is_enforced:
             await self.require_private(settings)
 
-        where = self._where(settings)
+        where = self._etcd_settings(settings)
         state_bytes = 0
         for chunk in dump(self._me.node.catalog):
             state_bytes += len(chunk)
@@ -427,7 +430,7 @@ class EtcdLogs:
             raise
 
         # Keep the connection open, so that the new epoch can reuse it and start faster.
-        self._ready = where, client
+        self._preflight_client = (where, client)
         return f"{client.cluster_id:x}"
 
     async def stop(self) -> None:
@@ -441,13 +444,15 @@ class EtcdLogs:
         if present is not None:
             await present.leave()
             present.client.close()
-        if self._ready is not None:
-            self._ready[1].close()
+        if self._preflight_client is not None:
+            _, client = self._preflight_client
+            client.close()
 
-    def _where(self, settings: dict[str, str]) -> EtcdSettings:
+    def _etcd_settings(self, settings: dict[str, str]) -> EtcdSettings:
         if self._access.endpoints:
             return self._access
-        endpoints = tuple(filter(None, settings.get(ENDPOINTS, "").split(",")))
+        listed = settings.get(ENDPOINTS, "").split(",")
+        endpoints = tuple(endpoint for endpoint in listed if endpoint)
         prefix = settings.get(PREFIX, "") or EtcdSettings(endpoints=()).prefix
         return msgspec.structs.replace(self._access, endpoints=endpoints, prefix=prefix)
 
@@ -456,12 +461,12 @@ class EtcdLogs:
 
         The client from the preflight check is reused if it has the same settings.
         """
-        ready = self._ready
-        self._ready = None
-        if ready is not None and ready[0] == settings:
-            return ready[1]
-        if ready is not None:
-            ready[1].close()
+        if self._preflight_client is not None:
+            checked_settings, client = self._preflight_client
+            self._preflight_client = None
+            if checked_settings == settings:
+                return client
+            client.close()
         return EtcdClient(settings)
 
     def _leave(self) -> None:

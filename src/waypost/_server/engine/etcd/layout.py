@@ -192,8 +192,11 @@ class LogEntry(msgspec.Struct, frozen=True, gc=False):
 
 def new_ulid() -> bytes:
     """Generate a ULID (github.com/ulid/spec) from a 48-bit timestamp and 80 random bits."""
-    value = (time.time_ns() // 1_000_000) << 80 | secrets.randbits(80)
-    return "".join(_CROCKFORD[value >> shift & 31] for shift in range(125, -1, -5)).encode()
+    now_ms = time.time_ns() // 1_000_000
+    value = (now_ms << 80) | secrets.randbits(80)
+    # Write the value as 26 digits of 5 bits each, starting with the most significant digit.
+    digits = [_CROCKFORD[(value >> shift) & 0b11111] for shift in range(125, -1, -5)]
+    return "".join(digits).encode()
 
 
 def encode_entry(kind: int, payload: bytes) -> bytes:

@@ -17,6 +17,8 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
 from waypost._protocol.problems import NodeProblem
 from waypost._server.engine.etcd.layout import (
@@ -69,6 +71,14 @@ Appends are sent one at a time. During an outage, the timeouts of all queued app
 add up.
 """
 _NO_REQUEST: Final = (0, 0.0)
+
+
+class _ConfirmedReads(msgspec.Struct, frozen=True):
+    """Reads that complete once the entries up to ``version`` of the head key are delivered."""
+
+    version: int
+    requested_ns: int
+    request_ids: list[int]
 
 
 class EntryReceiver(Protocol):
@@ -142,9 +152,10 @@ class EtcdLog:
         self.writer = Writer(
             client, keys, node, on_failed=self._append_failed, on_settled=follower.settled
         )
+        # The request id and the deadline of each pending append, by the ULID of its entry.
         self._request_ids: dict[bytes, tuple[int, float]] = {}
-        self._barriers: list[int] = []
-        self._passing: list[tuple[int, int, list[int]]] = []
+        self._barriers: list[int] = []  # The reads that etcd has not been asked to confirm yet.
+        self._confirmed_reads: list[_ConfirmedReads] = []
         self._read_wanted = asyncio.Event()
         self.tasks: list[asyncio.Task[None]] = []
         self._failure: WaypostError | None = None
@@ -158,7 +169,8 @@ class EtcdLog:
         name in etcd, and starts watching for new entries. Taking over the name stops any other
         node that has it, so ``admit`` runs first and may refuse this node by raising an error.
         """
-        self.base, self._registry_id = found.init.s, found.init.registry_id
+        self.base = found.init.s
+        self._registry_id = found.init.registry_id
         # Reset the position, in case an earlier call failed partway.
         self.position = Position(1, 0)
         await self._take(found)
@@ -231,17 +243,18 @@ class EtcdLog:
         unreachable one.
         """
         now_ns = self._clock()
-        return (
-            now_ns - max(self.fresh_ns, self._leader_seen_ns) <= CUT_OFF_MS * 1_000_000
-            and now_ns - self._confirmed_ns < HUNG_NS
-            and self.writer.is_reachable
-        )
+        leader_age_ns = now_ns - max(self.fresh_ns, self._leader_seen_ns)
+        has_leader = leader_age_ns <= CUT_OFF_MS * 1_000_000
+        confirms_reads = now_ns - self._confirmed_ns < HUNG_NS
+        return has_leader and confirms_reads and self.writer.is_reachable
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield a problem if etcd is unreachable or rejects writes."""
         writer = self.writer
-        if message := writer.rejection or ("" if writer.is_reachable else writer.failure):
-            yield NodeProblem("EtcdFailing", "critical", message)
+        if writer.rejection:
+            yield NodeProblem("EtcdFailing", "critical", writer.rejection)
+        elif not writer.is_reachable and writer.failure:
+            yield NodeProblem("EtcdFailing", "critical", writer.failure)
 
     @property
     def transactions(self) -> tuple[int, float]:
@@ -311,8 +324,10 @@ class EtcdLog:
                 level = logging.DEBUG if failures else logging.WARNING
                 log.log(level, "The watch on the etcd log failed: %s", error)
                 failures += 1
-                is_denied = isinstance(error, Invalid)
-                await (asyncio.sleep(PROBE_S) if is_denied else pause_after(failures))
+                if isinstance(error, Invalid):  # etcd has denied access.
+                    await asyncio.sleep(PROBE_S)
+                else:
+                    await pause_after(failures)
 
     async def _require_same_log(self) -> None:
         """Raise ``CorruptData`` if etcd was restored or emptied since this node started."""
@@ -371,10 +386,10 @@ class EtcdLog:
                     "snapshot. Check the current state before retrying."
                 )
             )
-            index, chain = (
-                (init.s, init.chain) if snapshot is None else (snapshot.index, snapshot.chain)
-            )
-            await self._follower.restored(index, chain, found.chunks)
+            if snapshot is None:
+                await self._follower.restored(init.s, init.chain, found.chunks)
+            else:
+                await self._follower.restored(snapshot.index, snapshot.chain, found.chunks)
 
         if snapshot is not None:
             self.snapshot = snapshot
@@ -437,28 +452,32 @@ class EtcdLog:
                 continue
 
             self.writer.check_owner(owner)
-            if head.version < known:
-                raise CorruptData(
-                    f"The etcd key {self.keys.prefix}/head is at version {head.version}, but this "
-                    f"node has already seen version {known}. This means that etcd was restored "
-                    "from a backup."
-                )
+            self._require_no_rollback(head, init, known)
 
-            stored = decoded(init.value, Init, self.keys.init)
-            if (stored.cluster_id, stored.registry_id) != (
-                f"{self.client.cluster_id:x}",
-                self._registry_id,
-            ):
-                raise CorruptData("Another node found that etcd was restored from a backup.")
-
-            self._passing.append((head.version, requested_ns, request_ids))
+            self._confirmed_reads.append(_ConfirmedReads(head.version, requested_ns, request_ids))
             self._pass_barriers()
 
+    def _require_no_rollback(self, head: rpc.KeyValue, init: rpc.KeyValue, known: int) -> None:
+        """Raise ``CorruptData`` if the ``head`` or ``init`` key shows that etcd was restored."""
+        if head.version < known:
+            raise CorruptData(
+                f"The etcd key {self.keys.prefix}/head is at version {head.version}, but this "
+                f"node has already seen version {known}. This means that etcd was restored "
+                "from a backup."
+            )
+
+        stored = decoded(init.value, Init, self.keys.init)
+        is_same_etcd = stored.cluster_id == f"{self.client.cluster_id:x}"
+        if not is_same_etcd or stored.registry_id != self._registry_id:
+            raise CorruptData("Another node found that etcd was restored from a backup.")
+
     def _pass_barriers(self) -> None:
-        while self._passing and self._passing[0][0] <= self.position.version:
-            _, requested_ns, request_ids = self._passing.pop(0)
-            self.fresh_ns, self._confirmed_ns = requested_ns, self._clock()
-            for request_id in request_ids:
+        """Complete the confirmed reads whose entries have all been delivered."""
+        while self._confirmed_reads and self._confirmed_reads[0].version <= self.position.version:
+            reads = self._confirmed_reads.pop(0)
+            self.fresh_ns = reads.requested_ns
+            self._confirmed_ns = self._clock()
+            for request_id in reads.request_ids:
                 self._follower.caught_up(request_id)
 
     # Failures
@@ -481,16 +500,15 @@ class EtcdLog:
         except Exception as symptom:  # noqa: BLE001 - any error here is fatal
             error = await self._root_cause(symptom)
             if self._failure is None:
-                failure = (
-                    error
-                    if isinstance(error, WaypostError)
-                    else CorruptData(f"Unexpected error in the etcd log: {error!r}")
-                )
+                if isinstance(error, WaypostError):
+                    failure = error
+                else:
+                    failure = CorruptData(f"Unexpected error in the etcd log: {error!r}")
                 log.critical("This node can no longer follow the log in etcd: %r", error)
                 self._failure = failure
                 self._request_ids.clear()
                 self._barriers = []
-                self._passing = []
+                self._confirmed_reads = []
                 self._follower.ended(failure)
 
     async def _root_cause(self, error: Exception) -> Exception:

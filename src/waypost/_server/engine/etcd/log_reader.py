@@ -134,11 +134,11 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
             "backup."
         )
 
-    snapshot = (
-        decoded(snap_kv.value, SnapshotHead, keys.snaphead) if snap_kv.create_revision else None
-    )
-    if snapshot is not None and after is not None and snapshot.version <= after.version:
-        snapshot = None
+    snapshot = None
+    if snap_kv.create_revision:
+        newest = decoded(snap_kv.value, SnapshotHead, keys.snaphead)
+        if after is None or newest.version > after.version:
+            snapshot = newest
 
     chunks: list[bytes] = []
     if snapshot is not None:
@@ -194,4 +194,5 @@ async def _entries(
         )
 
     stored.sort(key=lambda kv: kv.mod_revision)
-    return [at(keys, kv, start.version + 1 + rank) for rank, kv in enumerate(stored)]
+    first_version = start.version + 1
+    return [at(keys, kv, entry_version) for entry_version, kv in enumerate(stored, first_version)]

@@ -105,7 +105,8 @@ async def init_registry(client: EtcdClient, root: str) -> bool:
             )
         return await create_registry(client, root)
 
-    keys = keys_of(root, *await find_epoch(client, root, may_create=False))
+    cluster, epoch = await find_epoch(client, root, may_create=False)
+    keys = keys_of(root, cluster, epoch)
     await require_not_restored(client, keys)
     await _require_never_created(client, keys, key, current_kv)
     return False
@@ -134,7 +135,10 @@ async def find_epoch(
         Invalid: There is no registry, and ``may_create`` is False.
     """
     key = current_key(root)
-    while not (current_kv := (await client.range(rpc.range_request(key))).one).create_revision:
+    while True:
+        current_kv = (await client.range(rpc.range_request(key))).one
+        if current_kv.create_revision:
+            break
         if not may_create:
             raise Invalid(
                 f"The etcd at {client.endpoint} has no registry under {root}. If you expected "
@@ -201,7 +205,8 @@ async def open_epoch(
             if is_member and found.init.registry_id:
                 raise restore_error(client, "a node without a data directory has accepted the loss")
             _compare(keys, found.init, epoch)
-            if is_member and held == 1 and not (uploaded and uploaded.digest == found.init.digest):
+            is_own_upload = uploaded is not None and uploaded.digest == found.init.digest
+            if is_member and held == 1 and not is_own_upload:
                 await _compare_state(keys, found.init, state())
             return found
 
@@ -220,15 +225,15 @@ async def open_epoch(
 
         uploaded = await upload(client, keys.chunk, in_chunks(state()))
         init = Init(
-            FORMAT,
-            base_index,
-            epoch.seal_ballot,
-            uploaded.digest,
-            uploaded.ulid,
-            uploaded.chunks,
-            f"{client.cluster_id:x}",
-            node,
-            chain,
+            format=FORMAT,
+            s=base_index,
+            seal_ballot=epoch.seal_ballot,
+            digest=uploaded.digest,
+            ulid=uploaded.ulid,
+            chunks=uploaded.chunks,
+            cluster_id=f"{client.cluster_id:x}",
+            uploader=node,
+            chain=chain,
             fingerprint=fingerprint if is_member else "",
         )
 
@@ -261,6 +266,7 @@ async def clear(client: EtcdClient, keys: Keys) -> None:
     """
     seal = (await client.range(rpc.range_request(keys.seal))).one
     assert seal.create_revision, "Only a sealed epoch may be deleted."
+    # Delete the three key ranges around the two keys. "0" is the character that follows "/".
     prefix = keys.prefix.encode()
     await client.delete(prefix + b"/", keys.init)
     await client.delete(keys.init + b"\0", keys.seal)
@@ -301,8 +307,8 @@ def in_chunks(chunks: Iterable[bytes]) -> Iterable[bytes]:
         yield bytes(rest)
 
 
-def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> None:
-    if named.create_revision and decoded(named.value, Current, key).cluster != cluster:
+def _check_root(root: str, cluster: str, key: bytes, current_kv: rpc.KeyValue) -> None:
+    if current_kv.create_revision and decoded(current_kv.value, Current, key).cluster != cluster:
         raise Invalid(
             f"The etcd prefix {root} is used by another registry. Choose another prefix with "
             "--etcd-prefix.",
@@ -311,10 +317,10 @@ def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> Non
 
 
 async def _require_never_created(
-    client: EtcdClient, keys: Keys, key: bytes, named: rpc.KeyValue
+    client: EtcdClient, keys: Keys, key: bytes, current_kv: rpc.KeyValue
 ) -> None:
     """Raise ``CorruptData`` if the log that a diskless node is about to create was deleted."""
-    is_new = named.create_revision and not decoded(named.value, Current, key).has_log
+    is_new = current_kv.create_revision and not decoded(current_kv.value, Current, key).has_log
     # Another node may have created the log since this node found it missing.
     if not is_new and await read_registry_id(client, keys) is None:
         raise loss_error(keys)

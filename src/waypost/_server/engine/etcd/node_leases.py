@@ -161,10 +161,11 @@ class NodeLeases:
         )
         living, expirer = response.ranges
 
-        known = set(self.alive)
+        disappeared = set(self.alive)
         for kv in living.kvs:
-            known.discard(self._mark_alive(kv))
-        for name in sorted(known):
+            name = self._mark_alive(kv)
+            disappeared.discard(name)
+        for name in sorted(disappeared):
             self._mark_lost(name)
         self._on_change()
 

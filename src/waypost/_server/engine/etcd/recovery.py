@@ -31,9 +31,9 @@ _POLL_S: Final = 1.0
 
 def log_loss(found: Found, failed: FailedEntry) -> None:
     """Log the writes that a recovery discards."""
-    for line in describe_loss(
-        payload for index, payload in _batches(found).items() if index >= failed.index
-    ):
+    batches = _batches(found)
+    discarded = [payload for index, payload in batches.items() if index >= failed.index]
+    for line in describe_loss(discarded):
         log.error("%s", line)
 
 
@@ -52,16 +52,22 @@ async def discard_failed_entry(
 
     while True:
         # A node whose version can apply the entry keeps writing, so read the log after this.
-        is_in_use = bool((await client.range(rpc.range_request(keys.alive, keys.alive_end))).kvs)
-        if not (found := await read(client, keys, None)) or not (failed := _failure_in(found)):
+        alive = await client.range(rpc.range_request(keys.alive, keys.alive_end))
+        found = await read(client, keys, None)
+        if found is None:
             return
-        if not shut_out or (failed.names and failed.names.isdisjoint(shut_out)):
+        failed = _failure_in(found)
+        if failed is None:
+            return
+
+        names_other_write = bool(failed.names) and failed.names.isdisjoint(shut_out)
+        if not shut_out or names_other_write:
             log_loss(found, failed)
             text = "Nothing was discarded, because --shut-out does not name the failed write."
             log.error(text, exc_info=failed.__cause__)
             raise failed
 
-        if not is_in_use:
+        if not alive.kvs:
             break
         log.warning("The recovery is waiting until all other nodes have stopped.")
         await asyncio.sleep(_POLL_S)
@@ -84,8 +90,13 @@ def _failure_in(found: Found) -> FailedEntry | None:
 
 
 def _batches(found: Found) -> dict[int, bytes]:
-    entries = (entry for entry in found.entries if entry.kind == KIND_BATCH and entry.payload)
-    return {found.init.s + entry.version - 1: entry.payload for entry in entries}
+    """Return the payloads of the batches that are not empty, by log index."""
+    batches: dict[int, bytes] = {}
+    for entry in found.entries:
+        if entry.kind == KIND_BATCH and entry.payload:
+            index = found.init.s + entry.version - 1
+            batches[index] = entry.payload
+    return batches
 
 
 def _state_before(found: Found, end: int) -> Catalog:

@@ -75,16 +75,18 @@ async def require_not_restored(
         raise restore_error(client, f"its id is {client.cluster_id:x} instead of {init.cluster_id}")
 
     index = await _raft_index(client, header.revision)
+    has_lower_surplus = (
+        index != 0 and init.raft_surplus is not None and index - header.revision < init.raft_surplus
+    )
     if head.version < version or header.revision < revision:
         evidence = "it lacks changes that this node has seen"
-    elif header.raft_term < init.raft_term or (
-        index and init.raft_surplus is not None and index - header.revision < init.raft_surplus
-    ):
+    elif header.raft_term < init.raft_term or has_lower_surplus:
         evidence = "its Raft log has started over"
     else:
         # If the update fails, the earlier record remains valid.
         with contextlib.suppress(Unavailable, Invalid):
-            await _update(client, keys, stored, await _with_position(client, keys, init, index))
+            updated = await _with_position(client, keys, init, index)
+            await _update(client, keys, stored, updated)
         return
 
     with contextlib.suppress(Unavailable, Invalid):
@@ -107,8 +109,9 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
         is_detected = False
 
     response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.alive, keys.alive_end)])
-    stored = response.ranges[0].one
-    alive = response.ranges[1].kvs
+    init_range, alive_range = response.ranges
+    stored = init_range.one
+    alive = alive_range.kvs
     if not stored.create_revision:
         return
 

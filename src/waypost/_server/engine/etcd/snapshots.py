@@ -51,10 +51,10 @@ By default, etcd allows at most 128 operations per transaction.
 
 def is_due(snapshot: SnapshotHead | None, entries: int, size: int) -> bool:
     """Return True if replaying the new log entries would take longer than loading a snapshot."""
-    last = 0 if snapshot is None else snapshot.bytes
-    return size >= max(LOG_BYTES_MIN, last) or entries >= max(
-        LOG_ENTRIES_MIN, last // _BYTES_PER_ENTRY
-    )
+    snapshot_bytes = 0 if snapshot is None else snapshot.bytes
+    size_limit = max(LOG_BYTES_MIN, snapshot_bytes)
+    entries_limit = max(LOG_ENTRIES_MIN, snapshot_bytes // _BYTES_PER_ENTRY)
+    return size >= size_limit or entries >= entries_limit
 
 
 async def write_snapshot(
@@ -102,6 +102,8 @@ async def write_snapshot(
 
 
 async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) -> None:
+    """Delete all other snapshots, the initial state and the entries that ``head`` covers."""
+    # "0" is the character that follows "/", so it ends the range of the keys under a prefix.
     ulid = head.ulid.encode()
     await client.delete(keys.snap, keys.snap + ulid)
     await client.delete(keys.snap + ulid + b"0", keys.snap[:-1] + b"0")

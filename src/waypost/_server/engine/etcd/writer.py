@@ -136,7 +136,8 @@ class Writer:
     def on_no_response(self, requested_at: float, error: Exception) -> None:
         """Mark etcd as unreachable, unless another response has arrived since ``requested_at``."""
         if requested_at >= self._last_response:
-            self.is_reachable, self.failure = False, str(error)
+            self.is_reachable = False
+            self.failure = str(error)
 
     async def take_over(self) -> None:
         """Take over this node's name in etcd, so that older processes with it cannot write."""
