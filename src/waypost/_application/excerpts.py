@@ -52,6 +52,7 @@ def excerpt_of(lines: Sequence[str]) -> list[str]:
         if omitted := index - previous - 1:
             excerpt.append(f"[lines omitted: {omitted}]")
         excerpt.append(lines[index])
+
     return [line.expandtabs(4) for line in excerpt]  # A terminal's filter would escape a tab.
 
 

@@ -320,15 +320,15 @@ class _ScheduleTable(_Table, frozen=True, kw_only=True):
 
 def _option_field(option: Option, *, is_service: bool) -> tuple[str, Any, UnsetType]:
     """Return the name, the type and the default of an option's key."""
-    written: Any
+    value_type: Any
     if option.key in TYPED_KEYS:
-        written = option.type.in_file | str
+        value_type = option.type.in_file | str
     elif option.type.in_file is dict:
-        written = dict[str, str | int]
+        value_type = dict[str, str | int]
     elif option.is_repeated:
-        written = str | _Names
+        value_type = str | _Names
     else:
-        written = str
+        value_type = str
 
     text = f"As {option.flag}. {option.help}"
     if option.is_only_for_jobs:
@@ -343,7 +343,7 @@ def _option_field(option: Option, *, is_service: bool) -> tuple[str, Any, UnsetT
     else:
         about = _about(text)
 
-    annotation: Any = Annotated[written | UnsetType, about]
+    annotation: Any = Annotated[value_type | UnsetType, about]
     return option.key, annotation, UNSET
 
 

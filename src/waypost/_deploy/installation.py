@@ -354,6 +354,7 @@ class Installation:
         ending = self.trial(name).why
         self._acceptances[name] = _Acceptance(list(candidate.units), time.time(), ending)
         del self._trials[name]
+
         self._begin_stop(self._removable(name))
         self._start_accepted([name])
         return record

@@ -102,8 +102,10 @@ def _temporary_mount(binding: str) -> str:
 
 
 def _unit_text(root: Path, program: DeployedProgram, replica: str) -> str:
-    of_job = MachineState(root, program.source).saved_file(program.name, program.version, "unit")
-    for file in root / "etc/systemd/system" / replica, of_job:
+    saved_job_unit = MachineState(root, program.source).saved_file(
+        program.name, program.version, "unit"
+    )
+    for file in root / "etc/systemd/system" / replica, saved_job_unit:
         with suppress(FileNotFoundError):
             return file.read_text("utf-8")
 

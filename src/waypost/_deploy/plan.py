@@ -135,6 +135,7 @@ def make_plan(
     """
     _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet)
+
     folder = fleet.lead_survey.folder
     attempt = attempt_of(record, folder, fleet.surveys, anyway=anyway, is_removal=fleet.is_removal)
     planner = _Planner(fleet, record, attempt, restarted, skips_canaries=skips_canaries)
@@ -352,6 +353,7 @@ class _Planner:
         is_new = not judged.issuperset(map(restarts.original_of, step.versions.values()))
         wants_canary = any(local.is_canary for local in local_specs.values())
         why_no_canary = self._why_no_canary(wants_canary=wants_canary, is_new=is_new)
+
         return step._replace(
             batches=list(batches.values()),
             is_canary=not why_no_canary,
@@ -438,10 +440,10 @@ def _release_order(steps: Mapping[str, Step]) -> list[str]:
             return 0
         return 1 if steps[name].kind == "service" else 2
 
-    kept = {name: step.prerequisites for name, step in steps.items() if step.spec}
+    remaining = {name: step.prerequisites for name, step in steps.items() if step.spec}
     removed = {name: step.old_prerequisites for name, step in steps.items() if not step.spec}
 
-    callees_first = _prerequisites_first(sorted(kept, key=rank), kept)
+    callees_first = _prerequisites_first(sorted(remaining, key=rank), remaining)
     callers_first = reversed(_prerequisites_first(removed, removed))
     return [*callees_first, *callers_first]
 

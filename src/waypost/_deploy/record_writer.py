@@ -176,6 +176,7 @@ class RecordWriter:
         self._change(step.name, data=tuple(sorted(step.versions)) if step.has_data else ())
         volumes = dict.fromkeys(step.versions, step.volumes) if step.volumes else {}
         self._change(step.name, volumes=volumes)
+
         if bounded(self.record) != before:
             self._write()
 

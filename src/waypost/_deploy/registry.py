@@ -83,8 +83,10 @@ class DeployRegistry:
         """
         result = await self._send("diff", self._file)
         self._refuse_foreign_names(result)
+
         exported = await self._export()
         self._refuse_access_to_environments(exported)
+
         self._stored = self._own_entries(exported)
         for name in without_mtls:
             await self._refuse_enforced(self._declared_names[name])

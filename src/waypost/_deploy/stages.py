@@ -99,8 +99,8 @@ def _with_old_grants(old: Entry | None, new: Entry) -> Entry:
     if not (isinstance(old, Grants) and isinstance(new, Grants)):
         return new
 
-    lists = dict[str, Any]()
+    merged_grants = dict[str, Any]()
     for key, names in asdict(new).items():
         if isinstance(getattr(new, key), tuple):
-            lists[key] = tuple(sorted({*names, *getattr(old, key)}))
-    return replace(old, viewer=old.viewer or new.viewer, **lists)
+            merged_grants[key] = tuple(sorted({*names, *getattr(old, key)}))
+    return replace(old, viewer=old.viewer or new.viewer, **merged_grants)

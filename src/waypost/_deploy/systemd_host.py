@@ -50,7 +50,7 @@ def run(*words: str | Path, check: bool = True) -> subprocess.CompletedProcess[s
         Rejected: The command cannot be started, or ``check`` is set and the command has failed.
     """
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             words,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -63,12 +63,15 @@ def run(*words: str | Path, check: bool = True) -> subprocess.CompletedProcess[s
     except OSError as error:
         raise Rejected(f"Cannot run {words[0]} ({error.strerror}). Install it.") from None
 
-    if check and done.returncode:
-        reason = " ".join((done.stderr or done.stdout).split()) or f"exit code {done.returncode}"
+    if check and process.returncode:
+        reason = (
+            " ".join((process.stderr or process.stdout).split())
+            or f"exit code {process.returncode}"
+        )
         raise Rejected(
             f"'{' '.join(map(str, words))}' has failed ({reason}). Fix that, and try again."
         )
-    return done
+    return process
 
 
 def write_file(path: Path, text: str | bytes, mode: int = 0o644, group: str | None = None) -> bool:

@@ -84,10 +84,10 @@ class Volumes:
 
         if len(paths_by_owner) > 1:
             # A new owner would lock out the programs that are running.
-            (user, kept), (_, other), *_ = paths_by_owner.items()
+            (user, first), (_, other), *_ = paths_by_owner.items()
             raise program.invalid(
                 "volumes",
-                f"{kept} and {other} have different users, but now need the same one. Stop the "
+                f"{first} and {other} have different users, but now need the same one. Stop the "
                 f"programs that use {other}, run 'chown -hR {user}: {self._folder_of(other)}', "
                 "and deploy again.",
             )

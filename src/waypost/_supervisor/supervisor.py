@@ -72,6 +72,7 @@ def check_in_child(check: Callable[[], bool]) -> bool:
     awaited = {*signals.STOP, signal.SIGCHLD}
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, the exit code is lost.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+
     pid = os.fork()
     if pid == 0:
         _exit_with_check(check)
