@@ -39,7 +39,9 @@ def in_environment(production: Configuration, environment: str) -> Configuration
     identities = dict[str, str]()
     for program in production.programs.values():
         moved = program_in(program, environment)
-        identities[program.identity(program.namespace)[0]] = moved.identity(moved.namespace)[0]
+        moved_name, _ = moved.identity(moved.namespace)
+        name, _ = program.identity(program.namespace)
+        identities[name] = moved_name
 
     entries = dict[EntryKey, Written]()
     for (kind, name), written in production.entries.items():

@@ -62,7 +62,8 @@ def _mark_frames(lines: Sequence[str]) -> list[bool]:
     is_frame = False
     for line in lines:
         # Python prints each frame's source below it.
-        is_frame = bool(_FRAME.match(line)) or (is_frame and line[:1].isspace())
+        continues_frame = is_frame and line[:1].isspace()
+        is_frame = bool(_FRAME.match(line)) or continues_frame
         are_frames.append(is_frame)
     return are_frames
 
@@ -70,7 +71,7 @@ def _mark_frames(lines: Sequence[str]) -> list[bool]:
 def _without_middle_frames(are_frames: Sequence[bool]) -> list[int]:
     """Return the indexes of all lines, except those in the middle of a long stack trace."""
     indexes = list[int]()
-    for is_trace, group in groupby(range(len(are_frames)), key=are_frames.__getitem__):
+    for is_trace, group in groupby(range(len(are_frames)), key=lambda index: are_frames[index]):
         run = list(group)
         if is_trace and len(run) > 2 * _EDGE_LINES + 1:
             run = run[:_EDGE_LINES] + run[-_EDGE_LINES:]

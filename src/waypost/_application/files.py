@@ -306,8 +306,8 @@ def _convert(file: Path, key: tuple[str, ...], values: object, table_type: type[
         raise invalid_table(file, key, table_type, error) from None
 
 
-def _add_once(found: dict[_K, _V], key: _K, value: _V) -> None:
-    first = found.setdefault(key, value)
+def _add_once(declared: dict[_K, _V], key: _K, value: _V) -> None:
+    first = declared.setdefault(key, value)
     if first is not value:
         raise Invalid(f"{value.place}: The entry is already declared in {first.place}. Remove one.")
 

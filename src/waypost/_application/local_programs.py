@@ -125,6 +125,7 @@ def on_this_machine(
         options["upstream"] = *proxied, *options.get("upstream", ())
     _validate(program, options, flags)
 
+    upstream_variables = {key: value for key, value in upstreams.items() if not key.isdecimal()}
     return LocalProgram(
         **msgspec.structs.asdict(program),
         from_env_file=from_env_file,
@@ -132,7 +133,7 @@ def on_this_machine(
         data_folder=_data_folder_of(program, environment),
         replicas=replicas,
         options=options,
-        upstreams={key: value for key, value in upstreams.items() if not key.isdecimal()},
+        upstreams=upstream_variables,
         outside=outside,
         times=_times_of(program, known),
     )
@@ -274,7 +275,8 @@ def _outside_addresses(
     for key, text in program.table.upstreams.items():
         for name in _replaceable_in(str(text)):
             value = known.get(name, "").strip()
-            if value and (host := outside_host(value)):
+            host = outside_host(value) if value else ""
+            if host:
                 addresses[key] = OutsideAddress(name, _origin_of(name, program, environment), host)
                 break
     return addresses
@@ -308,4 +310,8 @@ def _proxied(program: FileProgram, values: Mapping[str, str], outside: Container
             message += " In a password, write / ? # and spaces as %2F %3F %23 and %20."
         raise program.invalid(error.field, message) from None
 
-    return [f"{value}:{key}" if key.isdecimal() else key for key, value in proxied.items()]
+    arguments = list[str]()
+    for key, value in proxied.items():
+        is_fixed_port = key.isdecimal()
+        arguments.append(f"{value}:{key}" if is_fixed_port else key)
+    return arguments

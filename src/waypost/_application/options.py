@@ -33,7 +33,7 @@ NAME: Final = "NAME"
 """Stands for the program's name where an option needs one."""
 TIMED_OUT: Final = 124
 """The exit code of ``waypost run`` after a job's timeout, which is also that of timeout(1)."""
-_LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
+_LIBRARIES: Final = sorted({library_of(module) for module in SERVER_PATCHES | CLIENT_PATCHES})
 _STOP_SIGNALS: Final = "TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"
 
 
@@ -412,10 +412,12 @@ def _validate_values(values: OptionValues, *, has_name: bool) -> None:
         raise Invalid("No run could succeed. For no limit, remove the key.", field="timeout")
 
     pairs = value_of(values, "meta")
-    if len(dict(pairs)) < len(set(pairs)):
+    has_conflict = len(dict(pairs)) < len(set(pairs))
+    if has_conflict:
         raise Invalid("A key has two values. Name each key once.", field="meta")
 
-    if not values.get("load_from", "/").lower().startswith(("/", "http://", "https://")):
+    load_from = values.get("load_from", "/")
+    if not load_from.lower().startswith(("/", "http://", "https://")):
         raise Invalid("The value is not a path. Write one such as /metrics.", field="load_from")
 
     if has_name:

@@ -21,11 +21,11 @@ def called_by(program: FileProgram, environment: Environment) -> dict[str, str]:
         if key not in outside:
             proxied.update(services)
 
-    return {
-        qualified(service, program.namespace): key
-        for service, key in program.dependencies.items()
-        if key == "calls" or service in proxied
-    }
+    called = dict[str, str]()
+    for service, key in program.dependencies.items():
+        if key == "calls" or service in proxied:
+            called[qualified(service, program.namespace)] = key
+    return called
 
 
 def with_dependencies(

@@ -32,7 +32,11 @@ from waypost.model import qualified, validate_service
 from waypost.model._names import written_name
 
 _COMMAND_PART: Final = re.compile(
-    rf"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|{variables.REFERENCE.pattern}|(?P<shell>[;&|<>`]|\$\()""",
+    r"'[^']*'"  # Text in single quotes
+    r'|"(?:\\.|[^"\\])*"'  # Text in double quotes
+    r"|\\."  # An escaped character
+    rf"|{variables.REFERENCE.pattern}"
+    r"|(?P<shell>[;&|<>`]|\$\()",
     re.ASCII | re.DOTALL,
 )
 """Matches quoted text, a variable, or the shell's syntax outside both."""

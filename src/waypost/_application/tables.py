@@ -43,9 +43,9 @@ PROGRAM_OPTIONS: Final = [option for option in OPTIONS.values() if option.is_key
 """The options of ``waypost run`` that are keys of a service's ``run`` table."""
 _SERVICE_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if not option.is_only_for_jobs]
 _WORKER_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if "worker" in option.also_for]
-_JOB_OPTIONS: Final = _WORKER_OPTIONS + [
-    option for option in PROGRAM_OPTIONS if option.is_only_for_jobs
-]
+_JOB_ONLY_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if option.is_only_for_jobs]
+_JOB_OPTIONS: Final = _WORKER_OPTIONS + _JOB_ONLY_OPTIONS
+
 _RUN_DURATIONS: Final = [
     option.key for option in PROGRAM_OPTIONS if option.type is value_types.DURATION
 ]
@@ -351,8 +351,11 @@ def _program_table(
     name: str, doc: str, options: list[Option], extra: type[_Table] | None = None
 ) -> type[_ProgramTable]:
     """Return the table of a service's program, or with ``extra``, that of a worker or a job."""
+    is_service = extra is None
+
     fields = list[tuple[str, Any, Any]]()
-    fields += (_option_field(option, is_service=extra is None) for option in options)
+    for option in options:
+        fields.append(_option_field(option, is_service=is_service))
     if extra is not None:
         for field in msgspec.structs.fields(extra):
             fields.append((field.name, field.type, field.default))

@@ -10,8 +10,12 @@ from waypost.errors import Invalid
 
 _FIXED: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?(?P<name>[\w./-]+)")
 _HOST: Final = re.compile(
-    r"(?:^|,)(?:[\w+.:-]+://(?:[^/?#]*@)?/?)?([\w.-]+|\[[\da-f:]+\])(?::\d+)?(?=[/?#,;]|$)(?![^,?]*@)"
-    r"|\bhost(?:addr)?=([\w./-]+)",
+    r"(?:^|,)"
+    r"(?:[\w+.:-]+://(?:[^/?#]*@)?/?)?"  # The scheme and the credentials
+    r"([\w.-]+|\[[\da-f:]+\])"  # The host
+    r"(?::\d+)?(?=[/?#,;]|$)"  # The port, and the end of the address
+    r"(?![^,?]*@)"  # Text before an @ may be a password.
+    r"|\bhost(?:addr)?=([\w./-]+)",  # libpq's format
     re.IGNORECASE,
 )
 """Matches each host in a list of URLs or of HOST:PORT, or in libpq's format, but no password."""
