@@ -134,14 +134,18 @@ class _SupervisedProgram:
 
     def pass_signals_on(self, but: Container[int]) -> None:
         loop = asyncio.get_running_loop()
-        own_signals = {
-            *(signal.SIGKILL, signal.SIGSTOP),  # These signals cannot be caught.
-            # These signals apply only to this wrapper process.
-            *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU),
-            # These signals indicate that this wrapper process has crashed.
-            *(signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),
-            *(signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP),
+        uncatchable = {signal.SIGKILL, signal.SIGSTOP}
+        only_for_wrapper = {signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU}
+        crashes_of_wrapper = {
+            signal.SIGABRT,
+            signal.SIGBUS,
+            signal.SIGFPE,
+            signal.SIGILL,
+            signal.SIGSEGV,
+            signal.SIGSYS,
+            signal.SIGTRAP,
         }
+        own_signals = uncatchable | only_for_wrapper | crashes_of_wrapper
 
         for number in signal.valid_signals() - own_signals:
             if number not in but:

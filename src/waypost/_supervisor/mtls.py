@@ -92,6 +92,7 @@ class ProtectedServer(ProgramServer):
 
     @property
     def is_registrable(self) -> bool:
+        """Whether the proxy was set up for the program's current address and checks."""
         return self._served == (self.listening, self.settings.get("checks"))
 
     def arguments(self, listening: Listening) -> dict[str, Any]:

@@ -150,7 +150,8 @@ class ProgramServer(ObservedServer):
     def _begin_search(self, clues: _Clues) -> None:
         """Take the stated address if possible, and start a search unless the address is certain."""
         self._clues = clues
-        stated, port, _ = clues
+        stated = clues.stated
+        port = clues.port
 
         is_stated = stated is not None and stated.port != 0 and port in (None, stated.port)
         may_be_loading = self._metrics is not None and self.listening != stated
@@ -193,7 +194,7 @@ class ProgramServer(ObservedServer):
         else:
             result = await self._guess(clues.stated)
 
-        if isinstance(result, str):
+        if isinstance(result, str):  # The text says why there is no address yet.
             if not clues.is_starting:
                 self.why_waiting = result
             looks_slowly = self._is_late or clues.is_starting
@@ -314,10 +315,10 @@ class ProgramServer(ObservedServer):
             return {address for address in addresses if address.port in expected}
         return addresses
 
-    async def _follow(self, found: Listening, stated: Listening | None, port: int | None) -> None:
+    async def _follow(self, current: Listening, stated: Listening | None, port: int | None) -> None:
         """Return when the server has closed its socket, or has opened a better one."""
-        is_certain = self._is_certain(found, stated, port)
-        is_visible = not is_closed(found)
+        is_certain = self._is_certain(current, stated, port)
+        is_visible = not is_closed(current)
         scan_pause_s = _WATCH_S
         next_scan_s = 0.0
         better_port = port or _port_variable()
@@ -325,7 +326,7 @@ class ProgramServer(ObservedServer):
 
         while True:
             await asyncio.sleep(_WATCH_S)
-            if is_visible and is_closed(found):
+            if is_visible and is_closed(current):
                 return
 
             needs_scans = self._is_hidden or not is_certain
@@ -345,24 +346,24 @@ class ProgramServer(ObservedServer):
                 has_become_visible = self._is_hidden and bool(ports)
                 if better_port in ports or has_become_visible:
                     return
-                self._note_other_ports(found, ports)
+                self._note_other_ports(current, ports)
 
-    def _is_certain(self, found: Listening, stated: Listening | None, port: int | None) -> bool:
+    def _is_certain(self, current: Listening, stated: Listening | None, port: int | None) -> bool:
         """Return True if no socket that the program opens later can be a better choice."""
         if port:
-            return found.port == port
-        if found.port in (PLACEHOLDER_PORT, _port_variable()):
+            return current.port == port
+        if current.port in (PLACEHOLDER_PORT, _port_variable()):
             return True
         # A hook that the command has added may belong to a helper, such as a metrics exporter.
-        return found == stated and any(worker.state.is_in_code for worker in self.selected)
+        return current == stated and any(worker.state.is_in_code for worker in self.selected)
 
-    def _note_other_ports(self, found: Listening, ports: set[int]) -> None:
+    def _note_other_ports(self, current: Listening, ports: set[int]) -> None:
         """Store the ports that are not registered, and warn if the user has not chosen one."""
-        is_chosen = "port" in self.settings.options or found.port == _port_variable()
-        others = [] if is_chosen else sorted(ports - {found.port})[:_OTHER_PORTS_MAX]
+        is_chosen = "port" in self.settings.options or current.port == _port_variable()
+        others = [] if is_chosen else sorted(ports - {current.port})[:_OTHER_PORTS_MAX]
         if others and not self.other_ports:
             warn(
-                f"The program is registered with port {found.port}, but also listens on "
+                f"The program is registered with port {current.port}, but also listens on "
                 f"{ports_text(others)}. Choose one with --port."
             )
 

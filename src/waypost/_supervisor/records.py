@@ -100,9 +100,11 @@ class Recorder:
         """
         # The proxy's client, which has its own thread, already reports its connections.
         thread = threading.get_ident()
-        logging.getLogger("waypost.client").addFilter(
-            lambda record: record.thread != thread or record.levelno > logging.INFO
-        )
+
+        def is_worth_logging(record: logging.LogRecord) -> bool:
+            return record.thread != thread or record.levelno > logging.INFO
+
+        logging.getLogger("waypost.client").addFilter(is_worth_logging)
 
         def guard_with_limit(program: Program, stop: Stop) -> Stop:
             self._limit.watch(program, stop)
@@ -243,7 +245,8 @@ class Recorder:
             return run
 
         elapsed_s = asyncio.get_running_loop().time() - self._opened_s
-        return replace(run, due_in_ms=max(0, round((self._due_in_s - elapsed_s) * 1000)))
+        remaining_ms = round((self._due_in_s - elapsed_s) * 1000)
+        return replace(run, due_in_ms=max(0, remaining_ms))
 
     async def _attach(self, connection: NodeConnection) -> None:
         """Attach the session that the record names to a connection."""

@@ -262,5 +262,10 @@ def _remember(verdict: _Verdict) -> None:
 
 def _remembered(own: Confirmation) -> _Verdict | None:
     file = _verdict_file()
-    verdict = None if file is None else _read(file, _Verdict)
-    return verdict if verdict is not None and verdict.confirmation == own else None
+    if file is None:
+        return None
+
+    verdict = _read(file, _Verdict)
+    if verdict is None or verdict.confirmation != own:
+        return None
+    return verdict

@@ -29,6 +29,7 @@ from typing import Final, NoReturn
 from waypost._os import signals, supervision
 from waypost._os.supervision import Supervision, children, send_signal
 
+# The options of prctl(2).
 _SET_DEATH_SIGNAL: Final = 1
 _SET_DUMPABLE: Final = 4
 _SET_SUBREAPER: Final = 36
