@@ -159,8 +159,9 @@ class Channel:
             Lost: The connection has ended.
             Rejected: The other end has reported a failure, or has sent something else.
         """
-        while isinstance(message := self._read_message(), Heartbeat):
-            pass
+        message = self._read_message()
+        while isinstance(message, Heartbeat):
+            message = self._read_message()
 
         if isinstance(message, Failure):
             raise Rejected(self._prefix + message.text)
@@ -186,7 +187,10 @@ class Channel:
     def _read(self, count: int) -> bytes:
         data = bytearray()
         with suppress(OSError, ValueError):
-            while len(data) < count and (chunk := self.incoming.read(count - len(data))):
+            while len(data) < count:
+                chunk = self.incoming.read(count - len(data))
+                if not chunk:
+                    break
                 data += chunk
 
         if len(data) < count:
@@ -200,7 +204,8 @@ class Channel:
 def write_all(stream: IO[bytes], data: bytes) -> None:
     """Write to an unbuffered stream, which may take only a part at a time."""
     while data:
-        data = data[stream.write(data) :]
+        written = stream.write(data)
+        data = data[written:]
 
 
 def in_background(function: Callable[..., object], *arguments: object) -> None:
@@ -254,7 +259,9 @@ def serve_standard_streams(serve: Callable[[Channel], None]) -> None:
         if os.geteuid() != 0:
             raise Rejected("Only root can do that. Use sudo, or name the machines with --ssh.")
         systemd_host.require_systemd()
-        channel.send(Inventory(socket.gethostname().partition(".")[0], programs_on(Path("/"))))
+
+        machine = socket.gethostname().partition(".")[0]
+        channel.send(Inventory(machine, programs_on(Path("/"))))
         serve(channel)
     except WaypostError as error:
         channel.send(Failure(error.message))

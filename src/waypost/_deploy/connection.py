@@ -176,8 +176,9 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
         with suppress(queue.Empty, BrokenPipeError):
             _send(responses, GREETING)
             while (line := lines.get(timeout=SILENCE_S)) is not None:
-                if line:
-                    _send(responses, msgspec.json.encode(_respond(machine, line)) + b"\n")
+                if line:  # An empty line is a heartbeat.
+                    response = _respond(machine, line)
+                    _send(responses, msgspec.json.encode(response) + b"\n")
     finally:
         machine.close()
 
@@ -208,7 +209,8 @@ def _respond(machine: Machine, line: bytes) -> _Response:
     types = [kind for name, kind in get_type_hints(function).items() if name != "return"]
 
     try:
-        return _Response(function(*map(msgspec.convert, arguments, types)))
+        typed_arguments = map(msgspec.convert, arguments, types)
+        return _Response(function(*typed_arguments))
     except WaypostError as error:
         return _Response(error=error.message, is_invalid=isinstance(error, Invalid))
     except OSError as error:

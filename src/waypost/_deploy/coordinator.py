@@ -113,17 +113,7 @@ class Deploy:
         )
         self._schedule = Schedule(self._plan, self._releaser.pause)
 
-        if options.environment:
-            namespace = self._fleet.lead_survey.namespace
-            reporter.note(f"This is {source}, in the namespace {namespace}.")
-        for warning in self._plan.warnings:
-            reporter.warning(warning)
-        if record.deploy > stored.deploy:
-            reporter.note("The registry's record is out of date, so a machine's copy replaces it.")
-        if self._plan.attempt.is_rollback:
-            reporter.note(
-                "This is an earlier release, so the callers switch first, without a canary."
-            )
+        self._announce(options.environment, is_record_outdated=record.deploy > stored.deploy)
 
     def describe(self) -> None:
         """Show what ``run`` would change."""
@@ -149,6 +139,24 @@ class Deploy:
                 self._writer.close()
 
     # Before the first change
+
+    def _announce(self, environment: str, *, is_record_outdated: bool) -> None:
+        """Show what is unusual about this deploy."""
+        if environment:
+            survey = self._fleet.lead_survey
+            self._reporter.note(f"This is {survey.source}, in the namespace {survey.namespace}.")
+
+        for warning in self._plan.warnings:
+            self._reporter.warning(warning)
+
+        if is_record_outdated:
+            self._reporter.note(
+                "The registry's record is out of date, so a machine's copy replaces it."
+            )
+        if self._plan.attempt.is_rollback:
+            self._reporter.note(
+                "This is an earlier release, so the callers switch first, without a canary."
+            )
 
     def _check_callers(self) -> None:
         """Raise ``Rejected`` if another application calls a service that this deploy removes."""
@@ -186,15 +194,16 @@ class Deploy:
             # That deploy may have lost a machine just before it could record an acceptance.
             programs = alive | programs
         absent = programs.keys() - self._fleet.machines.keys()
+        unexpected = absent.difference(without)
 
         deadline_s = self._clock.now() + _SILENCE_S
-        if unconfirmed := absent.intersection(alive).difference(without):
+        if unconfirmed := unexpected.intersection(alive):
             self._reporter.progress(
                 f"{listed(unconfirmed)} is not in this deploy. Waiting up to {_SILENCE_S:g} s to "
                 "see whether its programs still run."
             )
 
-        while unconfirmed := absent.intersection(alive).difference(without):
+        while unconfirmed := unexpected.intersection(alive):
             if self._clock.now() > deadline_s:
                 machine = min(unconfirmed)
                 raise Rejected(
@@ -319,8 +328,13 @@ class Deploy:
         sentences = describe_withdrawal(failed, done, suspended, log, is_complete=is_complete)
         self._reporter.note(" ".join(sentences))
 
-        recorded = failed and self._writer.record.programs.get(failed.name)
-        if failed and recorded and recorded.data and not recorded.machines:
+        if failed is not None:
+            self._warn_if_stopped(failed)
+
+    def _warn_if_stopped(self, failed: Step) -> None:
+        """Warn if a program with data has left its old machines, and has no new one."""
+        recorded = self._writer.record.programs.get(failed.name)
+        if recorded and recorded.data and not recorded.machines:
             self._reporter.warning(
                 f"{failed.name} stays stopped, so that it cannot run on two machines. Deploy "
                 "again to start it."
@@ -360,7 +374,8 @@ class Deploy:
             self._end_absent_machines()
             are_healthy = self._schedule.wait_for(self._releaser.check_doubtful())
             have_stayed_up = self._releaser.check_started()
-            return self._apply_file() and are_healthy and have_stayed_up
+            is_applied = self._apply_file()
+            return is_applied and are_healthy and have_stayed_up
         except WaypostError as error:
             self._reporter.warning(
                 f"The release runs, but its file is not applied. {error.message}"

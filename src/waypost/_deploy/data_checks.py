@@ -14,7 +14,10 @@ def require_consent(problems: Mapping[str, Sequence[str]], leaves_data: Collecti
     if not names:
         return
 
-    sentences = [sentence for name in names for sentence in problems[name]]
+    sentences = list[str]()
+    for name in names:
+        sentences += problems[name]
+
     options = " ".join(f"--leave-data {name}" for name in names)
     raise Invalid(
         f"{' '.join(sentences)} Waypost neither copies nor deletes data. First move or restore "

@@ -165,7 +165,9 @@ class Installation:
             if mark.namespace != self._namespace:
                 raise namespace_change(self._source, mark.namespace, self._namespace)
 
-        own_ports = {port for mark in self._marks().values() for port in mark.ports}
+        own_ports = set[int]()
+        for mark in self._marks().values():
+            own_ports.update(mark.ports)
 
         for name, program in self._release.programs.items():
             if not self._has_user(name):
@@ -246,7 +248,8 @@ class Installation:
         self.state.create(key)
         self.state.manifests.store(self._release.path, beginning.revision)
         known_folders = *beginning.folders, *self.folders(), str(self._release.path)
-        self.state.manifests.prune(list(dict.fromkeys(map(Path, known_folders))))
+        unique_folders = dict.fromkeys(Path(folder) for folder in known_folders)
+        self.state.manifests.prune(list(unique_folders))
 
         env_files.make_private(self._release.path, environment_of(self._source))
 
@@ -300,7 +303,8 @@ class Installation:
         running = [] if before is None else self._booted_units(name, before)
 
         rivals = list[str]()
-        if before is None or before.version != version or before.runs_once:
+        only_scales = before is not None and before.version == version and not before.runs_once
+        if not only_scales:
             self._save_files(name, version)
             had_data = before is not None and before.has_data
             if had_data or stops_first(self._release.programs[name]):
@@ -376,7 +380,8 @@ class Installation:
     def finish_stop(self, name: str) -> list[str]:
         """Return the versions of a program that are still stopping. If none is, clean up."""
         states = states_of(sorted(self._stops.get(name, ())))
-        if stopping := [unit for unit, state in states.items() if state.is_stopping]:
+        stopping = [unit for unit, state in states.items() if state.is_stopping]
+        if stopping:
             marks = self._marks()
             return [marks[unit].version for unit in stopping]
 
@@ -514,7 +519,10 @@ class Installation:
         return list(leftovers)
 
     def _leftovers(self, program: str | None) -> dict[str, Mark]:
-        needed = [unit for candidate in self._trials.values() for unit in candidate.units]
+        """Return the units of a program, or of all, that are neither accepted nor on trial."""
+        needed = list[str]()
+        for candidate in self._trials.values():
+            needed += candidate.units
         for name, accepted in self.accepted().items():
             needed += self._booted_units(name, accepted)
         needed_stems = {Path(unit).stem for unit in needed}  # A timer shares its service's stem.
@@ -613,12 +621,7 @@ class Installation:
             ports.append(mtls_port)
             options += "--mtls-port", str(mtls_port)
 
-        saved_files = {
-            str(folder / DEFAULT_FILE): str(self.state.saved_file(name, record.version, "toml"))
-        }
-        for file in env_files.replaced_in(folder, program.environment):
-            saved_files[str(file)] = str(self.state.saved_file(name, record.version, "env"))
-
+        saved_files = self._saved_files(name, record)
         unit = units.replica_names(self._account(name), record.version, number)[-1]
         mark = Mark(
             source=self._source,
@@ -644,6 +647,17 @@ class Installation:
             volume_user=volume_user,
             writable_paths=self._volumes.mounts_of(name, unit, folder),
         )
+
+    def _saved_files(self, name: str, record: AcceptedVersion) -> dict[str, str]:
+        """Return the copy that a version sees in place of each file of its release."""
+        folder = Path(record.folder)
+        toml_copy = self.state.saved_file(name, record.version, "toml")
+        env_copy = self.state.saved_file(name, record.version, "env")
+
+        copies = {str(folder / DEFAULT_FILE): str(toml_copy)}
+        for file in env_files.replaced_in(folder, self._release.programs[name].environment):
+            copies[str(file)] = str(env_copy)
+        return copies
 
     def _predecessors(self, name: str, record: AcceptedVersion) -> Iterator[str]:
         """Yield the units that start before a version, and stop after it."""

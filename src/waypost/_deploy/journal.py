@@ -57,13 +57,15 @@ class LineFilter:
     def lines_in(self, entries: Iterable[_Entry]) -> Iterator[LogLine]:
         for entry in entries:
             is_from_systemd = entry.get("_PID") == "1"
-            unit = _UNIT.fullmatch(str(entry.get("UNIT" if is_from_systemd else "_SYSTEMD_UNIT")))
+            unit_field = "UNIT" if is_from_systemd else "_SYSTEMD_UNIT"
+            unit_name = str(entry.get(unit_field))
+            unit = _UNIT.fullmatch(unit_name)
             if unit is None:
                 continue
 
-            if unit[0] not in self._owners:  # A deploy may have added the program meanwhile.
-                self._owners[unit[0]] = self.programs().get(unit["account"])
-            program = self._owners[unit[0]]
+            if unit_name not in self._owners:  # A deploy may have added the program meanwhile.
+                self._owners[unit_name] = self.programs().get(unit["account"])
+            program = self._owners[unit_name]
 
             text = systemd_host.message_text(entry.get("MESSAGE"))
             if program is not None and self._pattern.search(text):
@@ -117,7 +119,8 @@ def _send_lines(channel: Channel, query: LogQuery, readers: ExitStack) -> None:
     if query.follows:
         # journalctl expands a pattern of units only once, so it would miss the next version.
         options = "--follow", "--no-tail", f"--since={_timestamp(now_us + 1)}"
-        for line in line_filter.lines_in(readers.enter_context(_journal(*options))):
+        entries = readers.enter_context(_journal(*options))
+        for line in line_filter.lines_in(entries):
             channel.send(line)
 
 

@@ -245,11 +245,15 @@ class Machine:
         state = self._installation.state
         stored = state.token(name)
         identity = self._release.identities[name]
-        renewed = stored and await machine_tokens.renewed(self._server, identity, stored)
-        valid = renewed or await machine_tokens.obtain_token(self._server, identity, self._name)
 
-        state.store_token(name, valid)
-        return not renewed
+        renewed = await machine_tokens.renewed(self._server, identity, stored) if stored else None
+        if renewed:
+            state.store_token(name, renewed)
+            return False
+
+        new_token = await machine_tokens.obtain_token(self._server, identity, self._name)
+        state.store_token(name, new_token)
+        return True
 
     def _check_access(self) -> _Access:
         """Return this machine's access to the registry, or raise an error if it lacks a grant."""

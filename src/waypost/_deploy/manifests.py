@@ -86,7 +86,9 @@ class Manifests:
         comparison = self.compare(folder)
         if comparison is None:
             return True
-        return not comparison.changed_file and revision >= self._scans[folder].manifest.intact_since
+
+        manifest = self._scans[folder].manifest
+        return not comparison.changed_file and revision >= manifest.intact_since
 
     def store(self, folder: Path, revision: int) -> None:
         """Give a folder a manifest of a revision, and save the times that have become known."""
@@ -109,7 +111,8 @@ class Manifests:
         needed = [folder for folder in folders if not _is_deleted(folder)]
         needed += folders[-_DELETED_FOLDERS_MAX:]
 
-        for file in set(self._directory.iterdir()).difference(map(self._file_of, needed)):
+        needed_files = {self._file_of(folder) for folder in needed}
+        for file in set(self._directory.iterdir()) - needed_files:
             file.unlink()
 
     def _read(self, folder: Path) -> _Manifest | None:
@@ -131,7 +134,8 @@ def _is_deleted(folder: Path) -> bool:
 def _compared(folder: Path, stored: _Manifest) -> _Scan:
     """Compare a folder with a manifest. The new manifest differs only in the files' times."""
     paths = set(_paths_in(folder))
-    current = _read_files(folder, [path for path in stored.files if path in paths], stored.files)
+    remaining = [path for path in stored.files if path in paths]
+    current = _read_files(folder, remaining, stored.files)
 
     files = dict(stored.files)
     changed = list[bytes]()
@@ -142,7 +146,8 @@ def _compared(folder: Path, stored: _Manifest) -> _Scan:
             changed.append(path)
 
     changed_file = visible(os.fsdecode(min(changed, default=b"")))
-    comparison = Comparison(stored.revision, changed_file, bool(paths - stored.files.keys()))
+    added = paths - stored.files.keys()
+    comparison = Comparison(stored.revision, changed_file, has_added_files=bool(added))
     return _Scan(_Manifest(stored.revision, files, stored.intact_since), comparison)
 
 

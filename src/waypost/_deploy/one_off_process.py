@@ -79,6 +79,7 @@ class OneOffProcess:
 
     def wait(self) -> int:
         """Pass the input and the output on, and return the exit code as a shell reports it."""
+        # The pipe becomes readable when the command has exited, which ends the select below.
         has_exited, exit_signal = os.pipe()
 
         def await_exit() -> None:
@@ -89,8 +90,12 @@ class OneOffProcess:
         in_background(self._receive)
         in_background(self._feed)
 
-        while has_exited not in select.select([has_exited, *self._outputs], [], [])[0]:
+        while True:
+            readable, _, _ = select.select([has_exited, *self._outputs], [], [])
+            if has_exited in readable:
+                break
             self._send_output()
+
         for _ in range(_LAST_READS_MAX):
             self._send_output()
 
@@ -99,7 +104,8 @@ class OneOffProcess:
 
     def _send_output(self) -> None:
         """Send one chunk of each output that has one."""
-        for descriptor in select.select(self._outputs, [], [], 0)[0]:
+        readable, _, _ = select.select(self._outputs, [], [], 0)
+        for descriptor in readable:
             data = b""
             with suppress(OSError):  # A terminal reports its end as an error.
                 data = os.read(descriptor, CHUNK_BYTES)

@@ -74,8 +74,9 @@ def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: 
     # The removal of the program stops its target, and must leave no process with its secrets.
     options.append(f"--property=PartOf={program.account}.target")
 
+    _, _, service_section = text.partition("\n[Service]\n")
     command = list[str]()
-    for line in text.partition("\n[Service]\n")[2].splitlines():
+    for line in service_section.splitlines():
         key, _, value = line.partition("=")
         if key == "WorkingDirectory" and not Path(value).is_dir():
             raise Rejected(f"{program.title} needs {value}, which is gone. Restore that folder.")

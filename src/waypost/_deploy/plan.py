@@ -56,7 +56,11 @@ class Step(NamedTuple):
 
     @property
     def changing(self) -> list[str]:
-        return [machine for batch in self.batches for machine in batch]
+        """The machines of all batches."""
+        machines = list[str]()
+        for batch in self.batches:
+            machines += batch
+        return machines
 
     @property
     def unchanged(self) -> list[str]:
@@ -98,7 +102,10 @@ class Step(NamedTuple):
 
     @property
     def old_prerequisites(self) -> list[str]:
-        return [name for accepted in self.old.values() for name in accepted.prerequisites]
+        names = list[str]()
+        for accepted in self.old.values():
+            names += accepted.prerequisites
+        return names
 
     @property
     def old_versions(self) -> set[str]:
@@ -247,7 +254,8 @@ class _Planner:
         described = spec or self.record.programs.get(name)
         if described is None:  # Only the machines still have it.
             service = qualified(name, self._fleet.lead_survey.namespace)
-            described = RecordedProgram(service=service, kind=next(iter(old.values())).kind)
+            any_accepted = next(iter(old.values()))
+            described = RecordedProgram(service=service, kind=any_accepted.kind)
 
         leaving = [machine for machine in old if machine not in self._local_specs(name)]
         return Step(
@@ -346,11 +354,15 @@ class _Planner:
 
             # Two canaries at once would end each other's rollout, so a batch has only one version.
             is_alone = local.stops_first or step.kind == "job"
-            batches.setdefault(machine if is_alone else version, []).append(machine)
-            stops_first |= local.stops_first and before is not None
+            batch_key = machine if is_alone else version
+            batches.setdefault(batch_key, []).append(machine)
 
-        judged = set(map(restarts.original_of, self._known_versions(step)))
-        is_new = not judged.issuperset(map(restarts.original_of, step.versions.values()))
+            if local.stops_first and before is not None:
+                stops_first = True
+
+        judged = {restarts.original_of(version) for version in self._known_versions(step)}
+        wanted = {restarts.original_of(version) for version in step.versions.values()}
+        is_new = not judged.issuperset(wanted)
         wants_canary = any(local.is_canary for local in local_specs.values())
         why_no_canary = self._why_no_canary(wants_canary=wants_canary, is_new=is_new)
 

@@ -76,8 +76,10 @@ def with_success(
     all_machines = tuple(sorted({*earlier.get(key, ()), *machines}))
 
     # The job moves to the end, because the first ones are forgotten first.
-    others = {job: keys for job, keys in record.successes.items() if job != name}
-    return replace(record, successes=others | {name: earlier | {key: all_machines}})
+    successes = dict(record.successes)
+    successes.pop(name, None)
+    successes[name] = earlier | {key: all_machines}
+    return replace(record, successes=successes)
 
 
 def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name: str) -> bool:
@@ -156,7 +158,8 @@ def attempt_of(
             )
 
         is_corrected = comparison.has_added_files and not release.is_accepted
-        is_changed |= is_corrected or bool(comparison.changed_file)
+        if is_corrected or comparison.changed_file:
+            is_changed = True
 
     if is_changed:
         release = replace(release, revision=release.revision + 1)
@@ -195,34 +198,47 @@ def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
     # Failed attempts must not push out the releases to which a team can go back.
     accepted = [release for release in record.releases if release.is_accepted][-count:]
     failed = [release for release in record.releases if not release.is_accepted][-count:]
-
-    programs = dict[str, RecordedProgram]()
-    removed = dict[str, RecordedProgram]()
-    for name, program in record.programs.items():
-        retired = _latest(program.retired, _NAMES_MAX)
-        shortened = replace(program, retired=retired, history=program.history[-count:])
-        if program.machines or program.data or program.volumes:
-            programs[name] = shortened
-        elif retired:
-            removed[name] = shortened
-
     folders = {release.folder for release in (*accepted, *failed)}
-    successes = dict[str, dict[str, tuple[str, ...]]]()
-    for name, machines_by_key in record.successes.items():
-        of_folders = {key: value for key, value in machines_by_key.items() if key in folders}
-        of_versions = {key: value for key, value in machines_by_key.items() if key[0] != "/"}
-        if of_folders or of_versions:
-            successes[name] = of_folders | _latest(of_versions, count)
 
     rejections = {name: versions[-_REJECTIONS_MAX:] for name, versions in record.rejections.items()}
     return replace(
         record,
         releases=(*accepted, *failed),
         unfinished=record.unfinished[-count:],
-        programs=programs | _latest(removed, _NAMES_MAX),
-        successes=_latest(successes, _JOBS_MAX),
+        programs=_shortened_programs(record, count),
+        successes=_shortened_successes(record, folders, count),
         rejections=_latest(rejections, _NAMES_MAX),
     )
+
+
+def _shortened_programs(record: ApplicationRecord, count: int) -> dict[str, RecordedProgram]:
+    """Return the deployed programs and the latest removed ones, with ``count`` versions each."""
+    deployed = dict[str, RecordedProgram]()
+    removed = dict[str, RecordedProgram]()
+    for name, program in record.programs.items():
+        retired = _latest(program.retired, _NAMES_MAX)
+        shortened = replace(program, retired=retired, history=program.history[-count:])
+        if program.machines or program.data or program.volumes:
+            deployed[name] = shortened
+        elif retired:
+            removed[name] = shortened
+
+    return deployed | _latest(removed, _NAMES_MAX)
+
+
+def _shortened_successes(
+    record: ApplicationRecord, folders: set[str], count: int
+) -> dict[str, dict[str, tuple[str, ...]]]:
+    """Return each job's successes in some folders, and those of its latest ``count`` versions."""
+    successes = dict[str, dict[str, tuple[str, ...]]]()
+    for name, machines_by_key in record.successes.items():
+        # A key is either the absolute path of a folder, or a version.
+        of_folders = {key: machines for key, machines in machines_by_key.items() if key in folders}
+        of_versions = {key: machines for key, machines in machines_by_key.items() if key[0] != "/"}
+        if of_folders or of_versions:
+            successes[name] = of_folders | _latest(of_versions, count)
+
+    return _latest(successes, _JOBS_MAX)
 
 
 def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:

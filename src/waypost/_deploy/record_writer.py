@@ -144,7 +144,8 @@ class RecordWriter:
 
     def reject(self, name: str, version: str) -> None:
         rejections = dict(self.record.rejections)
-        rejections[name] = *rejections.pop(name, ()), version
+        earlier = rejections.pop(name, ())  # The service moves to the end, as the latest one.
+        rejections[name] = (*earlier, version)
         self.record = replace(self.record, rejections=rejections)
         self._write()
 
@@ -173,9 +174,9 @@ class RecordWriter:
                 self._forget(step.name, machine)
                 self._depart(step.name, machine, placement)
 
-        self._change(step.name, data=tuple(sorted(step.versions)) if step.has_data else ())
+        data = tuple(sorted(step.versions)) if step.has_data else ()
         volumes = dict.fromkeys(step.versions, step.volumes) if step.volumes else {}
-        self._change(step.name, volumes=volumes)
+        self._change(step.name, data=data, volumes=volumes)
 
         if bounded(self.record) != before:
             self._write()
@@ -204,7 +205,10 @@ class RecordWriter:
 
         program = self._program_of(step)
         history = [version for version in program.history if version != accepted.version]
-        data = {*program.data, machine} if accepted.has_data and step.has_data else program.data
+
+        keeps_data_here = accepted.has_data and step.has_data
+        data = {*program.data, machine} if keeps_data_here else program.data
+
         volumes = dict(program.volumes)
         if step.volumes and accepted.version == step.versions.get(machine):
             volumes[machine] = step.volumes

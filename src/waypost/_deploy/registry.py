@@ -245,8 +245,10 @@ class DeployRegistry:
                     if (await registry.rollout(service)).is_active:
                         await registry.abort_rollout(service)
                 await registry.remove_split(service)
-                if crashed_id := (await details_of(registry, service)).crashed_id:
-                    await forget_crash(registry, service, crashed_id)
+
+                details = await details_of(registry, service)
+                if details.crashed_id:
+                    await forget_crash(registry, service, details.crashed_id)
 
     def _identities_of(self, names: Collection[str]) -> dict[str, str]:
         """Return the declared names of some programs of the file, by their identities."""
@@ -523,10 +525,11 @@ def _progress(rollout: RolloutStatus) -> Verdict:
             f"{rollout.old.errors} of {rollout.old.requests}."
         )
 
-    why = " ".join(filter(None, (*sentences, rollout.waiting, rollout.why, rollout.warning)))
+    remarks = (rollout.waiting, rollout.why, rollout.warning)
+    sentences += [remark for remark in remarks if remark]
 
     # A new phase is shown at once.
     phase = f"{rollout.state} {step}"
     if rollout.waiting:
         phase += ", in doubt"
-    return Verdict("canary", why, phase)
+    return Verdict("canary", " ".join(sentences), phase)

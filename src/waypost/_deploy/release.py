@@ -148,7 +148,10 @@ class Releaser:
         """Return True if no replica that this deploy has started and accepted has crashed."""
         have_stayed_up = True
         for step in self.done:
-            if step.kind != "job" and (crash := self._crash_of(step)):
+            if step.kind == "job":
+                continue
+
+            if crash := self._crash_of(step):
                 have_stayed_up = False
                 self._report_unhealthy(step, f"{crash} Deploy a fix, or the previous folder.")
         return have_stayed_up
@@ -232,16 +235,19 @@ class Releaser:
             self._accept_everywhere(step)
             self._remove_from_old_machines(step)
 
+        self._report_service(step, verdicts)
+        yield from self._check_unchanged(step)
+
+    def _report_service(self, step: Step, verdicts: Sequence[Verdict]) -> None:
+        """Say how a service's new version was accepted, if it has one."""
         passed = [verdict for verdict in verdicts if verdict.phase == "passed"]
         if passed and step.is_canary:  # Otherwise, the verdict is that of an earlier deploy.
             report_step(self._reporter, step, "accepted", passed[0].why)
         elif step.is_restart:
             report_step(self._reporter, step, "restarted")
         elif verdicts:
-            report_step(
-                self._reporter, step, "running, not judged", _why_unjudged(step, verdicts[0])
-            )
-        yield from self._check_unchanged(step)
+            why = _why_unjudged(step, verdicts[0])
+            report_step(self._reporter, step, "running, not judged", why)
 
     def _release_worker(self, step: Step) -> Waiting[None]:
         """Start the new version beside the old one, and accept it if it stays up."""
@@ -407,7 +413,9 @@ class Releaser:
         """Give the replicas that stay time to start. Return their last obstacle, or ""."""
         patience_s = self._timeout_s if step.name in self.restarts else BOOT_S
 
-        while (obstacle := self._obstacle_of(step)) and self._clock.now() <= since_s + patience_s:
+        while obstacle := self._obstacle_of(step):
+            if self._clock.now() > since_s + patience_s:
+                break
             self._progress.show(f"{step.name} {listed(step.versions.values())}", obstacle)
             yield
         return obstacle

@@ -76,7 +76,8 @@ def removed_services(plan: Plan) -> list[str]:
     services = list[str]()
     for step in plan.steps:
         recorded = plan.record.programs.get(step.name)
-        is_running = bool(step.old_versions or (recorded and recorded.machines))
+        is_placed = recorded is not None and bool(recorded.machines)
+        is_running = bool(step.old_versions) or is_placed
         if step.kind == "service" and step.spec is None and is_running:
             services.append(step.service)
     return services

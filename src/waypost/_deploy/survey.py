@@ -106,7 +106,7 @@ def read_release(
         raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
 
     configuration = in_environment(configuration, environment)
-    names = {full: program.identity("")[0] for full, program in configuration.programs.items()}
+    names = _names_in_record(configuration)
     prerequisites = order.prerequisites(configuration.programs, {})
 
     specs = dict[str, ProgramSpec]()
@@ -125,6 +125,15 @@ def read_release(
 
     declared_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(folder, text, configuration, specs, declared_names, programs, env_file)
+
+
+def _names_in_record(configuration: Configuration) -> dict[str, str]:
+    """Return the name that the record has for each program, by its full name."""
+    names = dict[str, str]()
+    for full_name, program in configuration.programs.items():
+        name, _ = program.identity(namespace="")
+        names[full_name] = name
+    return names
 
 
 def variables_of(
@@ -244,7 +253,8 @@ def _scripts_of(program: LocalProgram, folder: Path) -> Iterator[bytes]:
     """Yield the contents of the release's scripts and configuration files in a command."""
     for word in program.command:
         with suppress(OSError, ValueError, RuntimeError):  # Most words are no path.
-            path = (program.directory / word.rpartition("=")[2]).resolve()
+            _, _, value = word.rpartition("=")  # As in --config=FILE.
+            path = (program.directory / value).resolve()
             is_in_release = path.is_relative_to(folder) and _BUILD_FOLDERS.isdisjoint(path.parts)
             if not (is_in_release and path.is_file()) or path.stat().st_size > _HASHED_BYTES_MAX:
                 continue

@@ -61,7 +61,8 @@ class UnitState(NamedTuple):
     @property
     def uptime_s(self) -> float:
         """The time since a service's main process started."""
-        return time.monotonic() - int(self.properties["ExecMainStartTimestampMonotonic"]) / 1e6
+        started_us = int(self.properties["ExecMainStartTimestampMonotonic"])
+        return time.monotonic() - started_us / 1e6
 
     @property
     def exit_code(self) -> int | None:
@@ -104,5 +105,6 @@ def states_of(units: Iterable[str]) -> dict[str, UnitState]:
     shown = systemd_host.run("systemctl", "show", f"--property={_PROPERTIES}", "--", *names)
     states = dict[str, UnitState]()
     for name, block in zip(names, shown.stdout.split("\n\n"), strict=True):
-        states[name] = UnitState(dict(re.findall(r"^(\w+)=(.*)$", block, re.MULTILINE)))
+        properties = re.findall(r"^(\w+)=(.*)$", block, re.MULTILINE)
+        states[name] = UnitState(dict(properties))
     return states

@@ -90,7 +90,8 @@ def write_file(path: Path, text: str | bytes, mode: int = 0o644, group: str | No
     with contextlib.suppress(FileNotFoundError):
         status = path.lstat()
         has_owner = status.st_uid == user_id and status.st_gid == group_id
-        if has_owner and status.st_mode == stat.S_IFREG | mode and path.read_bytes() == content:
+        has_mode = status.st_mode == stat.S_IFREG | mode
+        if has_owner and has_mode and path.read_bytes() == content:
             return False
 
     descriptor, temporary = tempfile.mkstemp(prefix=".waypost-", dir=path.parent)
@@ -210,14 +211,15 @@ def journal_lines(unit: str, count: int) -> list[str]:
     # unloaded unit. Its own messages about the unit therefore separate the invocations.
     options = "--quiet", "--all", "--reverse", "--output=json", f"--lines={count + _NOTICES_MAX}"
     matches = f"_SYSTEMD_UNIT={name}", "+", "_PID=1", f"UNIT={name}"
-    newest_first = run("journalctl", *options, *matches, check=False).stdout.split("\n")[:-1]
+    newest_first = _journalctl(*options, *matches)
 
     lines = list[str]()
     invocations = set[str]()
     for text in newest_first:
         entry = json.loads(text)
         is_own = entry.get("_SYSTEMD_UNIT") == name
-        if invocation := entry.get("_SYSTEMD_INVOCATION_ID" if is_own else "INVOCATION_ID"):
+        invocation_field = "_SYSTEMD_INVOCATION_ID" if is_own else "INVOCATION_ID"
+        if invocation := entry.get(invocation_field):
             invocations.add(invocation)
 
         if len(invocations) > 1:
@@ -235,7 +237,7 @@ def logged_ending(unit: str, since_s: float) -> str:
     run("journalctl", "--sync", check=False)
     options = "--quiet", "--reverse", "--output=json", f"--lines={_NOTICES_MAX}"
     matches = f"--since=@{int(since_s)}", "_PID=1", f"UNIT={unit}"
-    newest_first = run("journalctl", *options, *matches, check=False).stdout.split("\n")[:-1]
+    newest_first = _journalctl(*options, *matches)
 
     for text in newest_first:
         entry = json.loads(text)
@@ -245,6 +247,12 @@ def logged_ending(unit: str, since_s: float) -> str:
             has_exited = entry.get("EXIT_CODE") == "exited"
             return f"exited with code {status}" if has_exited else f"was killed by signal {status}"
     return ""
+
+
+def _journalctl(*arguments: str) -> list[str]:
+    """Return the complete lines of journalctl's output."""
+    output = run("journalctl", *arguments, check=False).stdout
+    return output.split("\n")[:-1]
 
 
 def message_text(message: Any) -> str:

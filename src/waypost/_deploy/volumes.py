@@ -53,7 +53,7 @@ class Volumes:
                 _check_mount_point(program, key, self._release.path, path)
                 _refuse_env_files(program, key, self._release.path, path)
             self._check_nesting(program)
-            self.user_of(name)
+            self.user_of(name)  # This raises an error if the volumes have different users.
 
     def missing(self, name: str) -> tuple[str, ...]:
         """Return those volumes of a program that have no folder on this machine."""
@@ -84,14 +84,21 @@ class Volumes:
 
         if len(paths_by_owner) > 1:
             # A new owner would lock out the programs that are running.
-            (user, first), (_, other), *_ = paths_by_owner.items()
+            user, other_user = list(paths_by_owner)[:2]
+            first = paths_by_owner[user]
+            other = paths_by_owner[other_user]
             raise program.invalid(
                 "volumes",
                 f"{first} and {other} have different users, but now need the same one. Stop the "
                 f"programs that use {other}, run 'chown -hR {user}: {self._folder_of(other)}', "
                 "and deploy again.",
             )
-        return min(paths_by_owner or known_users, default=self._new_user(linked[0]))
+
+        if paths_by_owner:
+            return min(paths_by_owner)
+        if known_users:
+            return min(known_users)
+        return self._new_user(linked[0])
 
     def mounts_of(self, name: str, unit: str, release: Path) -> dict[str, str]:
         """Return the folder that a replica sees in place of each writable path."""
