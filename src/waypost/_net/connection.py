@@ -35,18 +35,19 @@ class Connections(set["Connection"]):
 
     def run_batch(self) -> None:
         """Deliver all input that waits, and then write all output. See ``BatchedConnection``."""
-        for each in self.with_input:
+        for reader in self.with_input:
             try:
-                each.deliver()
+                reader.deliver()
             except Exception as error:  # noqa: BLE001
-                each.transport.abort()  # A transport does the same if its protocol raises.
+                reader.transport.abort()  # A transport does the same if its protocol raises.
                 context = {"message": "A connection cannot deliver its input.", "exception": error}
-                each.loop.call_exception_handler(context)
+                reader.loop.call_exception_handler(context)
         self.with_input.clear()
+
         writers = self.with_output
         self.with_output = []
-        for each in writers:
-            each.write()
+        for writer in writers:
+            writer.write()
 
 
 class Connection(asyncio.Protocol, ABC):
@@ -80,6 +81,7 @@ class Connection(asyncio.Protocol, ABC):
         self.label = old.label
         old.transport.set_protocol(self)
         self.connection_made(old.transport)
+
         if old not in old.open_connections:  # Its last input was read after a reset.
             self.loop.call_soon(self.connection_lost, None)
         old.open_connections.discard(old)

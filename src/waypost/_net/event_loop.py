@@ -40,6 +40,7 @@ class UnlimitedSelector(selectors.SelectSelector):
         """Return the sockets that are ready. An empty list may precede the timeout."""
         if len(self.get_map()) <= _SOCKETS_PER_CALL:
             return super().select(timeout)
+
         keys = list(self.get_map().values())
         ready: list[tuple[selectors.SelectorKey, int]] = []
         for start in range(0, len(keys), _SOCKETS_PER_CALL):
@@ -48,8 +49,9 @@ class UnlimitedSelector(selectors.SelectSelector):
             writers = [key.fd for key in group if key.events & selectors.EVENT_WRITE]
             # Windows reports a failed connection attempt in the third list.
             readable, writable, failed = select.select(readers, writers, writers, 0)
-            ready += [(self.get_key(each), selectors.EVENT_READ) for each in readable]
-            ready += [(self.get_key(each), selectors.EVENT_WRITE) for each in {*writable, *failed}]
+            ready += [(self.get_key(fd), selectors.EVENT_READ) for fd in readable]
+            ready += [(self.get_key(fd), selectors.EVENT_WRITE) for fd in {*writable, *failed}]
+
         if not ready and timeout != 0:
             time.sleep(_POLL_S)
         return ready

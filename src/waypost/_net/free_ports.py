@@ -23,23 +23,24 @@ _reserved: deque[socket.socket] = deque()
 
 def free_ports(count: int) -> list[int]:
     """Reserve and return ``count`` unused loopback ports."""
-    found: set[int] = set()
+    ports: set[int] = set()
     rng = Random()
     for _ in range(LAST - FIRST):
         port = rng.randrange(FIRST, LAST)
-        if len(found) == count:
+        if len(ports) == count:
             break
         if port // 1000 % 2:
             # Use only ports 20000-20999, 22000-22999 and so on. A node may serve Nacos gRPC on
             # its HTTP port plus 1000, so the ranges in between must stay free.
             continue
+
         try:
             _reserve(port)  # Otherwise, the trial could block a port just as its owner binds it.
             socket.create_server(("127.0.0.1", port)).close()
         except OSError:
             continue
-        found.add(port)
-    return sorted(found)
+        ports.add(port)
+    return sorted(ports)
 
 
 def _reserve(port: int) -> None:
@@ -55,6 +56,7 @@ def _reserve(port: int) -> None:
     except OSError:
         reservation.close()
         raise
+
     _reserved.append(reservation)
     atexit.register(reservation.close)
     if len(_reserved) > _RESERVED_MAX:

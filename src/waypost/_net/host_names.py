@@ -154,6 +154,7 @@ class HostNames:
                 await asyncio.wait([completed], timeout=wait_s)
             finally:
                 name.waiting.discard(completed)
+
             if name.result is None and has_started:
                 name.result = _timed_out()
         return name.result
@@ -168,6 +169,7 @@ class HostNames:
                 names = self._names.items()
                 self._names = {key: n for key, n in names if n.is_pending or key in retained}
             name = self._names[host] = _Name()
+
         if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
             name.is_pending = True
         if name.is_pending and not name.has_thread:
@@ -183,6 +185,7 @@ class HostNames:
                 del self._names[host]  # Every task that was waiting for this name has given up.
                 self._policy.done(host)
                 continue
+
             name.has_thread = True
             self._threads += 1
             try:
@@ -193,8 +196,8 @@ class HostNames:
     def _look_up(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
         result: _Result
         try:
-            found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            result = tuple(dict.fromkeys(str(each[4][0]) for each in found))
+            entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            result = tuple(dict.fromkeys(str(each[4][0]) for each in entries))
             if sys.platform == "win32":
                 # Most local servers listen only on 127.0.0.1, and Windows takes 2 s to report that
                 # ::1 refuses a connection. That is longer than a client waits for a node.
@@ -203,12 +206,14 @@ class HostNames:
             result = error
         except Exception as error:  # noqa: BLE001
             result = _temporary(error)  # Gevent's resolver, for example, needs another thread.
+
         with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             loop.call_soon_threadsafe(self._completed, loop, host, result)
 
     def _completed(self, loop: asyncio.AbstractEventLoop, host: str, result: _Result) -> None:
         self._threads -= 1
         self._policy.done(host)
+
         name = self._names[host]
         if isinstance(result, tuple):
             name.result = result
@@ -218,9 +223,10 @@ class HostNames:
             name.result = result.with_traceback(None)
         name.is_pending = name.has_thread = False
         name.until_s = loop.time() + self._ttl_s
-        for each in name.waiting:
-            if not each.done():
-                each.set_result(None)
+
+        for waiter in name.waiting:
+            if not waiter.done():
+                waiter.set_result(None)
         self._start_threads(loop, skips_unused=True)
 
 

@@ -61,12 +61,15 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
         is_valid = (
             not is_cut and (_IPV6 if host.count(":") > 1 else _NAME).fullmatch(host) is not None
         )
+
     if not is_valid:
         raise ValueError(f"{host!r} is neither a host name nor an IP address")
+
     if not colon:
         if default_port is None:
             raise ValueError(f"{text!r} has no port")
         return host, default_port
+
     if not (_PORT.fullmatch(port) and 1 <= int(port) <= 65_535):
         raise ValueError(f"{port!r} is not a port from 1 to 65535")
     return host, int(port)

@@ -10,8 +10,8 @@ Address = IPv4Address | IPv6Address
 @name_cache(65_536)
 def is_loopback(host: str) -> bool:
     """Return True if the host is a loopback address or ``localhost``."""
-    found = read_address(host)
-    return host == "localhost" if found is None else found.is_loopback
+    address = read_address(host)
+    return host == "localhost" if address is None else address.is_loopback
 
 
 @name_cache(65_536)
@@ -21,7 +21,7 @@ def read_address(text: str) -> Address | None:
     An IPv4-mapped IPv6 address is returned as IPv4.
     """
     try:
-        found = ip_address(text.partition("%")[0])
+        address = ip_address(text.partition("%")[0])
     except ValueError:
         return None
-    return (isinstance(found, IPv6Address) and found.ipv4_mapped) or found
+    return (isinstance(address, IPv6Address) and address.ipv4_mapped) or address

@@ -57,9 +57,11 @@ class Keepalive:
         if is_patient is not self._is_patient:
             self._is_patient = is_patient
             self._set_options(is_patient=is_patient)
+
         self._wait_s -= 1
         if is_patient or self._wait_s > 0 or (counters := _counters_of(self._transport)) is None:
             return False
+
         retransmissions, probes, _, silent_s = counters
         self._wait_s = SILENCE_S - silent_s
         return self._wait_s <= 0 and max(retransmissions, probes) >= _UNANSWERED_MIN
@@ -67,6 +69,7 @@ class Keepalive:
     def _set_options(self, *, is_patient: bool) -> None:
         if not (sock := self._transport.get_extra_info("socket")):
             return
+
         with suppress(*SOCKET_ERRORS):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, usual, patient in _OPTIONS:

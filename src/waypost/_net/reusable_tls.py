@@ -128,6 +128,7 @@ class ReusableTls(Connection):
     def _parse(self, data: bytes) -> None:
         chunks = list[bytes]()
         start = 0
+
         while len(data) - start >= (1 if self._missing else _HEADER.size):
             if self._missing:
                 chunks.append(chunk := data[start : start + self._missing])
@@ -138,10 +139,12 @@ class ReusableTls(Connection):
             if number not in (_END, _BEGIN):
                 self._missing = number
                 continue
+
             self._deliver(chunks)
             self._control(number)
             if self._tls.is_closing():
                 return
+
         self._header = data[start:]
         self._deliver(chunks)
         if self._missing and not self._is_receiving:
@@ -152,6 +155,7 @@ class ReusableTls(Connection):
             return
         data = b"".join(chunks)
         chunks.clear()
+
         if not self._is_receiving:
             self.transport.abort()
         elif self._use is None:  # The peer must learn that its data has no receiver.

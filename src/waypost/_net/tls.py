@@ -53,6 +53,7 @@ def mutual_context(
         "verify_flags": context.verify_flags | ssl.VERIFY_X509_STRICT,
     }.items():
         getattr(StandardContext.__base__, name).__set__(context, value)
+
     context.set_ecdh_curve(KEY_EXCHANGE)
     context.hostname_checks_common_name = False
     context.load_verify_locations(cadata=roots.decode("ascii", "replace"))
@@ -211,12 +212,14 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         protocol = self._protocol
         incoming = self._incoming
         incoming.write(_buffer.view[:nbytes])
+
         if protocol is None:
             self._shake_hands()
             return
         if self._has_received_eof:
             incoming.read()  # Input after close_notify must not fill the memory.
             return
+
         records: list[bytes] = []
         try:
             while incoming.pending:
@@ -229,10 +232,12 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self._has_received_eof = True
         except ssl.SSLError as error:
             self._error = error
+
         if self._outgoing.pending:
             self._send()
         if records:
             protocol.data_received(b"".join(records))
+
         if self._error is not None:
             self.abort()
         elif self._has_received_eof and self._protocol is not None:

@@ -98,6 +98,7 @@ class Tunnel:
             source.input = b""
             sink.write(data)
             source.set_reading(not sink.is_full)
+
             if sink.transport.is_closing():
                 continue
             if source.is_broken or source.is_lost:

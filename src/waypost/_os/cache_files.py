@@ -18,6 +18,7 @@ def open_cache_file(path: Path) -> BinaryIO:
     """
     if not hasattr(os, "geteuid"):  # On Windows, the mode does not show who may write.
         return path.open("rb")
+
     # Check the open file, because another user could replace the path. A pipe must not block.
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     status = os.fstat(descriptor)
@@ -54,10 +55,12 @@ def directory_default(connection_file: Path | None = None) -> Path | None:
             is_own = not hasattr(os, "geteuid") or status.st_uid == os.geteuid()
             if is_own and stat.S_ISDIR(status.st_mode):
                 return beside
+
     of_unit = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
     for base in map(Path, (os.environ.get("XDG_CACHE_HOME", ""), of_unit)):
         if base.is_absolute():
             return base / "waypost"
+
     with suppress(RuntimeError, OSError):  # A container's user may have no home.
         directory = Path.home() / ".cache" / "waypost"
         existing = next(filter(Path.exists, (directory, *directory.parents)), directory)

@@ -77,6 +77,7 @@ class ClientLoop:
         except Invalid:
             what.close()
             raise
+
         future = self.submit(what)
         try:
             if has_greenlets():
@@ -208,6 +209,7 @@ class ClientThread(ClientLoop):
     def _serve(self) -> None:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
+
         if left := asyncio.all_tasks(self.loop):  # Let the tasks of closed clients finish.
             self.loop.run_until_complete(asyncio.wait(left, timeout=SHUTDOWN_TIMEOUT_S))
         for task in asyncio.all_tasks(self.loop):
@@ -249,6 +251,7 @@ class _Threads:
         thread = self._thread
         if thread is None:
             return
+
         with suppress(Unavailable):  # The thread may have just stopped.
             ends_s = monotonic() + STOP_S
             for future in [thread.submit(client.close()) for client in list(thread.clients)]:

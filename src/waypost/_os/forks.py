@@ -38,6 +38,7 @@ def after_uwsgi_fork(callback: Callable[[], object]) -> None:
     # The module raises a plain Exception if uWSGI has no master.
     with suppress(Exception):
         import_module("uwsgidecorators")
+
     uwsgi = running_uwsgi()
     earlier = getattr(uwsgi, "post_fork_hook", lambda: None)
 
@@ -123,6 +124,7 @@ def _pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bo
             unread -= len(os.read(reader, unread))
 
     os.register_at_fork(before=note_python_fork)
+
     _c_callbacks.extend(map(ctypes.CFUNCTYPE(None), (pause, resume)))
     libc = ctypes.CDLL(None)
     # Glibc exports the function only under its internal name, which takes one more argument.
@@ -143,7 +145,7 @@ def after_fork(callback: Callable[[], object]) -> None:
 def close_in_children(socket: Any) -> None:
     """Keep forked children from holding a socket open after this process has closed it."""
     _private_sockets.difference_update(
-        [each for each in _private_sockets.copy() if each.fileno() < 0]
+        [private for private in _private_sockets.copy() if private.fileno() < 0]
     )
     _private_sockets.add(socket)
 

@@ -40,6 +40,7 @@ class LogLimit:
             self._intervals.pop(key, None)
             self._forget_ended(now_s)
             interval = self._intervals[key] = _Interval(now_s, [])
+
         if len(interval.texts) >= self._lines or (text is not None and text in interval.texts):
             interval.omitted += 1
             return False

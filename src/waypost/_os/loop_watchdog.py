@@ -55,12 +55,14 @@ class LoopWatchdog:
             self.stop()
             self._on_closed()
             return
+
         if self._has_responded:
             self._on_pong()
             self._has_responded = False
             with suppress(RuntimeError):  # The loop may have just been closed.
                 self._watched.call_soon_threadsafe(self._respond)
             return
+
         self._missed_pings += 1
         if self._missed_pings == MISSED_PINGS_MAX:
             self._on_change(True)

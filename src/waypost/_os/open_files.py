@@ -34,6 +34,7 @@ def raise_files_max() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return
+
     wanted = UNLIMITED if hard == resource.RLIM_INFINITY else min(hard, UNLIMITED)
     # macOS reports no hard limit, but may reject more than kern.maxfilesperproc (see setrlimit(2)).
     while wanted > soft:

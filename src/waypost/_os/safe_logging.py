@@ -134,6 +134,7 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
         is_default = not has_level and logging.root.level == logging.WARNING
         if not (is_default or self._allows(logging.INFO)):
             return
+
         if self.logger.hasHandlers():
             self._send(logging.INFO, text, (), None)
         else:

@@ -26,7 +26,7 @@ def is_ended_by(status: int, numbers: Iterable[int]) -> bool:
 
     A JVM, a shell and npm handle the signal N, and then exit with the code 128 + N.
     """
-    return any(status in (-each, 128 + each, _CONTROL_C_EXIT) for each in numbers)
+    return any(status in (-number, 128 + number, _CONTROL_C_EXIT) for number in numbers)
 
 
 def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> ExitStack:

@@ -48,6 +48,7 @@ class Supervision:
         signal.set_wakeup_fd(waking, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+
         while self._reap():
             sources = [woken, self._wrapper] if self._has_wrapper else [woken]
             ready, _, _ = select.select(sources, [], [], self._time_left())
@@ -55,10 +56,12 @@ class Supervision:
                 os.read(woken, 4096)
             if self._wrapper in ready:
                 self._receive()
+
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
                 # Send SIGKILL on every iteration of the loop. Killing a process orphans its
                 # children, which the supervisor then adopts and must kill too.
                 self._send_to_all(signal.SIGKILL)
+
         if sys.platform != "linux":
             send_signal(os.killpg, self._program, signal.SIGTERM)
 
@@ -71,6 +74,7 @@ class Supervision:
             received = os.read(self._wrapper, 64)
         except ConnectionError:
             received = b""
+
         for byte in received:
             if byte == signal.SIGKILL:
                 self._kill_at = 0.0
@@ -82,6 +86,7 @@ class Supervision:
                 send_signal(os.killpg, self._program, byte)
             else:
                 self._send(byte)
+
         if not received:
             self._has_wrapper = False
             self._send(signal.SIGTERM)
@@ -111,7 +116,7 @@ class Supervision:
         are_any_left = True
         while are_any_left:
             try:
-                pid, ended = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+                pid, wait_status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
             except ChildProcessError:
                 are_any_left = False
                 continue
@@ -119,12 +124,14 @@ class Supervision:
                 break
             if pid != self._program:
                 continue
-            if os.WIFSTOPPED(ended):
-                self._on_suspended(pid, os.WSTOPSIG(ended))
+
+            if os.WIFSTOPPED(wait_status):
+                self._on_suspended(pid, os.WSTOPSIG(wait_status))
             else:
                 self._pass_terminal(pid, os.getpgrp())
                 self._is_running = False
-                status = os.waitstatus_to_exitcode(ended)
+                status = os.waitstatus_to_exitcode(wait_status)
+
         if status is not None:
             self._report(f"ended {status} {int(are_any_left)}")
             if not self._has_wrapper:

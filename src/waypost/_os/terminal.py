@@ -25,12 +25,12 @@ These are control characters, line separators, bidirectional controls and surrog
 
 def visible(text: str) -> str:
     """Replace control characters with Python escape sequences."""
-    return _CONTROL_CHARACTERS.sub(lambda found: ascii(found[0])[1:-1], text)
+    return _CONTROL_CHARACTERS.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def visible_json(text: str) -> str:
     """Replace control characters in JSON text with JSON escapes. The decoded value is unchanged."""
-    return _CONTROL_CHARACTERS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _CONTROL_CHARACTERS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def sentence(text: str) -> str:

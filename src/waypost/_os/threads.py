@@ -76,6 +76,7 @@ class Flag:
         """Wait until the flag is set. Return False if the timeout expires first."""
         if self.is_set:
             return True
+
         with ExitStack() as stack:
             wake, block = _greenlet_waiter(stack) or _thread_waiter()
             with self._lock:
@@ -105,11 +106,13 @@ def _thread_waiter() -> _Waiter:
 def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
     if not has_greenlets() or _thread.get_native_id() in own_threads:
         return None
+
     gevent = sys.modules["gevent"]
     hub = gevent.get_hub()
     note_hub()  # Gevent may have patched the process after the threads started.
     if gevent.getcurrent() is hub:  # Signal handlers run in the hub, which cannot yield.
         return None
+
     # An async watcher is gevent's only way to wake a hub from another thread.
     event = import_module("gevent.event").Event()
     watcher = stack.enter_context(hub.loop.async_())

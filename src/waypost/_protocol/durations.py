@@ -90,6 +90,7 @@ def format_duration(ns: int) -> str:
         for unit in ("ms", "µs", "ns"):
             if ns >= _UNIT_NS[unit]:
                 return _decimal(ns, _UNIT_NS[unit]) + unit
+
     hours, rest = divmod(ns, _UNIT_NS["h"])
     minutes, rest = divmod(rest, _UNIT_NS["m"])
     text = f"{_decimal(rest, 10**9)}s"
@@ -102,6 +103,7 @@ def _sum_terms(text: str, implied_unit: str = "") -> int | None:
     """Convert text such as "1m30s" to nanoseconds, or return None if the text is malformed."""
     if len(text) > DURATION_CHARS_MAX or not _TERMS.fullmatch(text + implied_unit):
         return None
+
     total = 0
     for number, unit in _TERM.findall(text + implied_unit):
         whole, _, fraction = number.partition(".")

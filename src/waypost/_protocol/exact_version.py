@@ -28,6 +28,7 @@ def commit_of(checkout: Path) -> str:
 
     if not (checkout / ".git").exists():
         return ""
+
     command = ["git", "describe", "--always", "--abbrev=8", "--exclude=*", "--dirty=.dirty"]
     try:
         return (

@@ -62,6 +62,7 @@ def validate_json_size(body: bytes) -> None:
     """Raise ``Invalid`` if a JSON body has too many values to be decoded in one step."""
     if len(body) <= JSON_VALUES_MAX:
         return
+
     # Each value follows a comma or an opening bracket that is outside of all strings. A value has
     # at most four quotes, including those of its key.
     quotes_max = 4 * JSON_VALUES_MAX

@@ -250,11 +250,11 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
     """
     health = declared
     for state in checks:
-        found: Health = "starting" if _awaits_first_probe(state) else state.status
-        if SEVERITIES[found] > SEVERITIES[health]:
-            health = found
+        result_health: Health = "starting" if _awaits_first_probe(state) else state.status
+        if SEVERITIES[result_health] > SEVERITIES[health]:
+            health = result_health
             of_node = f" of node {state.node!r}" if state.node else ""
-            result = "has not run yet" if found == "starting" else f"is {found}"
+            result = "has not run yet" if result_health == "starting" else f"is {result_health}"
             why = f"check {state.check.id!r}{of_node} {result}"
     return health, why
 
@@ -331,12 +331,14 @@ def validate_check(check: Check, scripts_on: NodeName = "") -> None:
     if check.kind == "script" or check.args or check.runs_on:
         _validate_script(check, scripts_on)
     _validate_target(check)
+
     if check.kind in ("http", "tcp", "grpc", "alias", "script"):
         _validate_span("interval", check.interval_ms, INTERVAL_MS_MIN, INTERVAL_MS_MAX)
     if check.timeout_ms:
         _validate_span("timeout", check.timeout_ms, 1, INTERVAL_MS_MAX)
     if check.kind == "ttl":
         _validate_span("ttl", check.ttl_ms, CHECK_TTL_MS_MIN, CHECK_TTL_MS_MAX)
+
     if not _METHOD.fullmatch(check.method):
         raise Invalid(
             f"The check method {check.method[:20]!r} is not a valid HTTP method. Use an uppercase "
@@ -346,6 +348,7 @@ def validate_check(check: Check, scripts_on: NodeName = "") -> None:
     _validate_headers(check.headers)
     if len(check.body) > BODY_CHARS_MAX:
         raise _invalid("check.body", f"{len(check.body)} characters", BODY_CHARS_MAX)
+
     for field, count in (("up_after", check.up_after), ("down_after", check.down_after)):
         if not 1 <= count <= IN_A_ROW_MAX:
             raise Invalid(
@@ -439,10 +442,11 @@ def _validate_target(check: Check) -> None:
     kind = check.kind
     if len(target) > TARGET_CHARS_MAX:
         raise _invalid("check.target", f"{len(target)} characters", TARGET_CHARS_MAX)
+
     match kind:
         case "http":
-            found = _URL.fullmatch(target)
-            is_right = found is not None and int(found[1] or 80) in range(1, 65_536)
+            url = _URL.fullmatch(target)
+            is_right = url is not None and int(url[1] or 80) in range(1, 65_536)
             is_right = is_right and target.isprintable()
             remedy = "Use a URL that starts with http:// or https://."
         case "tcp":
@@ -462,6 +466,7 @@ def _validate_target(check: Check) -> None:
         case "script":
             is_right = not target
             remedy = "Omit the target, and put the program in 'args'."
+
     if not is_right:
         raise Invalid(
             f"The target {target[:80]!r} is not valid for a check of kind {kind!r}. {remedy}",

@@ -20,4 +20,4 @@ class MissingSites(TooStale):
     def still_valid(self, cached: Iterable[Record]) -> list[Record]:
         """Return the cached records that this error does not contradict."""
         sites = self.field.split(",") if self.field else ()
-        return [each for each in cached if each.site in sites or not is_resolvable(each)]
+        return [record for record in cached if record.site in sites or not is_resolvable(record)]

@@ -22,10 +22,12 @@ def scheme_of(instance: Instance) -> str:
         return ""
     if "scheme" in meta:
         return meta["scheme"].lower()
+
     scheme = meta.get("protocol", "")
     is_secure = meta.get("secure") == "true"
     if scheme not in SCHEMES and (scheme := meta.get("kind", "")) not in SCHEMES:
         scheme = ""
+
     if ports:
         named = next((name for name in SCHEMES if ports.get(name) == instance.port), "")
         scheme = scheme or named

@@ -103,7 +103,7 @@ def encode_timeout(seconds: float) -> bytes:
 
 
 def status_in_web_trailers(frame: bytes) -> Status | None:
-    lines = (each.partition(b":") for each in frame.splitlines())
+    lines = (line.partition(b":") for line in frame.splitlines())
     return status_in({name.lower(): value.strip() for name, _, value in lines})
 
 
@@ -127,6 +127,7 @@ class LastFrame:
     def read(self, data: bytes) -> None:
         if self._is_done:
             return
+
         data = self._frame + (self._decode(data) if self._is_text else data)
         start = self._skipped
         while start + _PREFIX_BYTES <= len(data):
@@ -136,11 +137,13 @@ class LastFrame:
             if not flags & self._flag:
                 start = end
                 continue
+
             self._is_done = size > BUFFER_BYTES or end <= len(data)
             if end <= len(data) and size <= BUFFER_BYTES:
                 content = data[end - size : end]
                 self.content = _inflated(content) if flags & _COMPRESSED_FLAG else content
             break
+
         self._frame, self._skipped = data[start:], max(start - len(data), 0)
 
     def _decode(self, data: bytes) -> bytes:

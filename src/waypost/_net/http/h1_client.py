@@ -66,11 +66,13 @@ class Http1Client(BatchedConnection):
             response = part.head
             if response is not None and (response.status >= 200 or response.upgrade):
                 stream.response = response
+
             if part.is_last:
                 stream.is_received = True
                 if stream.is_sent:
                     self.end_stream(stream)
             receiver.on_part(part)
+
         if self.reader.error:
             self.fail(StreamError("invalid", self.reader.error))
 
@@ -79,6 +81,7 @@ class Http1Client(BatchedConnection):
         response = stream.response
         assert response is not None
         self._detach()
+
         # A server that has not read a body may take it for another request, and respond again.
         may_be_unread = stream.body_sent_s and (
             stream.body_sent_s > self.received_s
@@ -90,6 +93,7 @@ class Http1Client(BatchedConnection):
         if may_be_unread or is_spoiled or not response.keeps_alive:
             self.close()
             return
+
         if not self.is_reading:
             self.set_reading(True)
         self.on_reusable(response)
@@ -104,6 +108,7 @@ class Http1Client(BatchedConnection):
         if response and response.framing == "close" and not self.was_reset():
             self._parts.append(Part(is_last=True))
             self.deliver()
+
         if self.stream is None:  # Unlike an abort, this leaves a mutual TLS connection reusable.
             self.close()
         self.fail(CLOSED)
@@ -119,6 +124,7 @@ class Http1Client(BatchedConnection):
         if (stream := self.stream) is None:
             self.abort()
             return
+
         receiver = stream.receiver
         self.abort()
         if stream.response is None:
@@ -167,16 +173,19 @@ class _Stream:
         data = b""
         if connection.stream is not self:
             return
+
         if request is not None:
             if request.has_body and b"content-length" not in request.by_name:
                 self._framing = "chunks"
             self.method, data = request.method, encode_request(request, self._framing)
             connection.reader.expect(request.method, bool(request.upgrade))
+
         data += encode_chunk(part) if self._framing == "chunks" else part.data
         if part.data or self.body_sent_s:
             self.body_sent_s = monotonic()
         self.is_sent = part.is_last
         (connection.write_last if part.is_last else connection.write)(data)
+
         if self.is_sent and self.is_received:
             connection.end_stream(self)
         elif request is not None and connection.transport.is_closing():

@@ -120,10 +120,12 @@ class _Messages(Generic[_H]):
         else:
             index = self.by_name
             self.headers.append((name, value))
+
         if key in index:
             self.repeats.setdefault(key, []).append(value)
         else:
             index[key] = value
+
         self.field_count += 1
         if self.field_count > self._fields_max:
             raise ValueError(f"it has more than {FIELDS_MAX:,} headers")
@@ -146,8 +148,9 @@ class _Messages(Generic[_H]):
         """Start a message, whose head has taken the headers so far."""
         if (options := self.per_hop.get(b"connection")) and options != b"keep-alive":
             # Without its length, a body would be read as the next message.
-            names = {each.strip() for each in options.lower().split(b",")} - {b"content-length"}
+            names = {option.strip() for option in options.lower().split(b",")} - {b"content-length"}
             head.headers = without(head.headers, names)
+
         self._head = head
         self.is_in_body = True
         self.headers = []
@@ -228,10 +231,12 @@ class RequestReader(BaseRequestParser):
             return []
         if self.error:
             return []
+
         size = len(data)
         if not (self.is_in_request or data.isascii()) and (line := _RAW_TARGET.match(data)):
             # llhttp rejects a target that is not ASCII, which curl sends and Go accepts.
             self._raw_target, data = line[1], data.replace(line[1], b"/", 1)
+
         try:
             while again := self.feed(data):
                 data = again
@@ -241,6 +246,7 @@ class RequestReader(BaseRequestParser):
             if self._messages.field_count > FIELDS_MAX:
                 self._fail(f"The request has more than {FIELDS_MAX:,} headers. Send fewer.")
             self._fail(f"{error} Fix the request, or use tcp:// for another protocol.")
+
         if not (parts := self._messages.take_parts(size)) and self._messages.has_long_head:
             self._fail("The request's headers exceed 1 MiB. Send the data in the body.")
         return parts
@@ -265,17 +271,20 @@ class RequestReader(BaseRequestParser):
         per_hop = self._messages.per_hop
         if messages.repeats:
             messages.join_repeats()
+
         version = parser.get_http_version()
         method = self.unknown_method or parser.get_method()
         is_http_10 = version != "1.1"
         host = per_hop.get(b"host", b"")
         upgrade = b""
         has_coding = b"transfer-encoding" in per_hop
+
         if parser.should_upgrade():
             if is_http_10 or method == b"CONNECT" or not self._may_upgrade():
                 return
             upgrade = per_hop[b"upgrade"]
             self.unparsed = b""
+
         if has_coding and (is_http_10 or not messages.is_chunked):
             self._fail("The body has no clear end. Send Content-Length, or chunks in HTTP/1.1.")
         elif is_http_10 and version != "1.0":
@@ -283,6 +292,7 @@ class RequestReader(BaseRequestParser):
         if self.error:
             self.rejected_method = self.rejected_method or method
             return
+
         request = Http1Request(
             messages.headers,
             messages.by_name,
@@ -295,6 +305,7 @@ class RequestReader(BaseRequestParser):
             is_http_10,
             parser.should_keep_alive(),
         )
+
         self._url = self._raw_target = self.unknown_method = b""
         messages.begin(request)
 
@@ -309,7 +320,7 @@ class RequestReader(BaseRequestParser):
     def _may_upgrade(self) -> bool:
         offers = self._messages.per_hop.get(b"upgrade", b"").lower().split(b",")
         return not self._messages.announces_body and all(
-            each and not each.strip().startswith(_HTTP_UPGRADES) for each in offers
+            offer and not offer.strip().startswith(_HTTP_UPGRADES) for offer in offers
         )
 
     def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
@@ -374,6 +385,7 @@ class ResponseReader:
             return [Part(None, data)]
         if self.error:
             return []
+
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
@@ -385,6 +397,7 @@ class ResponseReader:
             self.error = str(error)
             if self._is_lenient:
                 self._keep_broken_head()
+
         if not (parts := messages.take_parts(len(data))) and messages.has_long_head:
             self.error = "its headers exceed 1 MiB"
         return parts
@@ -416,6 +429,7 @@ class ResponseReader:
         messages = self._messages
         if messages.repeats:
             messages.join_repeats()
+
         status = parser.get_status_code()
         keeps_alive = parser.should_keep_alive()
         has_coding = b"transfer-encoding" in messages.per_hop
@@ -424,6 +438,7 @@ class ResponseReader:
         if status < 200:
             self._begin_informational(status)
             return
+
         framing: Framing = "none"
         if has_no_body(self._requests.popleft()[0], status):
             # llhttp expects a body after HEAD. Some servers also send a body that is not allowed,
@@ -433,6 +448,7 @@ class ResponseReader:
             framing = "length"
         else:
             framing = "chunks" if has_coding else "close"
+
         headers = messages.headers
         by_name = messages.by_name
         reason = self._reason
@@ -448,12 +464,14 @@ class ResponseReader:
         messages = self._messages
         if status < 100 or (status == 101 and not self._parser.should_upgrade()):
             raise ValueError(f"it has the unexpected status {status}")
+
         response = Http1Response(messages.headers, messages.by_name, status, self._reason)
         if status == 101:
             if not self._requests[0][1]:
                 raise ValueError("it switches protocols without an offer")
             response.upgrade = messages.per_hop[b"upgrade"]
             self._has_switched = True
+
         messages.begin(response)
         messages.is_in_body = False  # llhttp ends the message here, but the response continues.
         if not self._has_switched:

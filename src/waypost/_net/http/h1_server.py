@@ -68,11 +68,13 @@ class Http1Server(BatchedConnection):
     def data_received(self, data: bytes) -> None:
         if self.is_finished:
             return
+
         self._received_s = monotonic()
         self._parts += self._reader.read(data)
         if self.stream is not None:
             self.deliver_soon(len(data))
             return
+
         # A request must not be forwarded on a connection whose end is among the same events.
         self.deliver_in_batch()
         if len(data) >= BUFFER_BYTES:
@@ -90,6 +92,7 @@ class Http1Server(BatchedConnection):
             self.open_connections.requests += 1
             self._head_s = 0
             self.accept(stream)
+
         while stream and self.stream is stream and not stream.is_received and (parts or error):
             # The part that directly precedes a fault is not worth forwarding.
             if error and (not parts or (len(parts) == 1 and not parts[0].is_last)):
@@ -97,11 +100,13 @@ class Http1Server(BatchedConnection):
                 stream.receiver.on_error(StreamError("invalid", error))
                 stream.abort()
                 break
+
             part = parts.popleft()
             stream.is_received = part.is_last
             stream.receiver.on_part(part)
             if stream.is_sent and stream.is_received and self.stream is stream:
                 self.end_stream(stream)
+
         self.regulate()
 
     def regulate(self) -> None:
@@ -125,12 +130,14 @@ class Http1Server(BatchedConnection):
         request = stream.request
         reader = self._reader
         self._detach(stream)
+
         if stream.keeps_alive and stream.is_received and not self.has_eof:
             if request.upgrade:
                 self._parts += reader.decline_upgrade()
             if self._parts or reader.error or not self.is_reading:
                 self.loop.call_soon(self.deliver)  # Other connections get a turn first.
             return
+
         self.is_finished = True
         may_send_more = not stream.is_received or request.keeps_alive or self._parts or reader.error
         if may_send_more and not self.has_eof:
@@ -160,6 +167,7 @@ class Http1Server(BatchedConnection):
     def eof_received(self) -> bool:
         self.deliver()
         self.has_eof = True
+
         if (stream := self.stream) is None:
             self.close()
         elif stream.is_received and monotonic() - self._received_s < _HALF_CLOSE_S:
@@ -178,6 +186,7 @@ class Http1Server(BatchedConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_finished = True
         super().connection_lost(exc)
+
         if (stream := self.stream) is not None:
             receiver = stream.receiver
             self._detach(stream)
@@ -236,17 +245,20 @@ class _Stream:
         data = b""
         if connection.stream is not self:
             return
+
         if response is not None:
             if response.status < 200 and response.is_interim:
                 if not self.request.is_http_10:
                     connection.write(encode_response(response))
                 return
             data = self._start(response)
+
         if self.framing != "none":
             data += encode_chunk(part) if self.framing == "chunks" else part.data
         if not part.is_last:
             connection.write(data)
             return
+
         connection.write_last(data)
         self.is_sent = True
         if self.is_received:
@@ -265,6 +277,7 @@ class _Stream:
             self.framing = "length"
         else:
             self.framing = "close" if request.is_http_10 else "chunks"
+
         is_cut = response.ends_upload and not self.is_received
         if is_cut or self.framing == "close" or self._connection.open_connections.is_stopping:
             self.keeps_alive = False

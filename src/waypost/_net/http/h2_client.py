@@ -116,6 +116,7 @@ class Http2Client(Http2Connection):
         ]
         if head.accepts_trailers:
             fields.append((b"te", b"trailers"))
+
         stream.id = self.http2.send_request(self.to_send(fields), end_stream=is_all)
         self.streams[stream.id] = stream
         self._may_probe = True
@@ -163,6 +164,7 @@ class Http2Client(Http2Connection):
         super().connection_lost(exc)
         if self._test is not None:
             self._test.cancel()
+
         if not self.ready.done():
             is_lost = self.error == error_of_loss(exc)
             why = "it closed the connection" if is_lost else "it sent something else"
@@ -172,10 +174,11 @@ class Http2Client(Http2Connection):
         # Counting the calls, unlike a clock, ignores the time for which this process was suspended.
         self._silent_s += 1
         self._waiting = next(
-            (each for each in self.streams.values() if not each.has_response), None
+            (stream for stream in self.streams.values() if not stream.has_response), None
         )
         if self._silent_s == 1:
             self._show_request()
+
         is_early = self._may_probe and self._waiting is None
         probe_after_s = PROBE_AFTER_S if is_early else PROBE_REQUEST_AFTER_S
         if self.streams and self.open_connections.is_patient:

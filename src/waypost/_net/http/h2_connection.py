@@ -210,10 +210,12 @@ class Http2Connection(BatchedConnection):
         for stream in changed:
             if stream.is_open:
                 stream.deliver()
+
         if self.error is None:
             if not self.will_write and self.http2.want_write:
                 self.write_soon()
             return
+
         for stream in list(self.streams.values()):
             if stream.is_open:
                 stream.error = stream.error or self.error
@@ -237,6 +239,7 @@ class Http2Connection(BatchedConnection):
         self.will_write, error = False, self.error
         if self.transport.is_closing():
             return
+
         try:
             while not self.is_full and (data := self.http2.data_to_send(WINDOW_BYTES)):
                 if len(data) == _PING_BYTES and data.startswith(_PING_ACK) and not self._postponed:
@@ -249,6 +252,7 @@ class Http2Connection(BatchedConnection):
                 self._collect(events)
         except NGH2Error as failure:
             self.error = self.error or StreamError("broken", str(failure))
+
         if self.unblocked:
             self.changed |= self.unblocked
             self.unblocked = {}
@@ -319,6 +323,7 @@ class Http2Stream:
             self.chunks = []
             self._is_received = is_last
             self._unacknowledged += len(data)
+
             if is_last and self.is_sent:
                 self.detach()
             receiver.on_part(Part(head, data, is_last, self.trailers))
@@ -326,6 +331,7 @@ class Http2Stream:
                 return
             if self._is_reading and self._unacknowledged and not is_last:
                 self._acknowledge()
+
         if (error := self.error) is not None:
             self.abort()
             receiver.on_error(error)
@@ -341,10 +347,12 @@ class Http2Stream:
     def send(self, part: Part[Any]) -> None:
         if not self.is_open or self.error:
             return
+
         connection = self._connection
         data = part.data if self.may_send_body else b""
         if not connection.will_write:
             connection.write_soon()
+
         try:
             is_all = part.head is not None and part.is_last and not (data or part.trailers)
             if part.head is not None:
@@ -364,6 +372,7 @@ class Http2Stream:
             self.reset_code = ErrorCode.ENHANCE_YOUR_CALM
             connection.changed[self] = None
             return
+
         if part.is_last:
             self.is_sent = True
             if self._is_received:
@@ -409,6 +418,7 @@ class Http2Stream:
         del self.receiver  # The receiver refers to its stream.
         connection.streams.pop(self.id, None)
         connection.heads_size -= self.heads_size
+
         if self.is_full:
             del connection.full[self]
         if self.chunks:
@@ -423,7 +433,7 @@ class Http2Stream:
 
 def _name_of(code: int) -> str:
     """Return the name of an error code. An unknown code equals INTERNAL_ERROR (section 7)."""
-    return next((each.name for each in ErrorCode if each == code), "INTERNAL_ERROR")
+    return next((known.name for known in ErrorCode if known == code), "INTERNAL_ERROR")
 
 
 def _error_of_reset(code: int) -> StreamError:

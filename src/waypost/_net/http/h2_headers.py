@@ -50,14 +50,14 @@ def has_too_long(fields: Sequence[Header]) -> bool:
 
 def with_short_status(fields: Sequence[Header]) -> list[Header]:
     """Shorten a gRPC status, whose code matters more than its text and its details."""
-    kept = [each for each in fields if each[0] not in (_MESSAGE, _DETAILS)]
-    if len(kept) < len(fields):
+    shortened = [each for each in fields if each[0] not in (_MESSAGE, _DETAILS)]
+    if len(shortened) < len(fields):
         text = dict(fields).get(_MESSAGE, b"").removesuffix(TOO_LONG)
         if len(text) > _MESSAGE_BYTES_MAX:
             text = text[:_MESSAGE_BYTES_MAX]
             text = text[:-2] + text[-2:].partition(b"%")[0]  # An escape must stay complete.
-        kept.append((_MESSAGE, (text + _CUT).strip()))
-    return kept
+        shortened.append((_MESSAGE, (text + _CUT).strip()))
+    return shortened
 
 
 class HeaderFilter:
@@ -86,15 +86,18 @@ class HeaderFilter:
                     return passed
                 passed = passed + released[0]
                 data = released[1]
+
             start = self._skipped
             size = len(data)
             while start + 9 <= size:
                 if data[start + 3] == _HEADERS and not data[start + 4] & _END_HEADERS:
                     break
                 start += 9 + data[start + 2] + 256 * (data[start + 1] + 256 * data[start])
+
             if start >= size:
                 self._skipped = start - size
                 return passed + data
+
             passed += data[:start]
             self._held = bytearray(data[start:])
             self._skipped = 0
@@ -115,6 +118,7 @@ class HeaderFilter:
                 # An invalid header block ends the connection, so the rest needs no filter.
                 self._held, self._skipped = bytearray(), sys.maxsize if start else size
                 return bytes(held[: start + 9]), bytes(held[start + 9 :])
+
             if end > len(held):
                 break
             self._scanned += 9 + int(size)
@@ -140,6 +144,7 @@ def _block_of(frames: bytes) -> bytes:
         end = start + 9 + int.from_bytes(frames[start : start + 3])
         fragments.append(frames[start + 9 : end])
         start = end
+
     first = fragments[0]
     flags = frames[4]
     if flags & _PADDED:
@@ -167,6 +172,7 @@ def _without_long_strings(block: bytes) -> bytes:
     for _ in range(2 * FIELDS_MAX):  # nghttp2 refuses a block with more fields.
         if at >= len(block):
             break
+
         first = block[at]
         bits = 7 if first & 0x80 else 6 if first & 0x40 else 5 if first & 0x20 else 4
         index, at = _integer(block, at, bits)

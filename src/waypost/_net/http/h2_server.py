@@ -49,9 +49,11 @@ class Http2Server(Http2Connection):
     def on_event(self, event: ngh2.Event) -> None:
         if type(event) is not ngh2.RequestReceived:
             return
+
         stream = self.streams[event.stream_id] = Http2Stream(self, event.stream_id)
         self.accept(stream)
         self.changed[stream] = None
+
         if (fields := self.received(stream, event.headers)) is not None:
             stream.head = request = _request_of(fields, not event.end_stream)
             stream.has_last, stream.may_send_body = event.end_stream, request.method != b"HEAD"
@@ -99,7 +101,7 @@ class Http2Server(Http2Connection):
 
     @property
     def awaits_response(self) -> bool:
-        return not all(each.has_response for each in self.streams.values())
+        return not all(stream.has_response for stream in self.streams.values())
 
     def close_if_idle(self) -> None:
         """Send a GOAWAY. nghttp2 ends the connection after the streams that it has accepted."""
@@ -115,11 +117,13 @@ def _request_of(fields: Sequence[Header], has_body: bool) -> Request:
     by_name = dict(fields)
     if len(by_name) != len(fields):
         by_name = index_of(fields)
+
     count = len(by_name)
     method = by_name.pop(b":method")
     target = by_name.pop(b":path", b"")
     authority = by_name.pop(b":authority", b"") or by_name.get(b"host", b"")
     by_name.pop(b":scheme", None)
+
     headers = list(fields[count - len(by_name) :])
     request = Request(headers, by_name, method, target, authority, has_body, b"te" in by_name)
     if by_name.get(b"te") == b"trailers":  # This is a faster ``remove``, for every gRPC call.

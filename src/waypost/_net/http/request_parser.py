@@ -56,6 +56,7 @@ class BaseRequestParser(ABC):
             )
             if not (is_method and is_at_start and (found := _UNKNOWN_METHOD.match(data))):
                 raise MalformedRequest(f"The request is not valid HTTP/1.1 ({error}).") from None
+
             self.unknown_method = found[1]
             self._url = b""
             self._parser = httptools.HttpRequestParser(self)
@@ -82,6 +83,7 @@ class BaseRequestParser(ABC):
         version = self._parser.get_http_version()
         if method == b"CONNECT":
             raise ProxyRequest("This server is not a proxy.")
+
         first = b"%s %s HTTP/%s" % (method, self._url, version.encode())
         self._parser = httptools.HttpRequestParser(self)
         return b"\r\n".join((first, *self._take_lines_without_upgrade(), b"", rest))

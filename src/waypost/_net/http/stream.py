@@ -187,7 +187,7 @@ def index_of(headers: Iterable[Header]) -> dict[bytes, bytes]:
     values: dict[bytes, list[bytes]] = {}
     for name, value in headers:
         values.setdefault(name.lower(), []).append(value)
-    return {key: b",".join(each) for key, each in values.items()}
+    return {key: b",".join(repeats) for key, repeats in values.items()}
 
 
 def without(headers: Iterable[Header], names: Container[bytes]) -> list[Header]:

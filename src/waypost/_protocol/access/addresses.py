@@ -53,16 +53,19 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
             "connection string where one is accepted.",
             field="address",
         )
-    scheme, found, after = rest.partition("://")
-    if found:
+
+    scheme, separator, after = rest.partition("://")
+    if separator:
         if scheme != _SCHEME:
             raise _invalid(
                 text, f"{scheme}:// is not the scheme of the native protocol", _wrong_scheme(scheme)
             )
         rest = after
+
     rest = rest.removesuffix("/")
     if not rest:
         raise _invalid(text, "it contains no host")
+
     addresses = tuple(dict.fromkeys(_parse_one(text, part.strip()) for part in rest.split(",")))
     if len(addresses) > ADDRESSES_MAX:
         raise _invalid(

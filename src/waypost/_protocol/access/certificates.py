@@ -126,6 +126,7 @@ def registry_certificate(key: SigningKey, issuer: SigningKey | None = None) -> x
     public = key.public_key()
     issuer = issuer or key
     number = int.from_bytes(key_hash(public)[:_SERIAL_BYTES], "big")
+
     # Sign deterministically, so that all nodes produce the same certificate and exported files do
     # not change needlessly.
     is_repeatable = default_backend().ecdsa_deterministic_supported()
@@ -205,6 +206,7 @@ def service_certificate(
     if server_name:
         names.append(x509.DNSName(server_name))
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
+
     return (
         _certificate(subject, key, services, begins=begins, ends=ends)
         .add_extension(x509.BasicConstraints(False, None), True)
@@ -231,10 +233,10 @@ def requested_key(request: bytes, purpose: bytes) -> ec.EllipticCurvePublicKey:
         Invalid: The request is malformed, has another purpose or is not signed by its own key.
     """
     with contextlib.suppress(Exception):  # Malformed input can raise many exception types.
-        found = x509.load_der_x509_csr(request)
-        key = found.public_key()
-        is_meant = found.subject == _name_of_purpose(purpose)
-        if is_meant and isinstance(key, ec.EllipticCurvePublicKey) and found.is_signature_valid:
+        parsed = x509.load_der_x509_csr(request)
+        key = parsed.public_key()
+        is_meant = parsed.subject == _name_of_purpose(purpose)
+        if is_meant and isinstance(key, ec.EllipticCurvePublicKey) and parsed.is_signature_valid:
             return key
     raise Invalid(
         "The certificate signing request is not signed by the key that it contains.", field="key"

@@ -40,6 +40,7 @@ def select_claims(payload: dict[str, Any], names: Iterable[str]) -> Claims:
         value: Any = payload
         for key in _keys_of(name):
             value = cast("dict[str, Any]", value).get(key) if isinstance(value, dict) else None
+
         if isinstance(value, list):
             items = cast("list[object]", value)[:ITEMS_MAX]
             claims[name] = tuple(filter(None, map(_text_of, items)))
@@ -67,7 +68,9 @@ def compile_glob(glob: str, name_pattern: str) -> re.Pattern[str]:
     patterns = {**_WILDCARDS, NAME: f"({name_pattern})"}
     is_open = glob == "*" or glob.endswith((":*", "/*"))
     parts = _PLACEHOLDERS.split(glob[:-1] if is_open else glob)
-    return re.compile("".join(patterns.get(p) or re.escape(p) for p in parts) + ".+" * is_open)
+    return re.compile(
+        "".join(patterns.get(part) or re.escape(part) for part in parts) + ".+" * is_open
+    )
 
 
 def fixes_first_part(glob: str) -> bool:

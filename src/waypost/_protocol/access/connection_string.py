@@ -97,9 +97,10 @@ def parse_connection_string(text: str) -> ConnectionString:
 def _load(text: str) -> ConnectionString:
     if not text.startswith("@"):
         return _parse(text.removeprefix(_VARIABLE))
+
     file = Path(text[1:])
     try:
-        found = _parse(read_connection_file(str(file)).strip().removeprefix(_VARIABLE))
+        parsed = _parse(read_connection_file(str(file)).strip().removeprefix(_VARIABLE))
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not a text file"
         fix = "It should contain the connection string printed by 'waypost allow'."
@@ -112,7 +113,7 @@ def _load(text: str) -> ConnectionString:
             f"The file {without_misplaced_secret(str(file))} cannot be read ({why}). {fix}",
             field="address",
         ) from None
-    return msgspec.structs.replace(found, file=file)
+    return msgspec.structs.replace(parsed, file=file)
 
 
 def connection_text(
@@ -128,7 +129,9 @@ def without_token(text: str) -> str:
     if text.startswith("@"):
         return without_misplaced_secret(redacted(text))
     shown = text.rpartition("@")[2].partition("#")[0]
-    return redacted(",".join("..." if is_random(each) else each for each in shown.split(",")))
+    return redacted(
+        ",".join("..." if is_random(address) else address for address in shown.split(","))
+    )
 
 
 def may_have_token(text: str) -> bool:
@@ -143,6 +146,7 @@ def _parse(text: str) -> ConnectionString:
             "the registry's 'host:port'.",
             field="address",
         )
+
     token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
     jwt_file = None
     if token.startswith(_JWT):
@@ -165,6 +169,7 @@ def _parse(text: str) -> ConnectionString:
         )
     else:
         rest = text
+
     addresses, mark, fingerprint = rest.partition("#")
     if mark and not _FINGERPRINT.fullmatch(fingerprint):
         raise Invalid(
@@ -178,10 +183,12 @@ def _parse(text: str) -> ConnectionString:
             "'waypost trust add' printed.",
             field="address",
         )
+
     namespace = ""
     # A misplaced secret stays in the addresses, whose parser refuses it without quoting it.
-    if (found := _WITH_NAMESPACE.fullmatch(addresses)) and not is_random(found[2]):
-        addresses, namespace = found.groups()
+    if (match := _WITH_NAMESPACE.fullmatch(addresses)) and not is_random(match[2]):
+        addresses, namespace = match.groups()
+
     return ConnectionString(
         addresses=parse_addresses(addresses),
         namespace=namespace and validate_namespace(namespace),

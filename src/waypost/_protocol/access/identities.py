@@ -188,11 +188,12 @@ def covers_service(patterns: Collection[str], name: str) -> bool:
         return EVERYTHING in patterns
     if name in patterns:
         return True
+
     namespace = namespace_of(name)
-    for each in patterns:
-        if each.startswith(ANY_NAMESPACE):
-            pattern = namespace + each[1:] if namespace else each[2:]
-        elif namespace_of(pattern := each.removeprefix("/")) != namespace:
+    for granted in patterns:
+        if granted.startswith(ANY_NAMESPACE):
+            pattern = namespace + granted[1:] if namespace else granted[2:]
+        elif namespace_of(pattern := granted.removeprefix("/")) != namespace:
             continue
         if pattern.endswith("*"):
             if name.startswith(pattern[:-1]):
@@ -212,9 +213,9 @@ def key_patterns(patterns: Collection[str], own_namespace: str, key: str) -> lis
     """Return the full forms of an identity's key patterns that apply to a full key's namespace."""
     namespace = namespace_of(key)
     return [
-        full_key(each.removeprefix(ANY_NAMESPACE), namespace)
-        for each in patterns
-        if namespace == own_namespace or each.startswith(ANY_NAMESPACE)
+        full_key(pattern.removeprefix(ANY_NAMESPACE), namespace)
+        for pattern in patterns
+        if namespace == own_namespace or pattern.startswith(ANY_NAMESPACE)
     ]
 
 
@@ -244,6 +245,7 @@ def grants_text(grants: Grants) -> str:
         "remove Nomad's services on": grants.nomad,
         "obtain the tokens of": grants.deploy,
     }
+
     phrases = ["do everything"] if grants.admin else []
     phrases += ["view everything except keys and backups"] if grants.viewer else []
     phrases += [
@@ -310,6 +312,7 @@ def validate_grants(grants: Grants) -> Grants:
             "Nomad removes only the services that it can see. Add --resolve '*' to --nomad.",
             field="grants",
         )
+
     namespace = grants.namespace and validate_namespace(grants.namespace)
     of_service = partial(_of_service, namespace)
     return msgspec.structs.replace(

@@ -179,8 +179,8 @@ decode_protection: Final = msgspec.msgpack.Decoder(Protection).decode
 
 def validate_callers(callers: Sequence[ReportedCaller]) -> None:
     """Raise ``Invalid`` for a malformed name, because operators see it as a part of a command."""
-    for each in callers:
-        if not (_IDENTITY if each.stamp else _ADDRESS).fullmatch(each.name):
+    for caller in callers:
+        if not (_IDENTITY if caller.stamp else _ADDRESS).fullmatch(caller.name):
             raise Invalid(
                 "A caller has a malformed name. Send an identity or an IP address.", field="callers"
             )

@@ -35,17 +35,19 @@ def parse_static(text: str, qualify: Callable[[str], str]) -> tuple[Instance, ..
             "The address mixes a 'static:' list with a connection string. Use only one of them.",
             field="address",
         )
+
     instances: list[Instance] = []
     service = ""
     for item in re.findall(r"[^,;\s]+", text.removeprefix(STATIC)):
-        found = _ITEM.fullmatch(item)
-        if found is None or not (service := found[1] or service):
+        match = _ITEM.fullmatch(item)
+        if match is None or not (service := match[1] or service):
             raise Invalid(
                 f"The static address {item[:80]!r} does not have the form NAME=HOST:PORT. Use a "
                 "list such as 'static:orders=127.0.0.1:8001,billing=127.0.0.1:8002'.",
                 field="address",
             )
-        (address,) = parse_addresses(found[2])
+
+        (address,) = parse_addresses(match[2])
         name = qualify(service)
         instance = Instance(name, f"static-{len(instances) + 1}", address.host, address.port)
         instances.append(validate_instance(instance))

@@ -146,18 +146,21 @@ def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
     matched = {"sub": claims.get("sub", "")}
     name_pattern = _name_pattern(rule)
     unmet = list[tuple[str, str]]()
+
     for claim, glob in rule.globs:
         value = claims.get(claim, ())
         texts = (value,) if isinstance(value, str) else sorted(value)
         matches = list(filter(None, map(compile_glob(glob, name_pattern).fullmatch, texts)))
         # The order of a list must not choose among several names.
-        if not matches or (NAME in glob and len({each[1].lower() for each in matches}) > 1):
+        if not matches or (NAME in glob and len({match[1].lower() for match in matches}) > 1):
             unmet.append((claim, glob))
             continue
+
         if NAME in glob:
             name = matches[0][1].lower()
         is_text = isinstance(value, str)
         matched[claim] = value if is_text else (*matched.get(claim, ()), matches[0][0])
+
     return Mismatch(unmet) if unmet else Match(name, matched)
 
 
@@ -244,6 +247,7 @@ def validate_trust_rule(rule: TrustRule) -> None:
     for field in ("issuer", "audience"):
         if not getattr(rule, field):
             raise Invalid(f"The {field} is empty. Copy it from a JWT's claims.", field=field)
+
     if rule.jwks_file and (rule.jwks_url or rule.ca_file or rule.token_file):
         raise Invalid(
             "A rule with --jwks-file sends no request to its issuer. Omit --jwks-url, "
@@ -256,11 +260,13 @@ def validate_trust_rule(rule: TrustRule) -> None:
             "--issuer, or pass --jwks-file.",
             field="jwks_url" if rule.jwks_url else "issuer",
         )
+
     _validate_claims(rule)
     if rule.grants.admin:
         raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
     if rule.grants.deploy:
         raise Invalid("A trust rule cannot grant deploy. Use 'waypost allow'.", field="deploy")
+
     if rule.lifetime_ms not in _LIFETIMES_MS:
         raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
     if rule.leeway_ms not in _LEEWAYS_MS:
@@ -279,6 +285,7 @@ def _validate_claims(rule: TrustRule) -> None:
         )
     for claim, glob in rule.globs:
         validate_claim(claim, glob)
+
     names = sum(glob.count(NAME) for _, glob in rule.globs)
     if names > 1:
         raise Invalid("The claims use '{name}' more than once. Use '{any}'.", field="claims")
@@ -287,6 +294,7 @@ def _validate_claims(rule: TrustRule) -> None:
             "The grants or --lowercase-name need '{name}', but no claim has it. Add it to a glob.",
             field="claims",
         )
+
     owner_claims = _OWNER_CLAIMS.get(rule.issuer)
     if owner_claims and not any(
         claim in owner_claims and fixes_first_part(glob) for claim, glob in rule.globs

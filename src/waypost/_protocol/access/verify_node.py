@@ -47,6 +47,7 @@ def check_node(certificate: bytes, fingerprint: str) -> None:
         raise _impostor(fingerprint, "it is not a node certificate") from None
     if fingerprint_of(registry) != fingerprint:
         raise _impostor(fingerprint, f"it belongs to the registry {fingerprint_of(registry)}")
+
     # The fingerprint matches, so these bytes are the registry's own P-256 key (RFC 5480).
     _algorithm, point = _children(registry)
     key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), _bits(point))
@@ -102,6 +103,7 @@ def _bounds(data: bytes) -> tuple[int, int]:
     if length > 0x80:  # The low 7 bits are the size of the length field.
         start += length - 0x80
         length = int.from_bytes(data[2:start], "big")
+
     if start + length > len(data):
         raise ValueError("The DER element is truncated.")
     return start, start + length

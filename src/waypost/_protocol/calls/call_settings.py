@@ -72,6 +72,7 @@ def validate_call_settings(calls: CallSettings) -> None:
     """Raise ``Invalid`` if a setting is malformed, out of range or without an effect."""
     if calls.mtls is not None:
         raise Invalid("This is not a call setting. Move it to [services.NAME].", field="mtls")
+
     if calls.key is not None:
         validate_key(calls.key)
         if calls.policy != "affinity":
@@ -83,6 +84,7 @@ def validate_call_settings(calls: CallSettings) -> None:
             'Affinity needs a key. Set key to "header:NAME", "cookie:NAME" or "caller".',
             field="policy",
         )
+
     if calls.max_attempts is not None and not 1 <= calls.max_attempts <= ATTEMPTS_MAX:
         raise Invalid(
             f"The number of attempts is out of range. Use 1 to {ATTEMPTS_MAX}.",
@@ -91,6 +93,7 @@ def validate_call_settings(calls: CallSettings) -> None:
     _validate_duration("attempt_timeout", calls.attempt_timeout_ms, 1, TIMEOUT_MS_MAX)
     _validate_duration("deadline", calls.deadline_ms, 1, TIMEOUT_MS_MAX)
     _validate_duration("wait", calls.wait_ms, 0, WAIT_MS_MAX)
+
     if len(calls.idempotent) > GLOBS_MAX:
         raise Invalid(
             f"The list has more than {GLOBS_MAX} patterns. Combine some with '*'.",

@@ -74,6 +74,7 @@ def destination_of(
     name = host.lower().removesuffix(".")
     is_ip_address = ":" in host or host.replace(".", "").isdigit()
     has_tls |= needs_tls
+
     if server_name:
         return Destination(host, port, has_tls, server_name, server_name, server_name != called)
     if has_tls or is_ip_address or name == called:
@@ -103,6 +104,7 @@ def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[i
         port = ports.get("grpcs", ports.get("grpc"))
     else:
         port = _http_port_of(instance, needs_tls)
+
     if port is None or port == instance.port:
         return instance.port, declares_tls(instance)
     for name in ("secure", *SCHEMES):
@@ -117,6 +119,7 @@ def _http_port_of(instance: Instance, needs_tls: bool) -> int | None:
     ports = instance.ports
     if scheme in ("https", "wss"):
         return None
+
     with_tls = ports.get("https", ports.get("secure"))
     if needs_tls or scheme in TLS_SCHEMES:
         return with_tls  # The port "http" would be a downgrade.

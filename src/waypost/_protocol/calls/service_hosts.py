@@ -39,15 +39,17 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
 
     The name of a machine has no candidates. The services are not validated.
     """
-    found = _LONG_FORM.fullmatch(labels)
-    if found is None:
+    match = _LONG_FORM.fullmatch(labels)
+    if match is None:
         return [] if _MACHINE.fullmatch(labels) else [Candidate(labels)], ""
-    name = found["srv"] or found["name"]
-    site = found["site"] or ""
-    prefix = f"{found['namespace']}/" if found["namespace"] else ""
+
+    name = match["srv"] or match["name"]
+    site = match["site"] or ""
+    prefix = f"{match['namespace']}/" if match["namespace"] else ""
     # Templates append ".service" to a listed name, which may have a namespace already.
-    if found["srv"] or written_name(name) != name:
-        return [Candidate(prefix + name, found["tag"] or "")], site
+    if match["srv"] or written_name(name) != name:
+        return [Candidate(prefix + name, match["tag"] or "")], site
+
     words = name.split(".")
     return [
         Candidate(prefix + ".".join(words[at:]), ".".join(words[:at])) for at in range(len(words))

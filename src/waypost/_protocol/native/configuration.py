@@ -103,6 +103,7 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
             validate_fields(entry)  # This bounds the work for the globs.
             entry = replace(entry.as_added, name=name, claims=tuple(sorted(set(entry.globs))))
             validate_trust_rule(entry)
+
     validate_fields(entry)
     return name, entry
 
@@ -133,8 +134,10 @@ def _validate_service(service: DeclaredService) -> DeclaredService:
             validate_call_settings(service.calls)
         except Invalid as error:  # A rollout plan also has a deadline.
             raise Invalid(error.message, field=f"calls.{error.field}") from None
+
     if service.rollout is None and not (service.automatic or service.variables):
         return service.as_written
+
     validate_plan(plan := service.rollout or RolloutPlan())
     for field, variable in service.variables.items():
         if field not in WEBHOOKS or not re.fullmatch(VARIABLE_PATTERN, variable):
@@ -143,6 +146,7 @@ def _validate_service(service: DeclaredService) -> DeclaredService:
                 "NOTIFY_URL, without '$'.",
                 field=f"{field}_env",
             )
+
     for field in WEBHOOKS:
         if field not in service.variables and _may_hold_secret(getattr(plan, field)):
             raise Invalid(
@@ -150,6 +154,7 @@ def _validate_service(service: DeclaredService) -> DeclaredService:
                 f"an environment variable, and name that variable in {field}_env.",
                 field=field,
             )
+
     return replace(service.as_written, rollout=plan)
 
 

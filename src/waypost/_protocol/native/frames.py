@@ -69,6 +69,7 @@ class FrameReader:
                 return []
             chunk = bytes(self._buffer)
             self._buffer = bytearray()
+
         frames: list[Frame] = []
         end = len(chunk)
         at = 0
@@ -81,12 +82,14 @@ class FrameReader:
                     f"{self._bytes_max} bytes. Split the request, or check that this port uses "
                     "the native protocol."
                 )
+
             after = at + 4 + length
             if after > end:
                 missing = after - end
                 break
             frames.append((kind, frame_id, chunk[at + _HEAD_BYTES : after]))
             at = after
+
         if at < end:
             self._buffer += memoryview(chunk)[at:]
             self._missing = missing or _HEAD_BYTES - (end - at)

@@ -50,6 +50,7 @@ def route_of(method: str, target: str) -> str:
         if len(path) <= ROUTE_CHARS_MAX and _GRPC_METHOD.fullmatch(path):
             return path
         method = "POST"
+
     route = f"{method if _METHOD.fullmatch(method) else '*'} "
     for depth, segment in enumerate(path.removeprefix("/").split("/", _SEGMENTS_MAX)):
         shown = segment if _is_words(segment) else "*"

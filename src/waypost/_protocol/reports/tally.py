@@ -216,10 +216,12 @@ class Tally:
         attempts, routes = self.take_attempts()
         rows = list(self._rows_of(attempts).items())
         calls = list(self._take_calls().items())
+
         by_row = defaultdict[tuple[_Row, str], list[tuple[str, str, int]]](list)
         for route_key, count in routes.items():
             prefix, status = _split_status(route_key[3])
             by_row[route_key[:3], prefix].append((route_key[4], status, count))
+
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
             part = slice(start, start + ROWS_PER_REPORT_MAX)
@@ -262,12 +264,14 @@ class Tally:
             if bucket == OVERDUE:
                 counts.overdue += count
                 continue
+
             counts.requests += count
             if status == REDIRECT:
                 counts.redirects += count
                 status = ""
             if status:
                 counts.statuses[status] = counts.statuses.get(status, 0) + count
+
             if bucket == FAILED:
                 counts.errors += count
                 continue
@@ -295,6 +299,7 @@ class Tally:
         with counter_lock:
             calls = self.calls
             self.calls = empty
+
         totals = defaultdict[ServiceName, CallCounts](CallCounts)
         for (service, result), count in list(calls.items()):
             if result == "answered":

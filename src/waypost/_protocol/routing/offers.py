@@ -63,6 +63,7 @@ def candidate_of(record: Record) -> Candidate:
         contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
     fails_check = record.silence is not None and record.silence.is_of_checks
     weight = 1.0 if instance.weight is None else instance.weight
+
     return Candidate(
         instance.version,
         record.health,
@@ -128,19 +129,20 @@ class Offers(dict[Candidate, Offer]):
 
     def add(self, candidates: Iterable[Candidate] | Mapping[Candidate, int]) -> None:
         """Take instances into account. A mapping has the positive number of each candidate."""
-        for each, count in Counter(candidates).items():
-            rank = self._rank(each.version, each.contact)
-            if not each.is_drained:
+        for candidate, count in Counter(candidates).items():
+            rank = self._rank(candidate.version, candidate.contact)
+            if not candidate.is_drained:
                 self._best_tier = min(self._best_tier, rank[1])
-            if each.is_resolvable:
+
+            if candidate.is_resolvable:
                 self._best = min(self._best, rank)
-                weights = self._usable[each.version, each.contact]
+                weights = self._usable[candidate.version, candidate.contact]
                 weights.count += count
-                weights.total += count * each.weight
-                weights.heaviest = max(weights.heaviest, each.weight)
-                weights.has_fractions |= each.weight % 1 != 0
-                if each.contact == _HEALTHY:
-                    self._healthy.add(self._peers_of(each.version))
+                weights.total += count * candidate.weight
+                weights.heaviest = max(weights.heaviest, candidate.weight)
+                weights.has_fractions |= candidate.weight % 1 != 0
+                if candidate.contact == _HEALTHY:
+                    self._healthy.add(self._peers_of(candidate.version))
 
     def of(self, record: Record) -> Offer:
         return self[candidate_of(record)]
@@ -160,13 +162,16 @@ class Offers(dict[Candidate, Offer]):
         is_listed = not each.is_drained and tier_of(self._rule, each.version) <= tier_in_use
         if role == "spare" and not each.fails_check:
             is_listed = False
+
         is_serving = role == "serving" and each.version in self._serving
         fraction = self._fraction(each.version, each.weight) if is_serving else 0.0
         weight = HEAVIEST * fraction / self._largest if len(self.shares) > 1 else None
         must_state_weight = weight is None and each.weight == 1 and 0 < fraction < self._largest
+
         scaled = None
         if weight is None and 0 < fraction < 1 and self._has_fractions:
             scaled = max(1, round(HEAVIEST * fraction / self._largest))
+
         offer = self[each] = Offer(role, is_listed, fraction, weight, must_state_weight, scaled)
         return offer
 
@@ -178,12 +183,12 @@ class Offers(dict[Candidate, Offer]):
         becomes 0 are not listed, but at least one remains.
         """
         carried: dict[str, float] = {}
-        for each in candidates:
-            offer = self[each]
+        for candidate in candidates:
+            offer = self[candidate]
             if offer.weight:
-                exact = offer.weight + carried.get(each.version, 0.0)
-                weight = min(max(round(exact), int(each.version not in carried)), HEAVIEST)
-                carried[each.version] = exact - weight
+                exact = offer.weight + carried.get(candidate.version, 0.0)
+                weight = min(max(round(exact), int(candidate.version not in carried)), HEAVIEST)
+                carried[candidate.version] = exact - weight
                 offer = Offer(offer.role, weight > 0, offer.fraction, weight)
             yield offer
 
@@ -212,7 +217,9 @@ class Offers(dict[Candidate, Offer]):
 
     @cached_property
     def _largest(self) -> float:
-        return max(self._fraction(version, w.heaviest) for version, w in self._serving.items())
+        return max(
+            self._fraction(version, weights.heaviest) for version, weights in self._serving.items()
+        )
 
     def _fraction(self, version: str, weight: float) -> float:
         if not self.shares:

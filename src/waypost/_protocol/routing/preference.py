@@ -53,6 +53,7 @@ def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, f
     """
     if (canary := rule.canary) is None:
         return _scaled({v: n for v, n in rule.shares.items() if n and v in instances}, 1)
+
     shares = _scaled({v: n for v, n in instances.items() if v not in rule.rejected}, 1)
     assert rule.rollout is not None
     limit = rule.rollout.limit / 100

@@ -19,7 +19,8 @@ def select(
         chosen = serving(chosen, rule)
     elif query.health != "any":
         offers = Offers(rule, chosen)
-        chosen = [each for each in chosen if has_health(candidate_of(each), query, offers)]
+        chosen = [record for record in chosen if has_health(candidate_of(record), query, offers)]
+
     chosen.sort(key=_id)
     return chosen
 

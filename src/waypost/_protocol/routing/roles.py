@@ -40,10 +40,11 @@ class Roles:
     def put(self, instance_id: InstanceId, record: Record | None) -> None:
         """Add or replace an instance, or remove it if ``record`` is None."""
         before = self._group_of.pop(instance_id, None)
-        if record is not None and (each := candidate_of(record)).is_resolvable:
-            group = self._group_of[instance_id] = _group(each.version, each.contact)
+        if record is not None and (candidate := candidate_of(record)).is_resolvable:
+            group = self._group_of[instance_id] = _group(candidate.version, candidate.contact)
             self._is_regrouped |= group not in self.groups
             self.groups[group] = self.groups.get(group, 0) + 1
+
         if before is not None:
             self.groups[before] -= 1
             if not self.groups[before]:
@@ -57,15 +58,18 @@ class Roles:
         """
         if rule is self.rule and not self._is_regrouped:
             return
+
         offers = _USUAL
         if rule is not None or any(group.contact for group in self.groups):
             offers = Offers(rule)
             for group in self.groups:
                 offers.add([group])
                 yield None
+
         if offers is not self._offers:
             for group in self.groups:
                 yield group if offers.role_of(group) != self._offers.role_of(group) else None
+
         self.rule = rule
         self._offers = offers
         self._is_regrouped = False

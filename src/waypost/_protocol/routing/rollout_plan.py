@@ -97,6 +97,7 @@ def validate_plan(plan: RolloutPlan) -> None:
             raise Invalid(
                 f"{_RANGES[field.name]} Change the value, or use the default.", field=field.name
             ) from None
+
     if any(earlier >= later for earlier, later in pairwise(plan.steps)):
         raise Invalid(
             "The steps must be increasing percentages. Use steps such as 5, 25 and 50.",

@@ -224,6 +224,7 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
             f"The split is malformed ({error}). Map each version string to a percentage.",
             field="shares",
         ) from None
+
     if rule.rollout is None or rule.shares:
         _validate_shares(rule.shares)
     if (rollout := rule.rollout) is not None:
@@ -232,6 +233,7 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
         validate_plan(rollout.plan)
         if not 0 <= rollout.step < len(rollout.plan.steps):
             raise Invalid("The rollout has no such step. Use one of its steps.", field="step")
+
     validate_fields(rule)
     return rule
 
@@ -244,6 +246,7 @@ def _validate_shares(shares: dict[str, float]) -> None:
                 f"The share {value:g} is out of range. Use a percentage from 0 to 100.",
                 field="shares",
             )
+
     if abs((total := sum(shares.values())) - 100) > _SUM_TOLERANCE:
         raise Invalid(
             f"The shares add up to {total:g}. Give percentages that add up to 100.", field="shares"
