@@ -31,10 +31,7 @@ def commit_of(checkout: Path) -> str:
 
     command = ["git", "describe", "--always", "--abbrev=8", "--exclude=*", "--dirty=.dirty"]
     try:
-        return (
-            subprocess.check_output(command, cwd=checkout, stderr=subprocess.DEVNULL)
-            .decode()
-            .strip()
-        )
+        output = subprocess.check_output(command, cwd=checkout, stderr=subprocess.DEVNULL)
     except (OSError, subprocess.CalledProcessError):
         return ""
+    return output.decode().strip()

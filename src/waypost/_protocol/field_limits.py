@@ -53,26 +53,39 @@ def validate_fields(value: msgspec.Struct, prefix: str = "") -> None:
     """
     for name in value.__struct_fields__:
         field = getattr(value, name)
+        if not field:
+            continue
         # Most fields are short strings, which need no call.
-        if field and (type(field) is not str or len(field) > _LENGTHS.get(name, STRING_CHARS_MAX)):
+        is_short_text = type(field) is str and len(field) <= _LENGTHS.get(name, STRING_CHARS_MAX)
+        if not is_short_text:
             _validate(field, prefix, name, _LENGTHS)
 
 
 def validate_json_size(body: bytes) -> None:
     """Raise ``Invalid`` if a JSON body has too many values to be decoded in one step."""
-    if len(body) <= JSON_VALUES_MAX:
-        return
-
-    # Each value follows a comma or an opening bracket that is outside of all strings. A value has
-    # at most four quotes, including those of its key.
-    quotes_max = 4 * JSON_VALUES_MAX
-    parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', quotes_max + 1)
-    if len(parts) > quotes_max or sum(map(b"".join(parts[::2]).count, b",[{")) > JSON_VALUES_MAX:
+    if _has_too_many_values(body):
         field = _largest_field(body)
         raise Invalid(
             f"The request has more than {JSON_VALUES_MAX} JSON values. Shorten {field!r}.",
             field=field,
         )
+
+
+def _has_too_many_values(body: bytes) -> bool:
+    if len(body) <= JSON_VALUES_MAX:
+        return False
+
+    # A value has at most four quotes, including those of its key.
+    quotes_max = 4 * JSON_VALUES_MAX
+    without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    parts = without_escapes.split(b'"', quotes_max + 1)
+    if len(parts) > quotes_max:
+        return True
+
+    # Each value follows a comma or an opening bracket that is outside of all strings.
+    outside_strings = b"".join(parts[::2])
+    values = sum(outside_strings.count(mark) for mark in (b",", b"[", b"{"))
+    return values > JSON_VALUES_MAX
 
 
 def _largest_field(body: bytes) -> str:
@@ -105,7 +118,8 @@ def _validate(value: Any, prefix: str, name: str, lengths: Mapping[str, int]) ->
         _validate_length(value, prefix + name, lengths.get(name, STRING_CHARS_MAX), "bytes")
     else:
         _validate_length(value, prefix + name, lengths.get(name, ITEMS_MAX), "entries")
-        for item in (*value, *value.values()) if hasattr(value, "values") else value:
+        items = (*value.keys(), *value.values()) if hasattr(value, "values") else value
+        for item in items:
             _validate(item, prefix, name, _ITEM_LENGTHS)
 
 

@@ -21,13 +21,15 @@ _HASH_BYTES: Final = 5
 """A new id collides with one of 10,000 others on the same port about once in 100 million starts."""
 _WORD: Final = re.compile(r"[A-Za-z0-9]+")
 # ``waypost sync`` appends "@" and the name of the source to the id of a copy.
-_GENERATED: Final = re.compile(r"-(\d+)-[0-9a-f]{10}(\.\d+)?(?:@|$)")
+_GENERATED: Final = re.compile(r"-(?P<port>\d+)-[0-9a-f]{10}(?P<secondary>\.\d+)?(?:@|$)")
 
 
 def generated_id(service: str, port: int, seed: bytes) -> str:
     """Return a short id, such as ``orders-8080-5f0c31a9d2``, that ends with a hash of ``seed``."""
-    name = "-".join(_WORD.findall(service.rpartition("/")[2]))[:_NAME_CHARS_MAX].rstrip("-")
-    return f"{name or 'instance'}-{port}-{hashlib.sha256(seed).digest()[:_HASH_BYTES].hex()}"
+    words = _WORD.findall(service.rpartition("/")[2])
+    name = "-".join(words)[:_NAME_CHARS_MAX].rstrip("-")
+    digest = hashlib.sha256(seed).digest()[:_HASH_BYTES]
+    return f"{name or 'instance'}-{port}-{digest.hex()}"
 
 
 def is_generated(instance_id: str) -> bool:
@@ -43,12 +45,14 @@ def secondary_id(instance_id: str, incarnation: int) -> str:
 def primary_id(instance_id: str) -> str:
     """Return the default id that a secondary id extends. Return any other id unchanged."""
     match = _GENERATED.search(instance_id) if "." in instance_id else None
-    return instance_id.removesuffix(match[2]) if match and match[2] else instance_id
+    if match and match["secondary"]:
+        return instance_id.removesuffix(match["secondary"])
+    return instance_id
 
 
 def lasting_name(instance: Instance) -> str:
     """Return the id if the provider has chosen it, and otherwise the address."""
     match = _GENERATED.search(instance.id)
-    if match and match[1] == str(instance.port):
+    if match and match["port"] == str(instance.port):
         return join_host_port(instance.host, instance.port)
     return instance.id

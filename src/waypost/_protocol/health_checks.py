@@ -317,7 +317,7 @@ def check_hash(state: CheckState) -> bytes:
 
 def cut_output(output: str) -> str:
     """Truncate the output of a check to 4 KiB of UTF-8."""
-    if len(output) * 4 <= OUTPUT_BYTES_MAX:
+    if len(output) * 4 <= OUTPUT_BYTES_MAX:  # A character has at most four bytes.
         return output
     return output.encode("utf-8", "replace")[:OUTPUT_BYTES_MAX].decode("utf-8", "ignore")
 
@@ -445,9 +445,7 @@ def _validate_target(check: Check) -> None:
 
     match kind:
         case "http":
-            url = _URL.fullmatch(target)
-            is_right = url is not None and int(url[1] or 80) in range(1, 65_536)
-            is_right = is_right and target.isprintable()
+            is_right = _is_http_url(target)
             remedy = "Use a URL that starts with http:// or https://."
         case "tcp":
             is_right = _is_host_port(target)
@@ -491,6 +489,14 @@ def _validate_script(check: Check, scripts_on: NodeName) -> None:
     for arg in check.args:
         if len(arg) > TARGET_CHARS_MAX or "\0" in arg:
             raise _invalid("check.args", f"{len(arg)} characters in one argument", TARGET_CHARS_MAX)
+
+
+def _is_http_url(text: str) -> bool:
+    url = _URL.fullmatch(text)
+    if url is None:
+        return False
+    port = int(url.group(1) or 80)
+    return 1 <= port <= 65_535 and text.isprintable()
 
 
 def _is_host_port(text: str) -> bool:

@@ -24,14 +24,19 @@ def scheme_of(instance: Instance) -> str:
         return meta["scheme"].lower()
 
     scheme = meta.get("protocol", "")
-    is_secure = meta.get("secure") == "true"
-    if scheme not in SCHEMES and (scheme := meta.get("kind", "")) not in SCHEMES:
+    if scheme not in SCHEMES:
+        scheme = meta.get("kind", "")
+    if scheme not in SCHEMES:
         scheme = ""
+    is_secure = meta.get("secure") == "true"
 
     if ports:
-        named = next((name for name in SCHEMES if ports.get(name) == instance.port), "")
-        scheme = scheme or named
-        is_secure = is_secure or named in TLS_SCHEMES or ports.get("secure") == instance.port
+        port_name = next((name for name in SCHEMES if ports.get(name) == instance.port), "")
+        if not scheme:
+            scheme = port_name
+        if port_name in TLS_SCHEMES or ports.get("secure") == instance.port:
+            is_secure = True
+
     return _WITH_TLS.get(scheme, scheme) if is_secure else scheme
 
 

@@ -25,23 +25,31 @@ def parse_time(field: str, text: str, now: datetime) -> int:
         Invalid: The text is not a valid time. The error's field is set to ``field``.
     """
     try:
-        if _AGO.fullmatch(text):
-            return max(0, round((now.timestamp() - parse_duration(text)) * 1000))
-        if _OF_DAY.fullmatch(text):
-            of_day = time.fromisoformat(text if text[1] != ":" else f"0{text}")
-            timestamp = datetime.combine(
-                now.date() + timedelta(1), of_day, of_day.tzinfo or now.tzinfo
-            )
-            while timestamp.timestamp() > now.timestamp():
-                timestamp -= timedelta(1)
-        else:
-            timestamp = datetime.fromisoformat(text)
-        return max(
-            0, round(timestamp.replace(tzinfo=timestamp.tzinfo or now.tzinfo).timestamp() * 1000)
-        )
+        return max(0, round(_unix_time(text, now) * 1000))
     except (ValueError, OverflowError):
         raise Invalid(
             f"{text[:80]!r} is not a valid time. Use a format such as 2h, 02:50 or "
             "2026-12-24T02:50.",
             field=field,
         ) from None
+
+
+def _unix_time(text: str, now: datetime) -> float:
+    if _AGO.fullmatch(text):
+        return now.timestamp() - parse_duration(text)
+    if _OF_DAY.fullmatch(text):
+        return _latest_occurrence(text, now).timestamp()
+
+    moment = datetime.fromisoformat(text)
+    return moment.replace(tzinfo=moment.tzinfo or now.tzinfo).timestamp()
+
+
+def _latest_occurrence(text: str, now: datetime) -> datetime:
+    has_short_hour = text[1] == ":"
+    of_day = time.fromisoformat(f"0{text}" if has_short_hour else text)
+
+    tomorrow = now.date() + timedelta(days=1)  # The text's time zone may be a day ahead.
+    moment = datetime.combine(tomorrow, of_day, of_day.tzinfo or now.tzinfo)
+    while moment.timestamp() > now.timestamp():
+        moment -= timedelta(days=1)
+    return moment

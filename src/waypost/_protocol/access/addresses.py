@@ -47,7 +47,8 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
     """
     rest = text.strip()
     # Such a text must neither be quoted in an error nor be looked up in DNS.
-    if "@" in rest or redacted(rest) != rest or any(map(is_random, re.split(r"[\s,/#]", rest))):
+    has_random_word = any(is_random(word) for word in re.split(r"[\s,/#]", rest))
+    if "@" in rest or redacted(rest) != rest or has_random_word:
         raise Invalid(
             "The address contains a user name or a token. Use 'host:port', or the entire "
             "connection string where one is accepted.",
@@ -66,7 +67,8 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
     if not rest:
         raise _invalid(text, "it contains no host")
 
-    addresses = tuple(dict.fromkeys(_parse_one(text, part.strip()) for part in rest.split(",")))
+    listed = [_parse_one(text, part.strip()) for part in rest.split(",")]
+    addresses = tuple(dict.fromkeys(listed))
     if len(addresses) > ADDRESSES_MAX:
         raise _invalid(
             text, f"it lists {len(addresses)} addresses, but the limit is {ADDRESSES_MAX}"

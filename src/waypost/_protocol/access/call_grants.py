@@ -24,6 +24,6 @@ def caller_text(caller: SeenCaller, service: ServiceName) -> str:
     text = f"{caller.name}, {caller.verdict}, {when}"
     if caller.verdict == "revoked":
         return f"{text} (if this caller is legitimate, give it a current token)"
-    return (
-        f"{text} ({how_to_grant(caller.name, service)})" if caller.verdict == "no grant" else text
-    )
+    if caller.verdict == "no grant":
+        return f"{text} ({how_to_grant(caller.name, service)})"
+    return text

@@ -105,7 +105,8 @@ def services_key(secret: bytes) -> SigningKey:
 
 
 def _derived_key(secret: bytes, label: bytes) -> SigningKey:
-    number = int.from_bytes(derive(secret, label, _RANDOM_BYTES), "big") % (_ORDER - 1) + 1
+    random = int.from_bytes(derive(secret, label, _RANDOM_BYTES), "big")
+    number = random % (_ORDER - 1) + 1  # A private key is a number from 1 to the order minus 1.
     return ec.derive_private_key(number, ec.SECP256R1())
 
 

@@ -12,7 +12,6 @@ import json
 import re
 from collections.abc import Iterable
 from functools import lru_cache
-from operator import eq
 from typing import Any, Final, cast
 
 from waypost.errors import Invalid, shortened
@@ -37,16 +36,24 @@ def select_claims(payload: dict[str, Any], names: Iterable[str]) -> Claims:
     """
     claims: Claims = {}
     for name in names:
-        value: Any = payload
-        for key in _keys_of(name):
-            value = cast("dict[str, Any]", value).get(key) if isinstance(value, dict) else None
+        value = _find_claim(payload, name)
 
         if isinstance(value, list):
             items = cast("list[object]", value)[:ITEMS_MAX]
-            claims[name] = tuple(filter(None, map(_text_of, items)))
+            texts = [_text_of(item) for item in items]
+            claims[name] = tuple(text for text in texts if text)
         elif text := _text_of(value):
             claims[name] = text
     return claims
+
+
+def _find_claim(payload: dict[str, Any], name: str) -> object:
+    value: object = payload
+    for key in _keys_of(name):
+        if not isinstance(value, dict):
+            return None
+        value = cast("dict[str, object]", value).get(key)
+    return value
 
 
 def _keys_of(name: str) -> list[str]:
@@ -66,11 +73,13 @@ def _text_of(value: object) -> str:
 def compile_glob(glob: str, name_pattern: str) -> re.Pattern[str]:
     """Translate a valid glob to a regular expression, whose only group is ``{name}``."""
     patterns = {**_WILDCARDS, NAME: f"({name_pattern})"}
-    is_open = glob == "*" or glob.endswith((":*", "/*"))
-    parts = _PLACEHOLDERS.split(glob[:-1] if is_open else glob)
-    return re.compile(
-        "".join(patterns.get(part) or re.escape(part) for part in parts) + ".+" * is_open
-    )
+    matches_rest = glob == "*" or glob.endswith((":*", "/*"))
+    parts = _PLACEHOLDERS.split(glob[:-1] if matches_rest else glob)
+
+    expression = "".join(patterns.get(part) or re.escape(part) for part in parts)
+    if matches_rest:
+        expression += ".+"
+    return re.compile(expression)
 
 
 def fixes_first_part(glob: str) -> bool:
@@ -80,9 +89,13 @@ def fixes_first_part(glob: str) -> bool:
 
 def are_disjoint(glob: str, other: str) -> bool:
     """Return True if two globs differ before their first placeholder, so no value matches both."""
+    pairs = zip(_literal_start(glob), _literal_start(other), strict=False)
+    return any(character != other_character for character, other_character in pairs)
+
+
+def _literal_start(glob: str) -> str:
     # The newline marks the end of a glob, so that "a" and "ab" differ.
-    starts = (_PLACEHOLDERS.split(f"{each}\n")[0] for each in (glob, other))
-    return not all(map(eq, *starts))
+    return _PLACEHOLDERS.split(f"{glob}\n")[0]
 
 
 def validate_claim(name: str, glob: str) -> None:

@@ -36,7 +36,7 @@ The parser strips this prefix, so users can save the command's output to a file 
 """
 
 _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
-_WITH_NAMESPACE: Final = re.compile(r"(.*[^/])/([\w-]{1,63})")
+_WITH_NAMESPACE: Final = re.compile(r"(?P<addresses>.*[^/])/(?P<namespace>[\w-]{1,63})")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
 
 
@@ -120,7 +120,9 @@ def connection_text(
     token: str, addresses: Iterable[object], fingerprint: str, namespace: str = ""
 ) -> str:
     """Format a connection string, omitting the parts that are empty."""
-    text = f"{token}@{','.join(map(str, addresses))}{namespace and '/'}{namespace}#{fingerprint}"
+    hosts = ",".join(map(str, addresses))
+    path = f"/{namespace}" if namespace else ""
+    text = f"{token}@{hosts}{path}#{fingerprint}"
     return text.removeprefix("@").removesuffix("#")
 
 
@@ -128,15 +130,41 @@ def without_token(text: str) -> str:
     """Return a connection string with its secrets removed, so that it is safe to display."""
     if text.startswith("@"):
         return without_misplaced_secret(redacted(text))
-    shown = text.rpartition("@")[2].partition("#")[0]
-    return redacted(
-        ",".join("..." if is_random(address) else address for address in shown.split(","))
-    )
+
+    addresses = text.rpartition("@")[2].partition("#")[0].split(",")
+    shown = ["..." if is_random(address) else address for address in addresses]
+    return redacted(",".join(shown))
 
 
 def may_have_token(text: str) -> bool:
     """Return True if a connection string, even a malformed one, appears to contain a token."""
     return not text.startswith(_JWT) and without_token(text) != text.partition("#")[0]
+
+
+def _split_credential(text: str) -> tuple[str, Path | None, str]:
+    """Return the token, the JWT file, and the text that follows them."""
+    credential, at, rest = text.removeprefix(_SCHEME).rpartition("@")
+    if credential.startswith(_JWT):
+        return "", Path(credential.removeprefix(_JWT)), rest
+
+    if at:
+        try:
+            validate_token(credential)
+        except Invalid:
+            raise Invalid(
+                "The text before '@' is not a valid token. Use the connection string printed by "
+                "'waypost allow'.",
+                field="token",
+            ) from None
+        return credential, None, rest
+
+    if _SECRET.search(rest):
+        raise Invalid(
+            "The connection string has a token but no address. Copy the entire string, which has "
+            "the form 'TOKEN@HOST:PORT#FINGERPRINT'.",
+            field="address",
+        )
+    return "", None, text
 
 
 def _parse(text: str) -> ConnectionString:
@@ -147,29 +175,7 @@ def _parse(text: str) -> ConnectionString:
             field="address",
         )
 
-    token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
-    jwt_file = None
-    if token.startswith(_JWT):
-        jwt_file = Path(token.removeprefix(_JWT))
-        token = ""
-    elif at:
-        try:
-            validate_token(token)
-        except Invalid:
-            raise Invalid(
-                "The text before '@' is not a valid token. Use the connection string printed by "
-                "'waypost allow'.",
-                field="token",
-            ) from None
-    elif _SECRET.search(rest):
-        raise Invalid(
-            "The connection string has a token but no address. Copy the entire string, which has "
-            "the form 'TOKEN@HOST:PORT#FINGERPRINT'.",
-            field="address",
-        )
-    else:
-        rest = text
-
+    token, jwt_file, rest = _split_credential(text)
     addresses, mark, fingerprint = rest.partition("#")
     if mark and not _FINGERPRINT.fullmatch(fingerprint):
         raise Invalid(
@@ -186,12 +192,13 @@ def _parse(text: str) -> ConnectionString:
 
     namespace = ""
     # A misplaced secret stays in the addresses, whose parser refuses it without quoting it.
-    if (match := _WITH_NAMESPACE.fullmatch(addresses)) and not is_random(match[2]):
+    match = _WITH_NAMESPACE.fullmatch(addresses)
+    if match and not is_random(match["namespace"]):
         addresses, namespace = match.groups()
 
     return ConnectionString(
         addresses=parse_addresses(addresses),
-        namespace=namespace and validate_namespace(namespace),
+        namespace=validate_namespace(namespace) if namespace else "",
         token=token,
         fingerprint=fingerprint,
         jwt_file=jwt_file,

@@ -192,9 +192,14 @@ def covers_service(patterns: Collection[str], name: str) -> bool:
     namespace = namespace_of(name)
     for granted in patterns:
         if granted.startswith(ANY_NAMESPACE):
-            pattern = namespace + granted[1:] if namespace else granted[2:]
-        elif namespace_of(pattern := granted.removeprefix("/")) != namespace:
-            continue
+            pattern = granted.removeprefix(ANY_NAMESPACE)
+            if namespace:
+                pattern = f"{namespace}/{pattern}"
+        else:
+            pattern = granted.removeprefix("/")
+            if namespace_of(pattern) != namespace:
+                continue
+
         if pattern.endswith("*"):
             if name.startswith(pattern[:-1]):
                 return True
@@ -246,11 +251,15 @@ def grants_text(grants: Grants) -> str:
         "obtain the tokens of": grants.deploy,
     }
 
-    phrases = ["do everything"] if grants.admin else []
-    phrases += ["view everything except keys and backups"] if grants.viewer else []
-    phrases += [
-        f"{permission} {' '.join(names)}" for permission, names in by_permission.items() if names
-    ]
+    phrases: list[str] = []
+    if grants.admin:
+        phrases.append("do everything")
+    if grants.viewer:
+        phrases.append("view everything except keys and backups")
+    for permission, names in by_permission.items():
+        if names:
+            phrases.append(f"{permission} {' '.join(names)}")
+
     text = "; ".join(phrases) or "do nothing"
     return f"{text} (default namespace {grants.namespace})" if grants.namespace else text
 
@@ -300,8 +309,9 @@ def validate_grants(grants: Grants) -> Grants:
     Raises:
         Invalid: There are too many patterns, or a pattern is malformed.
     """
-    names = (grants.register, grants.lookups, grants.operate, grants.keys, grants.keys_read)
-    if sum(map(len, (*names, grants.agent, grants.nomad, grants.deploy))) > PATTERNS_MAX:
+    services = (*grants.register, *grants.lookups, *grants.operate)
+    others = (*grants.keys, *grants.keys_read, *grants.agent, *grants.nomad, *grants.deploy)
+    if len(services) + len(others) > PATTERNS_MAX:
         raise Invalid(
             f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
             "prefix, and grant that prefix followed by '*'.",
@@ -313,7 +323,7 @@ def validate_grants(grants: Grants) -> Grants:
             field="grants",
         )
 
-    namespace = grants.namespace and validate_namespace(grants.namespace)
+    namespace = validate_namespace(grants.namespace) if grants.namespace else ""
     of_service = partial(_of_service, namespace)
     return msgspec.structs.replace(
         grants,

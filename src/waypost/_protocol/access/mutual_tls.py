@@ -180,7 +180,8 @@ decode_protection: Final = msgspec.msgpack.Decoder(Protection).decode
 def validate_callers(callers: Sequence[ReportedCaller]) -> None:
     """Raise ``Invalid`` for a malformed name, because operators see it as a part of a command."""
     for caller in callers:
-        if not (_IDENTITY if caller.stamp else _ADDRESS).fullmatch(caller.name):
+        pattern = _IDENTITY if caller.stamp else _ADDRESS
+        if not pattern.fullmatch(caller.name):
             raise Invalid(
                 "A caller has a malformed name. Send an identity or an IP address.", field="callers"
             )
@@ -197,7 +198,8 @@ def server_name_of(service: ServiceName) -> str:
 
 def spiffe_id_of(cluster: str, identity: str) -> str:
     """Return an identity's SPIFFE ID. A workload's ``NAME@RULE`` has the path ``RULE/NAME``."""
-    return f"spiffe://{cluster}/{'/'.join(reversed(identity.split('@')))}"
+    path = "/".join(reversed(identity.split("@")))
+    return f"spiffe://{cluster}/{path}"
 
 
 def identity_in(spiffe_id: str) -> str:

@@ -14,7 +14,7 @@ from waypost.errors import Invalid
 from waypost.model import Instance, validate_instance
 
 STATIC: Final = "static:"
-_ITEM: Final = re.compile(r"(?:([^=]+)=)?([^=/]+:\d+)")
+_ITEM: Final = re.compile(r"(?:(?P<service>[^=]+)=)?(?P<address>[^=/]+:\d+)")
 
 
 def is_static(text: str) -> bool:
@@ -40,14 +40,16 @@ def parse_static(text: str, qualify: Callable[[str], str]) -> tuple[Instance, ..
     service = ""
     for item in re.findall(r"[^,;\s]+", text.removeprefix(STATIC)):
         match = _ITEM.fullmatch(item)
-        if match is None or not (service := match[1] or service):
+        if match and match["service"]:
+            service = match["service"]
+        if match is None or not service:
             raise Invalid(
                 f"The static address {item[:80]!r} does not have the form NAME=HOST:PORT. Use a "
                 "list such as 'static:orders=127.0.0.1:8001,billing=127.0.0.1:8002'.",
                 field="address",
             )
 
-        (address,) = parse_addresses(match[2])
+        (address,) = parse_addresses(match["address"])
         name = qualify(service)
         instance = Instance(name, f"static-{len(instances) + 1}", address.host, address.port)
         instances.append(validate_instance(instance))

@@ -54,8 +54,13 @@ _HOST_NAME: Final = f"[a-z0-9][a-z0-9._-]{{0,{NODE_CHARS_MAX - 1}}}"
 """The text that ``{name}`` matches otherwise, which includes the names of machines."""
 _OWNER_CLAIMS: Final = {
     "https://token.actions.githubusercontent.com": (
-        *("repository_owner", "repository_owner_id", "repository", "repository_id"),
-        *("enterprise", "enterprise_id", "sub"),
+        "repository_owner",
+        "repository_owner_id",
+        "repository",
+        "repository_id",
+        "enterprise",
+        "enterprise_id",
+        "sub",
     ),
     "https://gitlab.com": ("namespace_path", "namespace_id", "project_path", "project_id", "sub"),
 }
@@ -150,16 +155,23 @@ def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
     for claim, glob in rule.globs:
         value = claims.get(claim, ())
         texts = (value,) if isinstance(value, str) else sorted(value)
-        matches = list(filter(None, map(compile_glob(glob, name_pattern).fullmatch, texts)))
-        # The order of a list must not choose among several names.
-        if not matches or (NAME in glob and len({match[1].lower() for match in matches}) > 1):
+        pattern = compile_glob(glob, name_pattern)
+        matches = [match for text in texts if (match := pattern.fullmatch(text))]
+        if not matches:
             unmet.append((claim, glob))
             continue
 
         if NAME in glob:
-            name = matches[0][1].lower()
-        is_text = isinstance(value, str)
-        matched[claim] = value if is_text else (*matched.get(claim, ()), matches[0][0])
+            names = {match.group(1).lower() for match in matches}
+            if len(names) > 1:  # The order of a list must not choose among several names.
+                unmet.append((claim, glob))
+                continue
+            name = names.pop()
+
+        if isinstance(value, str):
+            matched[claim] = value
+        else:
+            matched[claim] = (*matched.get(claim, ()), matches[0].group())
 
     return Mismatch(unmet) if unmet else Match(name, matched)
 
@@ -178,9 +190,11 @@ def oldest_first(rules: Iterable[TrustRule]) -> list[TrustRule]:
 
 def may_widen(before: TrustRule, rule: TrustRule) -> bool:
     """Return True if a changed rule may match a JWT that it did not match before."""
-    return not set(before.globs) <= set(rule.globs) or (
-        (before.key_source, before.audience, _name_pattern(before))
-        != (rule.key_source, rule.audience, _name_pattern(rule))
+    return (
+        not set(before.globs).issubset(rule.globs)
+        or before.key_source != rule.key_source
+        or before.audience != rule.audience
+        or _name_pattern(before) != _name_pattern(rule)
     )
 
 
@@ -189,15 +203,17 @@ def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
 
     The owner would only have to publish the public keys of the other rule.
     """
-    return (
-        (rule.issuer, rule.audience) == (other.issuer, other.audience)
-        and rule.jwks_url != other.jwks_url
-        and not any(
-            claim == other_claim and are_disjoint(glob, other_glob)
-            for claim, glob in rule.globs
-            for other_claim, other_glob in other.globs
-        )
-    )
+    accepts_same_jwts = rule.issuer == other.issuer and rule.audience == other.audience
+    has_other_keys = rule.jwks_url != other.jwks_url
+    return accepts_same_jwts and has_other_keys and not _have_disjoint_claim(rule, other)
+
+
+def _have_disjoint_claim(rule: TrustRule, other: TrustRule) -> bool:
+    for claim, glob in rule.globs:
+        for other_claim, other_glob in other.globs:
+            if claim == other_claim and are_disjoint(glob, other_glob):
+                return True
+    return False
 
 
 def _name_pattern(rule: TrustRule) -> str:
@@ -216,11 +232,11 @@ def rule_name_of(identity: str) -> str:
 
 def grants_for(rule: TrustRule, name: str) -> Grants:
     """Return the canonical grants of a rule for one value of ``{name}``, or raise ``Invalid``."""
-    filled = {
-        field: tuple(pattern.replace(NAME, name) for pattern in patterns)
-        for field, patterns in msgspec.structs.asdict(rule.grants).items()
-        if not isinstance(patterns, bool | str)
-    }
+    filled: dict[str, tuple[str, ...]] = {}
+    for field, patterns in msgspec.structs.asdict(rule.grants).items():
+        if not isinstance(patterns, bool | str):
+            filled[field] = tuple(pattern.replace(NAME, name) for pattern in patterns)
+
     namespace = rule.grants.namespace.replace(NAME, name)
     return validate_grants(msgspec.structs.replace(rule.grants, namespace=namespace, **filled))
 
@@ -232,9 +248,9 @@ def is_safe_url(url: str) -> bool:
     except ValueError:
         return False
     host = parts.hostname or ""
-    return bool(host) and (
-        parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
-    )
+    if not host:
+        return False
+    return parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
 
 
 def validate_trust_rule(rule: TrustRule) -> None:
@@ -271,9 +287,11 @@ def validate_trust_rule(rule: TrustRule) -> None:
         raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
     if rule.leeway_ms not in _LEEWAYS_MS:
         raise Invalid("The leeway is out of range. Use 0 s to 1 hour.", field="leeway_ms")
-    if any(path[:1] not in ("", "/") for path in (rule.jwks_file, rule.ca_file, rule.token_file)):
+    paths = (rule.jwks_file, rule.ca_file, rule.token_file)
+    if any(path and not path.startswith("/") for path in paths):
         raise Invalid("A file name is relative. Use its absolute path on the nodes.", field="rule")
-    grants_for(rule, "name")
+
+    grants_for(rule, "name")  # This validates the grants, with an example for the placeholder.
 
 
 def _validate_claims(rule: TrustRule) -> None:
@@ -295,10 +313,9 @@ def _validate_claims(rule: TrustRule) -> None:
             field="claims",
         )
 
-    owner_claims = _OWNER_CLAIMS.get(rule.issuer)
-    if owner_claims and not any(
-        claim in owner_claims and fixes_first_part(glob) for claim, glob in rule.globs
-    ):
+    owner_claims = _OWNER_CLAIMS.get(rule.issuer, ())
+    owner_globs = [glob for claim, glob in rule.globs if claim in owner_claims]
+    if owner_claims and not any(fixes_first_part(glob) for glob in owner_globs):
         raise Invalid(
             f"Anyone can obtain a JWT from {rule.issuer} that this rule accepts. Name your "
             f"organization, as in --claim {owner_claims[0]}=acme.",

@@ -67,16 +67,20 @@ def destination_of(
     server_name: str = "",
 ) -> Destination:
     """Return the destination of a request whose URL has the host ``called``."""
-    is_default = wanted == (443 if needs_tls else 80)  # Some libraries drop this port from a URL.
-    port, has_tls = _port_of(instance, None if is_default else wanted, needs_tls)
+    default_port = 443 if needs_tls else 80
+    if wanted == default_port:  # Some libraries drop this port from a URL.
+        wanted = None
+    port, port_has_tls = _port_of(instance, wanted, needs_tls)
+    has_tls = port_has_tls or needs_tls
+
     host = instance.host
     called = called.removesuffix(".")
     name = host.lower().removesuffix(".")
     is_ip_address = ":" in host or host.replace(".", "").isdigit()
-    has_tls |= needs_tls
 
     if server_name:
-        return Destination(host, port, has_tls, server_name, server_name, server_name != called)
+        is_renamed = server_name != called
+        return Destination(host, port, has_tls, server_name, server_name, is_renamed)
     if has_tls or is_ip_address or name == called:
         return Destination(host, port, has_tls, called, called, False)
     authority = name if port == 80 else f"{name}:{port}"
@@ -91,7 +95,8 @@ def tcp_destination_of(instance: Instance, wanted: int | None) -> Destination:
 
 def offers_tls(instance: Instance) -> bool:
     """Return True if the instance declares TLS for its main port, or has a port for HTTPS."""
-    return _port_of(instance, None, needs_tls=True)[1]
+    _, has_tls = _port_of(instance, None, needs_tls=True)
+    return has_tls
 
 
 def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[int, bool]:

@@ -41,7 +41,9 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
     """
     match = _LONG_FORM.fullmatch(labels)
     if match is None:
-        return [] if _MACHINE.fullmatch(labels) else [Candidate(labels)], ""
+        if _MACHINE.fullmatch(labels):
+            return [], ""
+        return [Candidate(labels)], ""
 
     name = match["srv"] or match["name"]
     site = match["site"] or ""
@@ -50,7 +52,11 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
     if match["srv"] or written_name(name) != name:
         return [Candidate(prefix + name, match["tag"] or "")], site
 
+    # Any number of leading words may be the tag.
     words = name.split(".")
-    return [
-        Candidate(prefix + ".".join(words[at:]), ".".join(words[:at])) for at in range(len(words))
-    ], site
+    candidates: list[Candidate] = []
+    for tag_length in range(len(words)):
+        tag = ".".join(words[:tag_length])
+        service = ".".join(words[tag_length:])
+        candidates.append(Candidate(prefix + service, tag))
+    return candidates, site

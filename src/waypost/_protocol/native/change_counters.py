@@ -26,4 +26,6 @@ def counter_of(name: str) -> int:
 
 def stamp_of(summary: bytes, counters: Iterable[int]) -> bytes:
     """Return the part of a summary that changes with some services, or b"" without a summary."""
-    return summary and summary[:EPOCH_BYTES] + bytes(map(summary.__getitem__, counters))
+    if not summary:
+        return b""
+    return summary[:EPOCH_BYTES] + bytes(map(summary.__getitem__, counters))

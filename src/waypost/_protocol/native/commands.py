@@ -767,7 +767,11 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     def entries(self) -> dict[EntryKey, Entry]:
         """Return the entries of all kinds."""
         kinds: tuple[EntryKind, ...] = get_args(EntryKind)
-        return {(kind, name): each for kind in kinds for name, each in getattr(self, kind).items()}
+        entries: dict[EntryKey, Entry] = {}
+        for kind in kinds:
+            for name, entry in getattr(self, kind).items():
+                entries[kind, name] = entry
+        return entries
 
     def with_entries(self, entries: dict[EntryKey, Entry]) -> "Apply":
         """Return the command with other entries."""
@@ -914,11 +918,15 @@ def encode_batch(
 
     Each item in ``parts`` is the encoded command list of one write.
     """
-    rest: list[object] = [origins, wall_ms, protocols]
-    while rest and not rest[-1]:
-        rest.pop()
-    head = _array_head(2 + len(rest)), _encoder.encode(stamp_ms), _array_head(len(parts))
-    return b"".join((*head, *parts, *map(_encoder.encode, rest)))
+    optional_fields: list[object] = [origins, wall_ms, protocols]
+    while optional_fields and not optional_fields[-1]:  # Trailing defaults need no encoding.
+        optional_fields.pop()
+
+    # The parts are already encoded, so this function assembles the ``LogBatch`` itself.
+    batch_head = _array_head(2 + len(optional_fields))
+    stamp = _encoder.encode(stamp_ms)
+    parts_head = _array_head(len(parts))
+    return b"".join((batch_head, stamp, parts_head, *parts, *map(_encoder.encode, optional_fields)))
 
 
 def encode_part(commands: list[Command]) -> bytes:
@@ -939,7 +947,9 @@ def cost_of(command: Command) -> int:
         return _SEARCH_COST if is_generated(command.id) else 1
     if type(command) is RegisterChecked:
         return 1 + len(command.checks)
-    return 1 + (command.count if type(command) is Apply else 1)
+    if type(command) is Apply:
+        return 1 + command.count
+    return 2  # A ``PutCheck`` counts as a command with one check.
 
 
 def decode_batch(payload: bytes | memoryview) -> LogBatch:

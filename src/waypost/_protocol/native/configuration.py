@@ -78,7 +78,8 @@ def validate_header(configuration: Apply) -> None:
     namespace = configuration.namespace
     if namespace and validate_namespace(namespace) != namespace:
         raise Invalid("The namespace has uppercase letters. Use lowercase.", field="namespace")
-    if (count := configuration.count) > ENTRIES_MAX:
+    count = configuration.count
+    if count > ENTRIES_MAX:
         raise Invalid(
             f"The configuration has {count} entries, but the limit is {ENTRIES_MAX}. Divide it "
             "into directories, and apply each one.",
@@ -101,7 +102,8 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
             entry = validate_identity(name, entry)
         case TrustRule():
             validate_fields(entry)  # This bounds the work for the globs.
-            entry = replace(entry.as_added, name=name, claims=tuple(sorted(set(entry.globs))))
+            claims = tuple(sorted(set(entry.globs)))
+            entry = replace(entry.as_added, name=name, claims=claims)
             validate_trust_rule(entry)
 
     validate_fields(entry)
@@ -109,7 +111,8 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
 
 
 def _validate_name(name: str) -> str:
-    if len(service := validate_service(name)) > SERVICE_CHARS_MAX:
+    service = validate_service(name)
+    if len(service) > SERVICE_CHARS_MAX:
         problem = f"is longer than {SERVICE_CHARS_MAX} characters. Shorten it."
     elif "*" in service:
         problem = "is a pattern. Declare each service by its name."
@@ -138,7 +141,8 @@ def _validate_service(service: DeclaredService) -> DeclaredService:
     if service.rollout is None and not (service.automatic or service.variables):
         return service.as_written
 
-    validate_plan(plan := service.rollout or RolloutPlan())
+    plan = service.rollout or RolloutPlan()
+    validate_plan(plan)
     for field, variable in service.variables.items():
         if field not in WEBHOOKS or not re.fullmatch(VARIABLE_PATTERN, variable):
             raise Invalid(

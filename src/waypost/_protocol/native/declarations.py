@@ -56,11 +56,12 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     def without_secrets(self) -> Self:
         """The declaration without the URLs that came from environment variables."""
         hidden = dict.fromkeys(self.variables, "")
-        return replace(self, rollout=self.rollout and replace(self.rollout, **hidden))
+        rollout = replace(self.rollout, **hidden) if self.rollout else None
+        return replace(self, rollout=rollout)
 
     def anonymous(self) -> Self:
         """Return the declaration without the webhooks and names that only operators may see."""
-        rollout = self.rollout and self.rollout.anonymous()
+        rollout = self.rollout.anonymous() if self.rollout else None
         return replace(self, rollout=rollout, variables={}, origin="")
 
 
@@ -108,12 +109,15 @@ class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def key_text(parts: tuple[str, ...]) -> str:
     """Format a dotted key of TOML, such as ``services."staging/orders"``."""
-    return ".".join(
-        part if re.fullmatch(r"[\w-]+", part, re.ASCII) else quoted(part) for part in parts
-    )
+    return ".".join(_bare_or_quoted(part) for part in parts)
+
+
+def _bare_or_quoted(key: str) -> str:
+    return key if re.fullmatch(r"[\w-]+", key, re.ASCII) else quoted(key)
 
 
 def quoted(text: str) -> str:
     """Format a string of TOML, which is also safe to print on a terminal."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-    return '"' + "".join(c if c.isprintable() else f"\\U{ord(c):08X}" for c in escaped) + '"'
+    printable = "".join(char if char.isprintable() else f"\\U{ord(char):08X}" for char in escaped)
+    return f'"{printable}"'

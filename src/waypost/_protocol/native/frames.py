@@ -12,7 +12,9 @@ from waypost.errors import ProtocolViolation
 
 _HEAD: Final = Struct(">IBI")
 _HEAD_BYTES: Final = _HEAD.size
-_COUNTED: Final = _HEAD_BYTES - 4
+_LENGTH_BYTES: Final = 4
+_COUNTED: Final = _HEAD_BYTES - _LENGTH_BYTES
+"""The bytes of a head that its length includes."""
 _unpack = _HEAD.unpack_from
 
 HANDSHAKE_BYTES_MAX: Final = 4 << 10
@@ -60,7 +62,7 @@ class FrameReader:
             # Fast path for the common case, in which a chunk contains exactly one frame.
             if len(chunk) >= _HEAD_BYTES:
                 length, kind, frame_id = _unpack(chunk)
-                if len(chunk) == 4 + length and _COUNTED <= length <= self._bytes_max:
+                if len(chunk) == _LENGTH_BYTES + length and _COUNTED <= length <= self._bytes_max:
                     return [(kind, frame_id, chunk[_HEAD_BYTES:])]
         else:
             self._buffer += chunk
@@ -83,7 +85,7 @@ class FrameReader:
                     "the native protocol."
                 )
 
-            after = at + 4 + length
+            after = at + _LENGTH_BYTES + length
             if after > end:
                 missing = after - end
                 break
@@ -92,5 +94,6 @@ class FrameReader:
 
         if at < end:
             self._buffer += memoryview(chunk)[at:]
-            self._missing = missing or _HEAD_BYTES - (end - at)
+            missing_from_head = _HEAD_BYTES - (end - at)
+            self._missing = missing or missing_from_head
         return frames

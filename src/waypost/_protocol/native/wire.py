@@ -593,7 +593,8 @@ class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def resolved_head(revision: Revision, age_ms: int, source: Source) -> bytes:
     """Encode the array header and the first three fields of a ``Resolved`` message."""
-    return b"\x95" + encode(revision) + encode(age_ms) + encode(source)
+    array_of_five = b"\x95"
+    return array_of_five + encode(revision) + encode(age_ms) + encode(source)
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -25,7 +25,7 @@ LATENCY_MS_MAX: Final = 10**9
 _Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 # The node checks these two rules itself, so that its errors can state the fix.
 _Service = Annotated[_Name, Meta(extra_json_schema={"pattern": SERVICE_PATTERN})]
-_STATUS_NAMES: Final = "|".join(sorted(each for each in STATUSES if not each.isdecimal()))
+_STATUS_NAMES: Final = "|".join(sorted(status for status in STATUSES if not status.isdecimal()))
 _Status = Annotated[
     _Name, Meta(extra_json_schema={"pattern": f"^([1-9][0-9][0-9]|OK|{_STATUS_NAMES})$"})
 ]

@@ -23,13 +23,18 @@ _NOT_PATH: Final = re.compile(r"\A[A-Za-z][\w+.-]*://[^/?#]*|;[^/?#]*|[?#].*", r
 _METHOD: Final = re.compile(r"[A-Z][A-Z-]{0,15}")
 _GRPC_METHOD: Final = re.compile(r"/[\w.]+/\w+", re.ASCII)
 _PARTS: Final = re.compile(r"[-_.:$]")
-_WORDS: Final = re.compile(
-    r"v\d{1,2}([a-z]+\d{0,2})?|oauth2|2fa|s3|ec2|h2|k8s|i18n|ipv[46]|sha(1|256)|base64|mp[34]"
-    # These are words in camel case, and abbreviations. Random letters rarely have this form.
-    r"|(?![a-fA-F]{8,}\Z)([a-z]{1,20}|[A-Z]{1,5}|[A-Z][a-z]{2,20})"
-    r"((API|CSV|HTML|HTTP|ID|JSON|PDF|SMS|URL|XML)?([A-Z][a-z]{2,20}|As|At|By|Id|In|Me|Of|On|To|Up))*"
-    r"([A-Z]{2,4})?|"
+_API_VERSION: Final = r"v\d{1,2}([a-z]+\d{0,2})?"
+_TERM_WITH_DIGITS: Final = r"oauth2|2fa|s3|ec2|h2|k8s|i18n|ipv[46]|sha(1|256)|base64|mp[34]"
+_CAMEL_CASE: Final = (
+    r"(?![a-fA-F]{8,}\Z)"  # not a hexadecimal id
+    r"([a-z]{1,20}|[A-Z]{1,5}|[A-Z][a-z]{2,20})"  # the first word
+    r"((API|CSV|HTML|HTTP|ID|JSON|PDF|SMS|URL|XML)?"  # further words, each after an abbreviation
+    r"([A-Z][a-z]{2,20}|As|At|By|Id|In|Me|Of|On|To|Up))*"
+    r"([A-Z]{2,4})?"  # a final abbreviation
 )
+"""Words in camel case, and abbreviations. Random letters rarely have this form."""
+_WORDS: Final = re.compile(f"{_API_VERSION}|{_TERM_WITH_DIGITS}|{_CAMEL_CASE}|")
+"""A part of a segment that is not an id. The part may be empty."""
 _VERSION: Final = re.compile(r"v\d{1,2}(\.\d{1,2}){1,2}")
 _ADDRESS: Final = re.compile(
     r".+\.(com|net|org|io|dev|edu|gov|local|internal|au|br|ca|cn|de|eu|fr|jp|nl|se|uk)|.*:.*:.*"
@@ -51,8 +56,9 @@ def route_of(method: str, target: str) -> str:
             return path
         method = "POST"
 
-    route = f"{method if _METHOD.fullmatch(method) else '*'} "
-    for depth, segment in enumerate(path.removeprefix("/").split("/", _SEGMENTS_MAX)):
+    route = f"{method} " if _METHOD.fullmatch(method) else "* "
+    segments = path.removeprefix("/").split("/", _SEGMENTS_MAX)
+    for depth, segment in enumerate(segments):
         shown = segment if _is_words(segment) else "*"
         if depth == _SEGMENTS_MAX or len(f"{route}/{shown}/**") > ROUTE_CHARS_MAX:
             return f"{route}/**"
@@ -63,7 +69,9 @@ def route_of(method: str, target: str) -> str:
 def _is_words(segment: str) -> bool:
     if len(segment) > _SEGMENT_CHARS_MAX or not segment.isascii() or _ADDRESS.fullmatch(segment):
         return False
-    return bool(_VERSION.fullmatch(segment)) or all(map(_WORDS.fullmatch, _PARTS.split(segment)))
+    if _VERSION.fullmatch(segment):
+        return True
+    return all(map(_WORDS.fullmatch, _PARTS.split(segment)))
 
 
 def is_route(text: str) -> bool:
@@ -91,4 +99,7 @@ class RouteCounts(dict[_K, int]):
             lowest = min(ranks, key=ranks.__getitem__)
             rank = self._ranks.pop(lowest, 0)
             self.pop(lowest, None)
-        self._ranks[key], self[key] = rank + count, self.get(key, 0) + count
+
+        total = self.get(key, 0) + count
+        self._ranks[key] = rank + count
+        self[key] = total

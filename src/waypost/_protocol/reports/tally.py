@@ -53,8 +53,22 @@ OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
 CallResult = Literal["answered", "failed", "no_instance"]
 _PageFault = Literal["error", "missing file", "client error"]
 _Row = tuple[ServiceName, InstanceId, str]
+"""A service, an instance and its version."""
 AttemptKey = tuple[ServiceName, InstanceId, str, str, int]
+"""A service, an instance, its version, a status and a latency bucket."""
 RouteKey = tuple[ServiceName, InstanceId, str, str, str]
+"""A service, an instance, its version, a status and a route."""
+_Series = tuple[ServiceName, InstanceId, str, str]
+"""An ``AttemptKey`` without its bucket."""
+_WITHOUT_ROUTE: Final = (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED)
+"""A failed connection, or the end of a long poll, says nothing about a route."""
+
+
+class _Retraction(NamedTuple):
+    """The successes that are still to be omitted, and the number of reports left for that."""
+
+    successes: int
+    reports_left: int
 
 
 class PagePart(NamedTuple):
@@ -119,8 +133,7 @@ class Tally:
         """The time at which each open stream began, in nanoseconds."""
         self.uncounted: dict[Hashable, AttemptKey] = {}
         """The open streams that have not been counted, and the success that each would count as."""
-        self._retracted: dict[tuple[ServiceName, InstanceId, str, str], tuple[int, int]] = {}
-        """The successes that are still to be omitted, and the number of reports left for that."""
+        self._retracted: dict[_Series, _Retraction] = {}
         self._failed_pages: dict[tuple[bytes, _PageFault], None] = {}
         """The latest page loads that have failed, and their faults. The oldest is first."""
 
@@ -131,11 +144,11 @@ class Tally:
 
     def count_failure(self, key: AttemptKey, route: str) -> None:
         """Count a failed attempt with its route, which is "" if the source does not know it."""
+        service, instance_id, version, status, _ = key
         with counter_lock:
             self.attempts[key] += 1
-            # A failed connection, or the end of a long poll, says nothing about a route.
-            if route and key[3] not in (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED):
-                self.routes.add((*key[:4], route), 1)
+            if route and status not in _WITHOUT_ROUTE:
+                self.routes.add((service, instance_id, version, status, route), 1)
 
     def judge_page(self, row: _Row, part: PagePart, status: str) -> None:
         """Count a page load as failed if the status of one of its parts shows that it is broken.
@@ -155,7 +168,8 @@ class Tally:
                 return
             self._failed_pages[part.load_id, fault] = None
             if len(self._failed_pages) > _FAILED_PAGES_MAX:
-                del self._failed_pages[next(iter(self._failed_pages))]
+                oldest = next(iter(self._failed_pages))
+                del self._failed_pages[oldest]
             self.attempts[*row, _PAGE_FAILURE + status, bucket] += 1
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
@@ -172,21 +186,25 @@ class Tally:
     def count_open_streams(self, now_ns: int) -> None:
         """Count the streams that have been open for ``SERVED_S`` as successes."""
         for stream in self.uncounted.copy():
-            is_served = now_ns - self.streams.get(stream, now_ns) >= SERVED_S * 1e9
+            age_ns = now_ns - self.streams.get(stream, now_ns)
+            if age_ns < SERVED_S * 1e9:
+                continue
             # ``pop`` is atomic, so either this thread or the one that ends the stream counts it.
-            if is_served and (success := self.uncounted.pop(stream, None)):
+            if success := self.uncounted.pop(stream, None):
                 self.count(success)
 
     def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int, route: str = "") -> None:
         """Count the end of an open stream, for which ``key`` has the status and the bucket."""
         is_young = is_early(now_ns - self.streams.pop(stream))
         success = self.uncounted.pop(stream, None)
-        if key[-1] == FAILED and is_young:
+        service, instance_id, version, status, bucket = key
+
+        if bucket == FAILED and is_young:
             with counter_lock:
                 self.count_failure(key, route)
-                if success is None:
-                    prefix = PAGE_PART if key[3].startswith(PAGE_PART) else ""
-                    self.count((*key[:3], prefix, RETRACTED))
+                if success is None:  # The stream has already been counted as a success.
+                    prefix = PAGE_PART if status.startswith(PAGE_PART) else ""
+                    self.count((service, instance_id, version, prefix, RETRACTED))
         elif success is not None:
             self.count(key if is_young else success)
 
@@ -217,10 +235,10 @@ class Tally:
         rows = list(self._rows_of(attempts).items())
         calls = list(self._take_calls().items())
 
-        by_row = defaultdict[tuple[_Row, str], list[tuple[str, str, int]]](list)
-        for route_key, count in routes.items():
-            prefix, status = _split_status(route_key[3])
-            by_row[route_key[:3], prefix].append((route_key[4], status, count))
+        routes_by_row = defaultdict[tuple[_Row, str], list[tuple[str, str, int]]](list)
+        for (service, instance_id, version, full_status, route), count in routes.items():
+            prefix, status = _split_status(full_status)
+            routes_by_row[(service, instance_id, version), prefix].append((route, status, count))
 
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
@@ -228,7 +246,8 @@ class Tally:
             report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
             for (key, prefix), counts in rows[part]:
                 service, instance_id, version = key
-                row = InstanceCounts(instance_id, version, counts, by_row.get((key, prefix), []))
+                row_routes = routes_by_row.get((key, prefix), [])
+                row = InstanceCounts(instance_id, version, counts, row_routes)
                 row.is_long_poll = prefix == LONG_POLL
                 row.page_role = _PAGE_ROLES.get(prefix, "")
                 report.services.setdefault(service, []).append(row)
@@ -237,9 +256,13 @@ class Tally:
 
     def take_attempts(self) -> tuple[dict[AttemptKey, int], dict[RouteKey, int]]:
         """Return the counts of the attempts and of their routes, and reset them."""
-        empty = defaultdict[AttemptKey, int](int), RouteCounts[RouteKey]()
+        new_attempts = defaultdict[AttemptKey, int](int)
+        new_routes = RouteCounts[RouteKey]()
         with counter_lock:
-            (attempts, routes), (self.attempts, self.routes) = (self.attempts, self.routes), empty
+            attempts = self.attempts
+            routes = self.routes
+            self.attempts = new_attempts
+            self.routes = new_routes
         return attempts.copy(), routes
 
     def add_all(
@@ -250,17 +273,17 @@ class Tally:
     ) -> None:
         """Add another tally's result of ``take_attempts``, as that of an instance and version."""
         with counter_lock:
-            for key, count in attempts:
-                self.attempts[*row, *key[3:]] += count
-            for route, count in routes:
-                self.routes.add((*row, *route[3:]), count)
+            for (_, _, _, status, bucket), count in attempts:
+                self.attempts[*row, status, bucket] += count
+            for (_, _, _, status, route), count in routes:
+                self.routes.add((*row, status, route), count)
 
     def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[tuple[_Row, str], Counts]:
         rows = defaultdict[tuple[_Row, str], Counts](Counts)
         for key, count in self._without_retracted(attempts).items():
-            prefix, status = _split_status(key[3])
-            bucket = key[4]
-            counts = rows[key[:3], prefix]
+            service, instance_id, version, full_status, bucket = key
+            prefix, status = _split_status(full_status)
+            counts = rows[(service, instance_id, version), prefix]
             if bucket == OVERDUE:
                 counts.overdue += count
                 continue
@@ -275,24 +298,51 @@ class Tally:
             if bucket == FAILED:
                 counts.errors += count
                 continue
-            counts.client_errors += count if status else 0
+            if status:
+                counts.client_errors += count
             if bucket != UNTIMED:
                 counts.latency[bucket] = counts.latency.get(bucket, 0) + count
         return rows
 
     def _without_retracted(self, attempts: dict[AttemptKey, int]) -> dict[AttemptKey, int]:
-        owed = self._retracted
-        for key in [key for key in attempts if key[-1] == RETRACTED]:
-            owed[key[:4]] = owed.get(key[:4], (0, 0))[0] + attempts.pop(key), _RETRACTED_REPORTS
-        for key in list(attempts) if owed else ():
-            if key[:4] in owed and key[4] not in (FAILED, OVERDUE):
-                count, reports = owed[key[:4]]
-                left = attempts.pop(key) - count
-                owed[key[:4]] = max(0, -left), reports
-                if left > 0:
-                    attempts[key] = left
-        self._retracted = {row: (n, left - 1) for row, (n, left) in owed.items() if n and left}
+        """Remove the retractions from the attempts, and as many successes as they cancel."""
+        self._note_retractions(attempts)
+        if self._retracted:
+            self._omit_successes(attempts)
+            self._age_retractions()
         return attempts
+
+    def _note_retractions(self, attempts: dict[AttemptKey, int]) -> None:
+        for key in list(attempts):
+            bucket = key[-1]
+            if bucket != RETRACTED:
+                continue
+
+            series = key[:-1]
+            successes = attempts.pop(key)
+            if series in self._retracted:
+                successes += self._retracted[series].successes
+            self._retracted[series] = _Retraction(successes, _RETRACTED_REPORTS)
+
+    def _omit_successes(self, attempts: dict[AttemptKey, int]) -> None:
+        for key in list(attempts):
+            series = key[:-1]
+            bucket = key[-1]
+            if series not in self._retracted or bucket in (FAILED, OVERDUE):
+                continue
+
+            owed, reports_left = self._retracted[series]
+            count = attempts.pop(key)
+            self._retracted[series] = _Retraction(max(0, owed - count), reports_left)
+            if count > owed:
+                attempts[key] = count - owed
+
+    def _age_retractions(self) -> None:
+        remaining: dict[_Series, _Retraction] = {}
+        for series, (successes, reports_left) in self._retracted.items():
+            if successes and reports_left:
+                remaining[series] = _Retraction(successes, reports_left - 1)
+        self._retracted = remaining
 
     def _take_calls(self) -> dict[ServiceName, CallCounts]:
         empty = defaultdict[tuple[ServiceName, CallResult], int](int)
@@ -306,5 +356,6 @@ class Tally:
                 totals[service].answered += count
             else:
                 totals[service].failed += count
-                totals[service].no_instance += count if result == "no_instance" else 0
+                if result == "no_instance":
+                    totals[service].no_instance += count
         return totals

@@ -96,9 +96,10 @@ def upper_bound_s(bucket: float) -> float:
 
 def sources_text(sources: Iterable[TrafficSource], unaccounted: float | None) -> str:
     """Describe the origin of figures, such as "envoy, provider, 40% unaccounted"."""
-    return ", ".join(
-        [*sources, *([] if unaccounted is None else [f"{unaccounted:.0%} unaccounted"])]
-    )
+    parts: list[str] = list(sources)
+    if unaccounted is not None:
+        parts.append(f"{unaccounted:.0%} unaccounted")
+    return ", ".join(parts)
 
 
 class Counts(msgspec.Struct, array_like=True, gc=False):

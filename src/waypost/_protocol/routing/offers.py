@@ -36,7 +36,10 @@ levels.
 """
 _EXACT_TOTAL: Final = 10**9
 """The sum of the weights for clients that accept large ones, which keeps a small share exact."""
-_HEALTHY, _SUSPECT, _UNCONFIRMED = range(3)
+# The values of ``Candidate.contact``: how recently the registry has heard from an instance.
+_HEALTHY: Final = 0
+_SUSPECT: Final = 1
+_UNCONFIRMED: Final = 2
 
 
 class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
@@ -120,8 +123,9 @@ class Offers(dict[Candidate, Offer]):
         self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
         """The weights of the usable instances, by version and contact."""
         self._healthy: set[str | None] = set()
+        """The ``_peers_of`` each version that has a usable instance that is not suspect."""
         self._best = True, REJECTED, True
-        """The lowest ``_rank`` of a usable instance."""
+        """The lowest ``_rank`` of a usable instance. It begins as the worst rank."""
         self._best_tier = REJECTED
         """The lowest tier of an instance that is not draining."""
         if records:
@@ -131,8 +135,9 @@ class Offers(dict[Candidate, Offer]):
         """Take instances into account. A mapping has the positive number of each candidate."""
         for candidate, count in Counter(candidates).items():
             rank = self._rank(candidate.version, candidate.contact)
+            _, tier, _ = rank
             if not candidate.is_drained:
-                self._best_tier = min(self._best_tier, rank[1])
+                self._best_tier = min(self._best_tier, tier)
 
             if candidate.is_resolvable:
                 self._best = min(self._best, rank)
@@ -150,30 +155,38 @@ class Offers(dict[Candidate, Offer]):
     def serves(self, record: Record) -> bool:
         return self[candidate_of(record)].role == "serving"
 
-    def role_of(self, each: Candidate) -> Role:
+    def role_of(self, candidate: Candidate) -> Role:
         """Return only the role, which needs no weights and is not cached."""
-        if not each.is_resolvable:
+        if not candidate.is_resolvable:
             return "down"
-        return "serving" if self._serves(each.version, each.contact) else "spare"
+        return "serving" if self._serves(candidate.version, candidate.contact) else "spare"
 
-    def __missing__(self, each: Candidate) -> Offer:
-        role = self.role_of(each)
-        tier_in_use = self._best[1] if self._usable else self._best_tier
-        is_listed = not each.is_drained and tier_of(self._rule, each.version) <= tier_in_use
-        if role == "spare" and not each.fails_check:
-            is_listed = False
+    def __missing__(self, candidate: Candidate) -> Offer:
+        role = self.role_of(candidate)
+        is_listed = self._is_listed(candidate, role)
+        is_serving = role == "serving" and candidate.version in self._serving
+        fraction = self._fraction(candidate.version, candidate.weight) if is_serving else 0.0
 
-        is_serving = role == "serving" and each.version in self._serving
-        fraction = self._fraction(each.version, each.weight) if is_serving else 0.0
-        weight = HEAVIEST * fraction / self._largest if len(self.shares) > 1 else None
-        must_state_weight = weight is None and each.weight == 1 and 0 < fraction < self._largest
+        weight = None
+        must_state_weight = False
+        scaled_weight = None
+        if len(self.shares) > 1:
+            weight = HEAVIEST * fraction / self._largest
+        else:
+            must_state_weight = candidate.weight == 1 and 0 < fraction < self._largest
+            if 0 < fraction < 1 and self._has_fractions:
+                scaled_weight = max(1, round(HEAVIEST * fraction / self._largest))
 
-        scaled = None
-        if weight is None and 0 < fraction < 1 and self._has_fractions:
-            scaled = max(1, round(HEAVIEST * fraction / self._largest))
-
-        offer = self[each] = Offer(role, is_listed, fraction, weight, must_state_weight, scaled)
+        offer = Offer(role, is_listed, fraction, weight, must_state_weight, scaled_weight)
+        self[candidate] = offer
         return offer
+
+    def _is_listed(self, candidate: Candidate, role: Role) -> bool:
+        if candidate.is_drained or (role == "spare" and not candidate.fails_check):
+            return False
+        _, best_usable_tier, _ = self._best
+        tier_in_use = best_usable_tier if self._usable else self._best_tier
+        return tier_of(self._rule, candidate.version) <= tier_in_use
 
     def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:
         """Yield the offer for each instance, with a whole number as its equivalent weight.
@@ -187,7 +200,8 @@ class Offers(dict[Candidate, Offer]):
             offer = self[candidate]
             if offer.weight:
                 exact = offer.weight + carried.get(candidate.version, 0.0)
-                weight = min(max(round(exact), int(candidate.version not in carried)), HEAVIEST)
+                lightest = 0 if candidate.version in carried else 1
+                weight = min(max(round(exact), lightest), HEAVIEST)
                 carried[candidate.version] = exact - weight
                 offer = Offer(offer.role, weight > 0, offer.fraction, weight)
             yield offer
@@ -205,7 +219,11 @@ class Offers(dict[Candidate, Offer]):
     @cached_property
     def _serving(self) -> dict[str, _Weights]:
         # The serving instances of one version all have the same contact.
-        return {key[0]: weights for key, weights in self._usable.items() if self._serves(*key)}
+        return {
+            version: weights
+            for (version, contact), weights in self._usable.items()
+            if self._serves(version, contact)
+        }
 
     @cached_property
     def _total(self) -> float:
@@ -217,6 +235,7 @@ class Offers(dict[Candidate, Offer]):
 
     @cached_property
     def _largest(self) -> float:
+        """The fraction of the instance that receives the most calls."""
         return max(
             self._fraction(version, weights.heaviest) for version, weights in self._serving.items()
         )
@@ -227,18 +246,24 @@ class Offers(dict[Candidate, Offer]):
         return self.shares[version] * (weight / self._serving[version].total)
 
     def _rank(self, version: str, contact: int) -> tuple[bool, int, bool]:
+        """Return (is unconfirmed, tier, is suspect). The lowest rank gets the calls."""
         return contact == _UNCONFIRMED, tier_of(self._rule, version), contact != _HEALTHY
 
     def _serves(self, version: str, contact: int) -> bool:
         rank = self._rank(version, contact)
-        if rank[1] == SHARED and self._healthy.isdisjoint((self._peers_of(version), None)):
-            return rank[:2] <= self._best[:2]
+        is_unconfirmed_instance, tier, _ = rank
+        if tier == SHARED and self._healthy.isdisjoint((self._peers_of(version), None)):
+            # No healthy instance can take over this version's share, so suspects serve too.
+            is_best_unconfirmed, best_tier, _ = self._best
+            return (is_unconfirmed_instance, tier) <= (is_best_unconfirmed, best_tier)
         return rank <= self._best
 
     def _peers_of(self, version: str) -> str | None:
         """Return the version, or None for the accepted versions beside a canary."""
         rule = self._rule
-        return None if rule is not None and rule.canary and rule.accepts(version) else version
+        if rule is not None and rule.canary and rule.accepts(version):
+            return None
+        return version
 
 
 def serving(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:

@@ -29,7 +29,9 @@ def tier_of(rule: RoutingRule | None, version: str) -> int:
 
 def is_intended(rule: RoutingRule | None, version: str) -> bool:
     """Return True if a version is meant to receive calls, and is not only a fallback."""
-    return tier_of(rule, version) == (SHARED if rule and (rule.shares or rule.canary) else UNLISTED)
+    has_shares = rule is not None and bool(rule.shares or rule.canary)
+    intended_tier = SHARED if has_shares else UNLISTED
+    return tier_of(rule, version) == intended_tier
 
 
 def tiers_of(rule: RoutingRule | None, versions: Iterable[str]) -> list[list[str]]:
@@ -51,10 +53,20 @@ def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, f
         The fractions by version. If the result is empty, the calls follow the instances in the
         best tier.
     """
-    if (canary := rule.canary) is None:
-        return _scaled({v: n for v, n in rule.shares.items() if n and v in instances}, 1)
+    canary = rule.canary
+    if canary is None:
+        running = {
+            version: share
+            for version, share in rule.shares.items()
+            if share and version in instances
+        }
+        return _scaled(running, 1)
 
-    shares = _scaled({v: n for v, n in instances.items() if v not in rule.rejected}, 1)
+    # Beside a canary, calls follow the instances, unless the canary would exceed its limit.
+    counts = {
+        version: count for version, count in instances.items() if version not in rule.rejected
+    }
+    shares = _scaled(counts, 1)
     assert rule.rollout is not None
     limit = rule.rollout.limit / 100
     if len(shares) == 1 or shares.get(canary, 0) <= limit:

@@ -40,9 +40,12 @@ class Roles:
     def put(self, instance_id: InstanceId, record: Record | None) -> None:
         """Add or replace an instance, or remove it if ``record`` is None."""
         before = self._group_of.pop(instance_id, None)
-        if record is not None and (candidate := candidate_of(record)).is_resolvable:
-            group = self._group_of[instance_id] = _group(candidate.version, candidate.contact)
-            self._is_regrouped |= group not in self.groups
+        candidate = None if record is None else candidate_of(record)
+        if candidate is not None and candidate.is_resolvable:
+            group = _group(candidate.version, candidate.contact)
+            self._group_of[instance_id] = group
+            if group not in self.groups:
+                self._is_regrouped = True
             self.groups[group] = self.groups.get(group, 0) + 1
 
         if before is not None:
@@ -60,7 +63,7 @@ class Roles:
             return
 
         offers = _USUAL
-        if rule is not None or any(group.contact for group in self.groups):
+        if rule is not None or any(group.is_suspect for group in self.groups):
             offers = Offers(rule)
             for group in self.groups:
                 offers.add([group])
@@ -68,7 +71,8 @@ class Roles:
 
         if offers is not self._offers:
             for group in self.groups:
-                yield group if offers.role_of(group) != self._offers.role_of(group) else None
+                has_new_role = offers.role_of(group) != self._offers.role_of(group)
+                yield group if has_new_role else None
 
         self.rule = rule
         self._offers = offers
@@ -85,5 +89,7 @@ class Roles:
         if not groups:
             return []
         is_spare = {group: self._offers.role_of(group) == "spare" for group in groups}
-        ids = {key: is_spare[group] for key, group in self._group_of.items() if group in is_spare}
-        return sorted(ids, key=ids.__getitem__)
+        members = [
+            instance_id for instance_id, group in self._group_of.items() if group in is_spare
+        ]
+        return sorted(members, key=lambda instance_id: is_spare[self._group_of[instance_id]])

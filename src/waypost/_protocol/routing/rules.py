@@ -113,7 +113,8 @@ class RoutingRule(msgspec.Struct, frozen=True):
 
     def verdict_on(self, version: str) -> Verdict:
         """Return the verdict on a registered version."""
-        if (rollout := self.active_rollout) is not None and rollout.version == version:
+        rollout = self.active_rollout
+        if rollout is not None and rollout.version == version:
             return "canary"
         return "rejected" if version in self.rejected else "accepted"
 
@@ -247,7 +248,8 @@ def _validate_shares(shares: dict[str, float]) -> None:
                 field="shares",
             )
 
-    if abs((total := sum(shares.values())) - 100) > _SUM_TOLERANCE:
+    total = sum(shares.values())
+    if abs(total - 100) > _SUM_TOLERANCE:
         raise Invalid(
             f"The shares add up to {total:g}. Give percentages that add up to 100.", field="shares"
         )
