@@ -77,7 +77,9 @@ class Connection(asyncio.Protocol, ABC):
 
     def replace(self, old: "Connection") -> None:
         """Become the protocol of another connection's transport."""
-        self.is_full, self.is_reading, self.has_eof = old.is_full, old.is_reading, old.has_eof
+        self.is_full = old.is_full
+        self.is_reading = old.is_reading
+        self.has_eof = old.has_eof
         self.label = old.label
         old.transport.set_protocol(self)
         self.connection_made(old.transport)
@@ -89,9 +91,12 @@ class Connection(asyncio.Protocol, ABC):
     def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
         # ``os.read`` can read neither TLS nor a socket of Windows.
-        if exc is not None and os.name == "posix" and (sock := self._plain_socket()):
-            # A server that rejects an upload responds and resets the connection. If a write notices
-            # the reset first, the transport does not read that response.
+        if exc is None or os.name != "posix":
+            return
+
+        # A server that rejects an upload responds and resets the connection. If a write notices
+        # the reset first, the transport does not read that response.
+        if sock := self._plain_socket():
             with suppress(OSError):
                 if data := os.read(sock.fileno(), BUFFER_BYTES):
                     self.data_received(data)
@@ -115,9 +120,14 @@ class Connection(asyncio.Protocol, ABC):
         self.loop.call_soon(self.on_writable)
 
     def set_reading(self, is_reading: bool) -> None:
-        if is_reading != self.is_reading and not (self.has_eof or self.transport.is_closing()):
-            self.is_reading = is_reading
-            (self.transport.resume_reading if is_reading else self.transport.pause_reading)()
+        if is_reading == self.is_reading or self.has_eof or self.transport.is_closing():
+            return
+
+        self.is_reading = is_reading
+        if is_reading:
+            self.transport.resume_reading()
+        else:
+            self.transport.pause_reading()
 
     def write(self, data: bytes = b"") -> None:
         if self._postponed:
@@ -162,7 +172,8 @@ class Connection(asyncio.Protocol, ABC):
             import termios
 
             with suppress(*SOCKET_ERRORS):  # The connection may have just ended.
-                return any(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
+                queued_bytes = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
+                return int.from_bytes(queued_bytes, sys.byteorder) != 0
         return False
 
     def was_reset(self) -> bool:

@@ -68,12 +68,16 @@ class LookupPolicy:
 
     def push(self, host: str, *, is_new: bool) -> None:
         """Queue a name. This is called for every request until the lookup starts."""
-        (self._new if is_new else self._known)[host] = None
+        queue = self._new if is_new else self._known
+        queue[host] = None
 
     def pop(self) -> str | None:
         """Remove and return the next name, or None if no lookup may start."""
         queue = self._new or self._known
-        return queue.popitem(last=False)[0] if queue else None
+        if not queue:
+            return None
+        host, _ = queue.popitem(last=False)
+        return host
 
     def done(self, host: str) -> None:
         """Record that a result of ``pop`` no longer needs a thread."""
@@ -118,7 +122,10 @@ class HostNames:
         """
         if is_ip_address(host):
             return (host,)
-        result = await self._result(host) or _timed_out()
+
+        result = await self._result(host)
+        if not result:
+            result = _timed_out()
         if isinstance(result, Exception):
             raise result.with_traceback(None)
         return result
@@ -165,9 +172,7 @@ class HostNames:
         name = self._names.get(host)
         if name is None:
             if len(self._names) >= NAMES_MAX:
-                retained = self._policy.retained()
-                names = self._names.items()
-                self._names = {key: n for key, n in names if n.is_pending or key in retained}
+                self._clear()
             name = self._names[host] = _Name()
 
         if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
@@ -176,12 +181,24 @@ class HostNames:
             self._policy.push(host, is_new=name.result is None)
         return name
 
+    def _clear(self) -> None:
+        """Forget all names that are neither pending nor retained by the policy."""
+        retained = self._policy.retained()
+        self._names = {
+            host: name for host, name in self._names.items() if name.is_pending or host in retained
+        }
+
     def _start_threads(
         self, loop: asyncio.AbstractEventLoop, *, skips_unused: bool = False
     ) -> None:
-        while self._threads < THREADS_MAX and (host := self._policy.pop()) is not None:
+        while self._threads < THREADS_MAX:
+            host = self._policy.pop()
+            if host is None:
+                return
+
             name = self._names[host]
-            if skips_unused and not name.waiting and not isinstance(name.result, tuple):
+            has_addresses = isinstance(name.result, tuple)
+            if skips_unused and not name.waiting and not has_addresses:
                 del self._names[host]  # Every task that was waiting for this name has given up.
                 self._policy.done(host)
                 continue
@@ -197,7 +214,8 @@ class HostNames:
         result: _Result
         try:
             entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            result = tuple(dict.fromkeys(str(each[4][0]) for each in entries))
+            addresses = [str(socket_address[0]) for *_, socket_address in entries]
+            result = tuple(dict.fromkeys(addresses))
             if sys.platform == "win32":
                 # Most local servers listen only on 127.0.0.1, and Windows takes 2 s to report that
                 # ::1 refuses a connection. That is longer than a client waits for a node.
@@ -217,10 +235,12 @@ class HostNames:
         name = self._names[host]
         if isinstance(result, tuple):
             name.result = result
-        elif not isinstance(name.result, tuple) or (
-            self._forgets_deleted and getattr(result, "errno", 0) != socket.EAI_AGAIN
-        ):
-            name.result = result.with_traceback(None)
+        else:
+            has_addresses = isinstance(name.result, tuple)
+            is_deleted = getattr(result, "errno", 0) != socket.EAI_AGAIN
+            if not has_addresses or (self._forgets_deleted and is_deleted):
+                name.result = result.with_traceback(None)
+
         name.is_pending = name.has_thread = False
         name.until_s = loop.time() + self._ttl_s
 

@@ -58,9 +58,8 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
         # "fe80:" and the port "1". Reject such a host, which is recognizable by its single trailing
         # colon.
         is_cut = host.endswith(":") and not host.endswith("::")
-        is_valid = (
-            not is_cut and (_IPV6 if host.count(":") > 1 else _NAME).fullmatch(host) is not None
-        )
+        pattern = _IPV6 if host.count(":") > 1 else _NAME
+        is_valid = not is_cut and pattern.fullmatch(host) is not None
 
     if not is_valid:
         raise ValueError(f"{host!r} is neither a host name nor an IP address")

@@ -13,7 +13,7 @@ import socket
 import struct
 import sys
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 SOCKET_ERRORS: Final = OSError, ValueError
 """The errors of a transport's socket. uvloop raises ``ValueError`` after the transport closes."""
@@ -29,8 +29,12 @@ UNACKNOWLEDGED_S: Final = 5
 _TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
 """An option of Linux 6.15. Without it, the probes of a full window are up to 120 s apart."""
 _RTO_MAX_MS_DEFAULT: Final = 120_000
+_TCP_KEEPIDLE: Final = getattr(socket, "TCP_KEEPIDLE", None) or getattr(
+    socket, "TCP_KEEPALIVE", None
+)
+"""The idle time before the first probe. macOS has the second name."""
 _OPTIONS: Final = (
-    (getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None), 5, 15),
+    (_TCP_KEEPIDLE, 5, 15),
     (getattr(socket, "TCP_KEEPINTVL", None), 2, 60),
     (getattr(socket, "TCP_KEEPCNT", None), 12, 120),
     (_TCP_RTO_MAX_MS, 5_000, _RTO_MAX_MS_DEFAULT),
@@ -40,6 +44,15 @@ _OPTIONS: Final = (
 The silence counts from the last acknowledgment, so frequent probes let a connection survive a
 longer interruption.
 """
+
+
+class _Counters(NamedTuple):
+    """The values of ``_TCP_INFO``, with the times in seconds."""
+
+    retransmissions: int
+    probes: int
+    timeout_s: int
+    silent_s: int
 
 
 class Keepalive:
@@ -59,12 +72,15 @@ class Keepalive:
             self._set_options(is_patient=is_patient)
 
         self._wait_s -= 1
-        if is_patient or self._wait_s > 0 or (counters := _counters_of(self._transport)) is None:
+        if is_patient or self._wait_s > 0:
+            return False
+        counters = _counters_of(self._transport)
+        if counters is None:
             return False
 
-        retransmissions, probes, _, silent_s = counters
-        self._wait_s = SILENCE_S - silent_s
-        return self._wait_s <= 0 and max(retransmissions, probes) >= _UNANSWERED_MIN
+        self._wait_s = SILENCE_S - counters.silent_s
+        unanswered = max(counters.retransmissions, counters.probes)
+        return self._wait_s <= 0 and unanswered >= _UNANSWERED_MIN
 
     def _set_options(self, *, is_patient: bool) -> None:
         if not (sock := self._transport.get_extra_info("socket")):
@@ -78,22 +94,24 @@ class Keepalive:
                     sock.setsockopt(socket.IPPROTO_TCP, option, patient if is_patient else usual)
 
 
-def _counters_of(transport: asyncio.BaseTransport) -> tuple[int, int, int, int] | None:
-    """Return the counters of ``_TCP_INFO``, with the times in seconds."""
+def _counters_of(transport: asyncio.BaseTransport) -> _Counters | None:
     if sys.platform == "linux" and (sock := transport.get_extra_info("socket")):
         with suppress(*SOCKET_ERRORS):  # The connection may have just ended.
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             retransmissions, probes, timeout_us, *silent_ms = _TCP_INFO.unpack(info)
-            return retransmissions, probes, timeout_us // 10**6, min(silent_ms) // 1000
+            return _Counters(retransmissions, probes, timeout_us // 10**6, min(silent_ms) // 1000)
     return None
 
 
 def is_unacknowledged(transport: asyncio.BaseTransport) -> bool:
     """Return True if the peer has ignored data or keepalive probes for ``UNACKNOWLEDGED_S``."""
-    retransmissions, probes, timeout_s, silent_s = _counters_of(transport) or (0, 0, 0, 0)
+    counters = _counters_of(transport)
+    if counters is None or counters.silent_s < UNACKNOWLEDGED_S:
+        return False
+
     # The timeout doubles with each retransmission, so it is about the age of the data.
-    is_old = retransmissions >= _UNANSWERED_MIN and timeout_s >= UNACKNOWLEDGED_S
-    return silent_s >= UNACKNOWLEDGED_S and (is_old or probes >= _UNANSWERED_MIN)
+    is_old = counters.retransmissions >= _UNANSWERED_MIN and counters.timeout_s >= UNACKNOWLEDGED_S
+    return is_old or counters.probes >= _UNANSWERED_MIN
 
 
 def prepare_close(transport: asyncio.BaseTransport) -> None:

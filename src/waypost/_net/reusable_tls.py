@@ -102,7 +102,8 @@ class ReusableTls(Connection):
     def end_use(self) -> None:
         """Disconnect the protocol of the current use, so that it cannot affect a later one."""
         if (use := self._use) is not None:
-            self._use, self._closed_at_s = None, monotonic()
+            self._use = None
+            self._closed_at_s = monotonic()
             self.open_connections.add(self)
             use.detach()
             self.loop.call_soon(use.report_loss, None)
@@ -129,13 +130,18 @@ class ReusableTls(Connection):
         chunks = list[bytes]()
         start = 0
 
-        while len(data) - start >= (1 if self._missing else _HEADER.size):
+        while start < len(data):
             if self._missing:
-                chunks.append(chunk := data[start : start + self._missing])
-                start = start + len(chunk)
-                self._missing = self._missing - len(chunk)
+                chunk = data[start : start + self._missing]
+                chunks.append(chunk)
+                start += len(chunk)
+                self._missing -= len(chunk)
                 continue
-            (number,), start = _HEADER.unpack_from(data, start), start + _HEADER.size
+
+            if len(data) - start < _HEADER.size:
+                break
+            (number,) = _HEADER.unpack_from(data, start)
+            start += _HEADER.size
             if number not in (_END, _BEGIN):
                 self._missing = number
                 continue
@@ -186,7 +192,9 @@ class ReusableTls(Connection):
         if (use := self._use) is not None:
             self._use = None
             use.detach()
-            use.report_loss(exc or (ConnectionResetError() if self._is_receiving else None))
+            if exc is None and self._is_receiving:
+                exc = ConnectionResetError()
+            use.report_loss(exc)
 
     def pause_writing(self) -> None:
         self.is_full = True
@@ -233,7 +241,8 @@ class _Use(asyncio.Transport):
         self._owner = self._tls = self._tcp = None
 
     def report_loss(self, error: Exception | None) -> None:
-        protocol, self.protocol = self.protocol, asyncio.Protocol()  # It refers to its transport.
+        protocol = self.protocol
+        self.protocol = asyncio.Protocol()  # The old protocol refers to its transport.
         protocol.connection_lost(error)
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:

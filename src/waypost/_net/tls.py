@@ -36,7 +36,9 @@ if TYPE_CHECKING:
     StandardContext = ssl.SSLContext
 else:
     # This finds ``ssl.SSLContext`` even if a library has replaced that name.
-    StandardContext = next(e for e in _ssl._SSLContext.__subclasses__() if e.__module__ == "ssl")
+    StandardContext = next(
+        subclass for subclass in _ssl._SSLContext.__subclasses__() if subclass.__module__ == "ssl"
+    )
 
 
 def mutual_context(
@@ -47,12 +49,16 @@ def mutual_context(
     # a wrapper that also trusts the system's roots, and that breaks the standard class's setters.
     kind = ssl.SSLContext if StandardContext in ssl.SSLContext.__mro__ else StandardContext
     context = kind(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-    for name, value in {
+
+    settings = {
         "minimum_version": ssl.TLSVersion.TLSv1_3,
         "verify_mode": ssl.CERT_REQUIRED,
         "verify_flags": context.verify_flags | ssl.VERIFY_X509_STRICT,
-    }.items():
-        getattr(StandardContext.__base__, name).__set__(context, value)
+    }
+    for name, value in settings.items():
+        # Use the setters of the C base class, which no library replaces.
+        descriptor = getattr(StandardContext.__base__, name)
+        descriptor.__set__(context, value)
 
     context.set_ecdh_curve(KEY_EXCHANGE)
     context.hostname_checks_common_name = False
@@ -223,7 +229,8 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         records: list[bytes] = []
         try:
             while incoming.pending:
-                if not (record := self._tls.read(_RECORD_BYTES)):
+                record = self._tls.read(_RECORD_BYTES)
+                if not record:
                     raise ssl.SSLZeroReturnError
                 records.append(record)
         except ssl.SSLWantReadError:
@@ -271,15 +278,17 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         protocol = self._protocol
         self._protocol = None
+        error = self._error or exc
+        if protocol is None:
+            if not self.handshake.done():
+                self.handshake.set_exception(error or ConnectionResetError())
+            return
+
+        # Anyone on the network can end a connection. HTTP notices that, but a tunnel would not.
         is_cut = self._is_mutual and not (self._has_received_eof or self._has_closed)
-        if protocol is not None:
-            # Anyone on the network can end a connection. HTTP notices that, but a tunnel would not.
-            is_hidden = is_cut and self.protocol_name not in ("http/1.1", "h2")
-            protocol.connection_lost(
-                self._error or exc or (ConnectionResetError() if is_hidden else None)
-            )
-        elif not self.handshake.done():
-            self.handshake.set_exception(self._error or exc or ConnectionResetError())
+        if error is None and is_cut and self.protocol_name not in ("http/1.1", "h2"):
+            error = ConnectionResetError()
+        protocol.connection_lost(error)
 
     def pause_writing(self) -> None:
         if self._protocol is not None:

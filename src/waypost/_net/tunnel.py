@@ -33,7 +33,8 @@ class TunnelEnd(Connection):
         return end
 
     def data_received(self, data: bytes) -> None:
-        if (sink := self.sink) is not None and not sink.transport.is_closing():
+        sink = self.sink
+        if sink is not None and not sink.transport.is_closing():
             sink.transport.write(data)  # This does the work of ``Tunnel.copy`` in half the time.
             if sink.is_full:
                 self.set_reading(False)
@@ -52,7 +53,8 @@ class TunnelEnd(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self.is_lost = True
-        self.is_broken |= exc is not None and not self.has_eof
+        if exc is not None and not self.has_eof:
+            self.is_broken = True
         self._notify()
         self.tunnel = self.sink = None
 
@@ -81,7 +83,8 @@ class Tunnel:
 
     def start_unobserved(self) -> None:
         """Start to copy without calls of ``observe`` for the data."""
-        self._client.sink, self._server.sink = self._server, self._client
+        self._client.sink = self._server
+        self._server.sink = self._client
         self.start()
 
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
@@ -89,7 +92,10 @@ class Tunnel:
 
     def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:
         """End a connection in the way in which the other one has ended."""
-        (sink.reset if source.is_broken else sink.close)()
+        if source.is_broken:
+            sink.reset()
+        else:
+            sink.close()
 
     def copy(self) -> None:
         self.observe(self._client, self._server)
@@ -104,5 +110,7 @@ class Tunnel:
             if source.is_broken or source.is_lost:
                 self.pass_end(source, sink)
             elif source.has_eof:
-                can_stay = not sink.has_eof and sink.transport.can_write_eof()
-                (sink.write_eof if can_stay else sink.close)()
+                if not sink.has_eof and sink.transport.can_write_eof():
+                    sink.write_eof()
+                else:
+                    sink.close()

@@ -47,4 +47,5 @@ def status_in(end: bytes) -> Status | None:
     if error is None:
         return OK
     code = error.code.upper().replace("CANCELED", "CANCELLED")
-    return Status(code if code in CODES[1:] else "UNKNOWN", error.message)
+    is_error_code = code in CODES and code != "OK"
+    return Status(code if is_error_code else "UNKNOWN", error.message)

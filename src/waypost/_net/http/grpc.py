@@ -81,7 +81,11 @@ def code_of(error: StreamError) -> str:
     """Return the code that a client reports if its stream ends with this error."""
     if error.kind == "reset":
         return _RESETS.get(error.detail, "INTERNAL")
-    return {"invalid": "INTERNAL", "too large": "RESOURCE_EXHAUSTED"}.get(error.kind, "UNAVAILABLE")
+    if error.kind == "invalid":
+        return "INTERNAL"
+    if error.kind == "too large":
+        return "RESOURCE_EXHAUSTED"
+    return "UNAVAILABLE"
 
 
 def timeout_of(request: Head) -> float:
@@ -89,22 +93,26 @@ def timeout_of(request: Head) -> float:
     value = request.by_name.get(TIMEOUT, b"")
     digits = value[:-1]
     unit_s = _UNITS_S.get(value[-1:])
-    return (
-        int(digits) * unit_s
-        if unit_s and len(digits) <= _TIMEOUT_DIGITS and digits.isdigit()
-        else inf
-    )
+    if unit_s and len(digits) <= _TIMEOUT_DIGITS and digits.isdigit():
+        return int(digits) * unit_s
+    return inf
 
 
 def encode_timeout(seconds: float) -> bytes:
     """Return the value for a timeout that ``timeout_of`` has read, or for a shorter one."""
-    counts = ((max(ceil(seconds / _UNITS_S[unit]), 1), unit) for unit in (b"m", b"S", b"M", b"H"))
-    return next(b"%d%s" % each for each in counts if each[0] < 10**_TIMEOUT_DIGITS)
+    for unit in (b"m", b"S", b"M", b"H"):
+        count = max(ceil(seconds / _UNITS_S[unit]), 1)
+        if count < 10**_TIMEOUT_DIGITS:
+            return b"%d%s" % (count, unit)
+    raise AssertionError("The timeout is longer than any that gRPC can express.")
 
 
 def status_in_web_trailers(frame: bytes) -> Status | None:
-    lines = (line.partition(b":") for line in frame.splitlines())
-    return status_in({name.lower(): value.strip() for name, _, value in lines})
+    fields: dict[bytes, bytes] = {}
+    for line in frame.splitlines():
+        name, _, value = line.partition(b":")
+        fields[name.lower()] = value.strip()
+    return status_in(fields)
 
 
 class LastFrame:
@@ -128,7 +136,9 @@ class LastFrame:
         if self._is_done:
             return
 
-        data = self._frame + (self._decode(data) if self._is_text else data)
+        if self._is_text:
+            data = self._decode(data)
+        data = self._frame + data
         start = self._skipped
         while start + _PREFIX_BYTES <= len(data):
             flags = data[start]
@@ -138,13 +148,16 @@ class LastFrame:
                 start = end
                 continue
 
-            self._is_done = size > BUFFER_BYTES or end <= len(data)
-            if end <= len(data) and size <= BUFFER_BYTES:
+            is_too_large = size > BUFFER_BYTES
+            is_complete = end <= len(data)
+            self._is_done = is_too_large or is_complete
+            if is_complete and not is_too_large:
                 content = data[end - size : end]
                 self.content = _inflated(content) if flags & _COMPRESSED_FLAG else content
             break
 
-        self._frame, self._skipped = data[start:], max(start - len(data), 0)
+        self._frame = data[start:]
+        self._skipped = max(start - len(data), 0)
 
     def _decode(self, data: bytes) -> bytes:
         """Decode the complete groups of base64. A server may pad each of its writes."""

@@ -60,7 +60,8 @@ class Http1Client(BatchedConnection):
             self.deliver_soon(len(data))
 
     def deliver(self) -> None:
-        while self._parts and (stream := self.stream) is not None:
+        while self._parts and self.stream is not None:
+            stream = self.stream
             part = self._parts.popleft()
             receiver = stream.receiver
             response = part.head
@@ -104,7 +105,7 @@ class Http1Client(BatchedConnection):
 
     def eof_received(self) -> None:
         self.deliver()
-        response = self.stream and self.stream.response
+        response = self.stream.response if self.stream else None
         if response and response.framing == "close" and not self.was_reset():
             self._parts.append(Part(is_last=True))
             self.deliver()
@@ -177,14 +178,18 @@ class _Stream:
         if request is not None:
             if request.has_body and b"content-length" not in request.by_name:
                 self._framing = "chunks"
-            self.method, data = request.method, encode_request(request, self._framing)
+            data = encode_request(request, self._framing)
+            self.method = request.method
             connection.reader.expect(request.method, bool(request.upgrade))
 
         data += encode_chunk(part) if self._framing == "chunks" else part.data
         if part.data or self.body_sent_s:
             self.body_sent_s = monotonic()
         self.is_sent = part.is_last
-        (connection.write_last if part.is_last else connection.write)(data)
+        if part.is_last:
+            connection.write_last(data)
+        else:
+            connection.write(data)
 
         if self.is_sent and self.is_received:
             connection.end_stream(self)

@@ -146,9 +146,11 @@ class _Messages(Generic[_H]):
 
     def begin(self, head: _H) -> None:
         """Start a message, whose head has taken the headers so far."""
-        if (options := self.per_hop.get(b"connection")) and options != b"keep-alive":
+        options = self.per_hop.get(b"connection")
+        if options and options != b"keep-alive":
+            names = {option.strip() for option in options.lower().split(b",")}
             # Without its length, a body would be read as the next message.
-            names = {option.strip() for option in options.lower().split(b",")} - {b"content-length"}
+            names.discard(b"content-length")
             head.headers = without(head.headers, names)
 
         self._head = head
@@ -233,9 +235,8 @@ class RequestReader(BaseRequestParser):
             return []
 
         size = len(data)
-        if not (self.is_in_request or data.isascii()) and (line := _RAW_TARGET.match(data)):
-            # llhttp rejects a target that is not ASCII, which curl sends and Go accepts.
-            self._raw_target, data = line[1], data.replace(line[1], b"/", 1)
+        if not self.is_in_request and not data.isascii():
+            data = self._set_aside_raw_target(data)
 
         try:
             while again := self.feed(data):
@@ -247,9 +248,21 @@ class RequestReader(BaseRequestParser):
                 self._fail(f"The request has more than {FIELDS_MAX:,} headers. Send fewer.")
             self._fail(f"{error} Fix the request, or use tcp:// for another protocol.")
 
-        if not (parts := self._messages.take_parts(size)) and self._messages.has_long_head:
+        parts = self._messages.take_parts(size)
+        if not parts and self._messages.has_long_head:
             self._fail("The request's headers exceed 1 MiB. Send the data in the body.")
         return parts
+
+    def _set_aside_raw_target(self, data: bytes) -> bytes:
+        """Return the input with "/" in place of the request's target.
+
+        llhttp rejects a target that is not ASCII, which curl sends and Go accepts.
+        """
+        line = _RAW_TARGET.match(data)
+        if line is None:
+            return data
+        self._raw_target = line.group(1)
+        return data.replace(self._raw_target, b"/", 1)
 
     def time_out(self, limit_s: int) -> None:
         """Fail the request whose head is incomplete."""
@@ -293,14 +306,18 @@ class RequestReader(BaseRequestParser):
             self.rejected_method = self.rejected_method or method
             return
 
+        target = self._raw_target or self._url
+        authority = None if is_http_10 and not host else host
+        has_body = has_coding or b"content-length" in messages.by_name
+        accepts_trailers = b"te" in per_hop and b"trailers" in per_hop[b"te"].lower()
         request = Http1Request(
             messages.headers,
             messages.by_name,
             method,
-            self._raw_target or self._url,
-            None if is_http_10 and not host else host,
-            has_coding or b"content-length" in messages.by_name,
-            b"te" in per_hop and b"trailers" in per_hop[b"te"].lower(),
+            target,
+            authority,
+            has_body,
+            accepts_trailers,
             upgrade,
             is_http_10,
             parser.should_keep_alive(),
@@ -318,10 +335,10 @@ class RequestReader(BaseRequestParser):
         self.error = self.error or why
 
     def _may_upgrade(self) -> bool:
+        if self._messages.announces_body:
+            return False
         offers = self._messages.per_hop.get(b"upgrade", b"").lower().split(b",")
-        return not self._messages.announces_body and all(
-            offer and not offer.strip().startswith(_HTTP_UPGRADES) for offer in offers
-        )
+        return all(offer and not offer.strip().startswith(_HTTP_UPGRADES) for offer in offers)
 
     def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
         if self.unparsed is None:
@@ -333,7 +350,8 @@ class RequestReader(BaseRequestParser):
         messages = self._messages
         self._url = b""
         messages.per_hop.pop(b"upgrade", None)
-        lines = list(map(_join_header, (*messages.headers, *messages.per_hop.items())))
+        headers = [*messages.headers, *messages.per_hop.items()]
+        lines = [_join_header(header) for header in headers]
         messages.forget_headers()
         return lines
 
@@ -373,6 +391,7 @@ class ResponseReader:
         self._is_lenient = is_lenient
         self._has_switched = False
         self._requests = deque[tuple[bytes, bool]]()
+        """The method of each request without a response, and whether it offers an upgrade."""
 
     def expect(self, method: bytes, offers_upgrade: bool = False) -> None:
         """Announce a request. A response without one is an error."""
@@ -390,7 +409,8 @@ class ResponseReader:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
             messages.is_in_body = True
-            messages.on_body(data[upgrade.args[0] :])
+            body_start = upgrade.args[0]
+            messages.on_body(data[body_start:])
         except httptools.HttpParserCallbackError as error:
             self.error = str(error.__context__)
         except httptools.HttpParserError as error:
@@ -398,7 +418,8 @@ class ResponseReader:
             if self._is_lenient:
                 self._keep_broken_head()
 
-        if not (parts := messages.take_parts(len(data))) and messages.has_long_head:
+        parts = messages.take_parts(len(data))
+        if not parts and messages.has_long_head:
             self.error = "its headers exceed 1 MiB"
         return parts
 
@@ -417,7 +438,9 @@ class ResponseReader:
     def on_message_begin(self) -> None:
         if not self._requests:
             raise ValueError("it has no request")
-        self._reason, messages = b"", self._messages
+
+        self._reason = b""
+        messages = self._messages
         if messages.headers or messages.per_hop:  # A body that is not allowed had trailers.
             messages.forget_headers()
 
@@ -440,23 +463,30 @@ class ResponseReader:
             return
 
         framing: Framing = "none"
-        if has_no_body(self._requests.popleft()[0], status):
+        method, _ = self._requests.popleft()
+        if has_no_body(method, status):
             # llhttp expects a body after HEAD. Some servers also send a body that is not allowed,
             # which must not become the next response.
-            keeps_alive &= not messages.announces_body
+            if messages.announces_body:
+                keeps_alive = False
         elif b"content-length" in messages.by_name:
             framing = "length"
         else:
             framing = "chunks" if has_coding else "close"
 
-        headers = messages.headers
-        by_name = messages.by_name
-        reason = self._reason
-        messages.begin(
-            Http1Response(
-                headers, by_name, status, reason, not keeps_alive, b"", framing, keeps_alive
-            )
+        ends_upload = not keeps_alive
+        upgrade = b""
+        response = Http1Response(
+            messages.headers,
+            messages.by_name,
+            status,
+            self._reason,
+            ends_upload,
+            upgrade,
+            framing,
+            keeps_alive,
         )
+        messages.begin(response)
         if framing == "none":
             messages.on_message_complete()
 
@@ -467,7 +497,8 @@ class ResponseReader:
 
         response = Http1Response(messages.headers, messages.by_name, status, self._reason)
         if status == 101:
-            if not self._requests[0][1]:
+            _, offers_upgrade = self._requests[0]
+            if not offers_upgrade:
                 raise ValueError("it switches protocols without an offer")
             response.upgrade = messages.per_hop[b"upgrade"]
             self._has_switched = True

@@ -60,6 +60,7 @@ class Http1Server(BatchedConnection):
         self._timer: asyncio.TimerHandle | None = None
         self._received_s = 0.0
         self._head_s = 0
+        """The seconds for which the head of the next request has been incomplete."""
 
     @abstractmethod
     def accept(self, stream: ServerStream) -> None:
@@ -85,15 +86,21 @@ class Http1Server(BatchedConnection):
         parts = self._parts
         error = self._reader.error
         stream = self.stream
-        if stream is None and (parts or error) and not (self.is_full or self.is_finished):
-            head = parts[0].head if parts else None
-            request = head or Http1Request([], {}, self._reader.rejected_method, b"", None)
+        can_start = stream is None and not self.is_full and not self.is_finished
+        if can_start and (parts or error):
+            request = parts[0].head if parts else None
+            if request is None:  # The head is invalid, but the error response needs a stream.
+                request = Http1Request([], {}, self._reader.rejected_method, b"", None)
             stream = self.stream = _Stream(self, request)
             self.open_connections.requests += 1
             self._head_s = 0
             self.accept(stream)
 
-        while stream and self.stream is stream and not stream.is_received and (parts or error):
+        while parts or error:
+            # A callback may have ended the stream.
+            if stream is None or self.stream is not stream or stream.is_received:
+                break
+
             # The part that directly precedes a fault is not worth forwarding.
             if error and (not parts or (len(parts) == 1 and not parts[0].is_last)):
                 stream.keeps_alive = False
@@ -151,7 +158,10 @@ class Http1Server(BatchedConnection):
         """Close the connection, so that an incomplete response cannot look complete."""
         self._detach(stream)
         self.is_finished = True
-        (self.reset if stream.framing == "close" else self.close)()
+        if stream.framing == "close":
+            self.reset()
+        else:
+            self.close()
 
     def take_over(self, stream: "_Stream") -> TunnelEnd:
         self._detach(stream)
@@ -281,7 +291,13 @@ class _Stream:
         is_cut = response.ends_upload and not self.is_received
         if is_cut or self.framing == "close" or self._connection.open_connections.is_stopping:
             self.keeps_alive = False
-        option = (b"keep-alive" if request.is_http_10 else b"") if self.keeps_alive else b"close"
+
+        if not self.keeps_alive:
+            option = b"close"
+        elif request.is_http_10:
+            option = b"keep-alive"
+        else:
+            option = b""
         return encode_response(response, self.framing, option)
 
     def set_reading(self, is_wanted: bool) -> None:
@@ -293,8 +309,14 @@ class _Stream:
         """Do nothing, because the connection closes by itself after its last response."""
 
     def abort(self) -> None:
-        if (connection := self._connection).stream is self:
-            (connection.end_stream if self.is_sent else connection.break_off)(self)
+        connection = self._connection
+        if connection.stream is not self:
+            return
+
+        if self.is_sent:
+            connection.end_stream(self)
+        else:
+            connection.break_off(self)
 
     def refuse(self) -> bool:
         return False

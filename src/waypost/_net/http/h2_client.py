@@ -74,7 +74,11 @@ class Http2Client(Http2Connection):
         self._unused_s = unused_s
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.streams_max = STREAMS_MAX
-        self._silent_s = self._unanswered_s = self._updates = 0
+        self._silent_s = 0
+        self._unanswered_s = 0
+        """The age of the probe that waits for its acknowledgment, or 0 if there is none."""
+        self._updates = 0
+        """The number of window updates that ``_show_request`` has sent."""
         self._connect_again = connect_again
         self._may_probe = False
         """Whether a request has been sent since the latest probe."""
@@ -133,7 +137,8 @@ class Http2Client(Http2Connection):
 
     def _show_request(self) -> None:
         """Send a window update if a request still waits for its response."""
-        if (stream := self._waiting) is None or stream.has_response or not stream.is_open:
+        stream = self._waiting
+        if stream is None or stream.has_response or not stream.is_open:
             return
         with suppress(NGH2Error):
             # Envoy disconnects a client that sends more than two needless updates per stream.
@@ -149,9 +154,11 @@ class Http2Client(Http2Connection):
                 stream.has_response = True
                 self.changed[stream] = None
                 if (fields := self.received(stream, event.headers)) is not None:
-                    stream.head, stream.has_last = _response_of(fields), event.end_stream
+                    stream.head = _response_of(fields)
+                    stream.has_last = event.end_stream
         elif type(event) is ngh2.InformationalResponseReceived:
-            if (stream := self.streams.get(event.stream_id)) and not has_too_long(event.headers):
+            stream = self.streams.get(event.stream_id)
+            if stream is not None and not has_too_long(event.headers):
                 stream.receiver.on_part(Part(_response_of(event.headers)))
         elif type(event) is ngh2.SettingsReceived:
             # With a limit of 0, a stream waits in nghttp2 instead of causing endless connections.
@@ -181,6 +188,8 @@ class Http2Client(Http2Connection):
 
         is_early = self._may_probe and self._waiting is None
         probe_after_s = PROBE_AFTER_S if is_early else PROBE_REQUEST_AFTER_S
+        is_test_due = not self._may_probe and self._silent_s == probe_after_s - _TEST_S
+
         if self.streams and self.open_connections.is_patient:
             self._unanswered_s = 0
         elif self._unanswered_s >= PROBE_TIMEOUT_S:
@@ -188,21 +197,25 @@ class Http2Client(Http2Connection):
         elif self._unanswered_s:
             self._unanswered_s += 1
         elif self.streams and self._silent_s >= probe_after_s:
-            self._unanswered_s = 1
-            self._may_probe = False
-            with suppress(NGH2Error):
-                self.http2.update_settings({})
-            self.write_soon()
-        elif self.streams and not self._may_probe and self._silent_s == probe_after_s - _TEST_S:
+            self._probe()
+        elif self.streams and is_test_due:
             self._test = start_task("server test", self._test_server)
         elif self._silent_s > self._unused_s:
             self.close_if_idle()
+
+    def _probe(self) -> None:
+        self._unanswered_s = 1
+        self._may_probe = False
+        with suppress(NGH2Error):
+            self.http2.update_settings({})
+        self.write_soon()
 
     async def _test_server(self) -> None:
         # Any failure only leads to a probe, because a server that is stopping accepts nothing.
         with suppress(Exception):
             async with asyncio.timeout(_TEST_S):
-                (await self._connect_again()).close_if_idle()
+                connection = await self._connect_again()
+                connection.close_if_idle()
             self._silent_s = min(self._silent_s, 1)
 
     def close_if_idle(self) -> None:
@@ -216,6 +229,6 @@ def _response_of(fields: Sequence[Header]) -> Response:
     """Convert the fields, whose only pseudo-header nghttp2 has checked to be a status."""
     (_, status), *headers = fields
     by_name = dict(headers)
-    return Response(
-        headers, by_name if len(by_name) == len(headers) else index_of(headers), int(status)
-    )
+    if len(by_name) != len(headers):  # A name is repeated.
+        by_name = index_of(headers)
+    return Response(headers, by_name, int(status))

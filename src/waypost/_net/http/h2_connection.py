@@ -130,7 +130,9 @@ class Http2Connection(BatchedConnection):
         start = 0
         try:
             while start < len(data) and self.error is None:
-                http2.receive_data(self.filter.read(data[start : (start := start + _PARSED_BYTES)]))
+                end = start + _PARSED_BYTES
+                http2.receive_data(self.filter.read(data[start:end]))
+                start = end
                 self._collect(http2.events())
         except NGH2Error as error:
             self.end_for_limit(str(error))
@@ -142,49 +144,69 @@ class Http2Connection(BatchedConnection):
         changed = self.changed
         for event in events:
             if type(event) is ngh2.DataReceived:
-                if (stream := streams.get(event.stream_id)) is not None:
+                stream = streams.get(event.stream_id)
+                if stream is not None:
                     stream.chunks.append(event.data)
                     stream.has_last = event.end_stream
                     changed[stream] = None
                 elif event.data:
                     self.acknowledge(event.stream_id, len(event.data))
+
             elif type(event) is ngh2.StreamClosed:
                 stream = streams.get(event.stream_id)
                 if stream is not None and not (stream.has_last and stream.is_sent):
                     stream.error = stream.error or _error_of_close(event)
                     changed[stream] = None
+
             elif type(event) is ngh2.TrailersReceived:
-                if (stream := streams.get(event.stream_id)) is not None:
-                    changed[stream] = None
-                    if (trailers := self.received(stream, event.headers)) is not None:
-                        stream.trailers = trailers
-                        stream.has_last = True
-                    if len(streams) > UNCOUNTED_STREAMS:
-                        self.count_head(stream, event.headers)
+                stream = streams.get(event.stream_id)
+                if stream is None:
+                    continue
+                changed[stream] = None
+                trailers = self.received(stream, event.headers)
+                if trailers is not None:
+                    stream.trailers = trailers
+                    stream.has_last = True
+                if len(streams) > UNCOUNTED_STREAMS:
+                    self.count_head(stream, event.headers)
+
             elif type(event) is ngh2.WindowUpdated:
-                if not event.stream_id:
+                if not event.stream_id:  # The window of the whole connection has grown.
                     self.unblocked |= self.full
-                elif (stream := streams.get(event.stream_id)) is not None and stream.is_full:
+                    continue
+                stream = streams.get(event.stream_id)
+                if stream is not None and stream.is_full:
                     self.unblocked[stream] = None
+
             elif type(event) is ngh2.StreamReset:
-                if (stream := streams.get(event.stream_id)) is not None:
+                stream = streams.get(event.stream_id)
+                if stream is not None:
                     stream.error = _error_of_reset(event.error_code)
                     changed[stream] = None
+
             elif type(event) is ngh2.ConnectionClosed:
                 detail = event.debug_data.decode(errors="replace") or _name_of(event.error_code)
                 self.error = StreamError("broken", detail) if event.error_code else CLOSED
+
+            elif type(event) is ngh2.SettingsReceived:
+                self.unblocked |= self.full  # The settings can enlarge all windows.
+                limit = event.settings.get(Setting.MAX_HEADER_LIST_SIZE, self.head_bytes_max)
+                self.head_bytes_max = limit
+                self.on_event(event)
+
             elif type(event) is not ngh2.PingReceived:
-                if type(event) is ngh2.SettingsReceived:
-                    self.unblocked |= self.full  # The settings can enlarge all windows.
-                    limit = event.settings.get(Setting.MAX_HEADER_LIST_SIZE, self.head_bytes_max)
-                    self.head_bytes_max = limit
                 self.on_event(event)
 
     def received(self, stream: "Http2Stream", fields: Sequence[Header]) -> Sequence[Header] | None:
         """Return headers or trailers, or fail their stream if the filter has had to remove one."""
         is_affected = self.filter.has_replaced and has_too_long(fields)
-        if is_affected and has_too_long(fields := with_short_status(fields)):
-            stream.error, stream.reset_code = _TOO_LONG, ErrorCode.ENHANCE_YOUR_CALM
+        if not is_affected:
+            return fields
+
+        fields = with_short_status(fields)
+        if has_too_long(fields):
+            stream.error = _TOO_LONG
+            stream.reset_code = ErrorCode.ENHANCE_YOUR_CALM
             del self.streams[stream.id]  # Its further frames must not be delivered.
             return None
         return fields
@@ -192,7 +214,11 @@ class Http2Connection(BatchedConnection):
     def to_send(self, fields: Sequence[Header]) -> Sequence[Header]:
         """Return headers or trailers within the peer's limit, or raise ``_TooLargeError``."""
         is_large = self.head_bytes_max < HEAD_BYTES_MAX and size_of(fields) > self.head_bytes_max
-        if is_large and size_of(fields := with_short_status(fields)) > self.head_bytes_max:
+        if not is_large:
+            return fields
+
+        fields = with_short_status(fields)
+        if size_of(fields) > self.head_bytes_max:
             raise _TooLargeError
         return fields
 
@@ -236,13 +262,18 @@ class Http2Connection(BatchedConnection):
 
     def write(self, data: bytes = b"") -> None:
         """Write the frames that wait. They stay in nghttp2 while the peer does not read."""
-        self.will_write, error = False, self.error
+        self.will_write = False
+        earlier_error = self.error
         if self.transport.is_closing():
             return
 
         try:
-            while not self.is_full and (data := self.http2.data_to_send(WINDOW_BYTES)):
-                if len(data) == _PING_BYTES and data.startswith(_PING_ACK) and not self._postponed:
+            while not self.is_full:
+                data = self.http2.data_to_send(WINDOW_BYTES)
+                if not data:
+                    break
+                is_only_ping_ack = len(data) == _PING_BYTES and data.startswith(_PING_ACK)
+                if is_only_ping_ack and not self._postponed:
                     self._postpone_ack(data)
                 elif not self.transport.is_closing():
                     data = self._postponed + data
@@ -256,7 +287,7 @@ class Http2Connection(BatchedConnection):
         if self.unblocked:
             self.changed |= self.unblocked
             self.unblocked = {}
-        if self.changed or self.error is not error:
+        if self.changed or self.error is not earlier_error:
             self.deliver_in_batch()
 
     def _postpone_ack(self, frame: bytes) -> None:
@@ -308,9 +339,16 @@ class Http2Stream:
         self.chunks: list[bytes] = []
         self.trailers: Sequence[Header] = ()
         self.error: StreamError | None = None
-        self.is_open = self._is_reading = self.may_send_body = True
-        self.has_last = self._is_received = self.has_response = self.is_sent = self.is_full = False
-        self._unacknowledged = self.heads_size = 0
+        self.is_open = True
+        self._is_reading = True
+        self.may_send_body = True
+        self.has_last = False
+        self._is_received = False
+        self.has_response = False
+        self.is_sent = False
+        self.is_full = False
+        self._unacknowledged = 0
+        self.heads_size = 0
 
     def deliver(self) -> None:
         """Pass on the input, and then the error. Resume a sender that has had to wait."""
@@ -342,7 +380,9 @@ class Http2Stream:
 
     def discard_input(self) -> None:
         self._unacknowledged += sum(map(len, self.chunks))
-        self.head, self.chunks, self.has_last = None, [], self._is_received
+        self.head = None
+        self.chunks = []
+        self.has_last = self._is_received
 
     def send(self, part: Part[Any]) -> None:
         if not self.is_open or self.error:
@@ -379,7 +419,8 @@ class Http2Stream:
                 self.detach()
         elif data and self._has_backlog():
             self.is_full = True
-            connection.full[self] = connection.unblocked[self] = None
+            connection.full[self] = None
+            connection.unblocked[self] = None
 
     def _has_backlog(self) -> bool:
         """Return True if more data waits than one part from another stream can have."""

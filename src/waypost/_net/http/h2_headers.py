@@ -7,10 +7,8 @@ nghttp2 sees it. Both strings exceed the dynamic table, so they have the same ef
 Sources: RFC 9113, sections 4.1, 6.2 and 6.10, and RFC 7541, sections 4.4, 5 and 6.
 """
 
-import struct
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import chain
 from typing import Final
 
@@ -23,15 +21,30 @@ _TOO_LONG_LENGTH: Final = b"\x7f\x81\x1f"
 """The number 4,096 as the length of a string without Huffman coding."""
 _FIELD_BYTES: Final = 32
 """The overhead that the size of a header includes (RFC 9113, section 6.5.2)."""
-_FRAME: Final = struct.Struct("!IB4x")
-"""A frame's header. The first number has the length and the type, and the second the flags."""
+
+# A frame's header has a length of three bytes, a type, the flags, and a stream id of four bytes.
+_FRAME_HEADER_BYTES: Final = 9
+_TYPE_AT: Final = 3
+_FLAGS_AT: Final = 4
+_STREAM_ID_AT: Final = 5
 _FRAME_BYTES_MAX: Final = 16 << 10
+_PRIORITY_BYTES: Final = 5
+
+# Frame types
 _HEADERS = 1
 _CONTINUATION = 9
+
+# Frame flags
 _END_STREAM = 0x01
 _END_HEADERS = 0x04
 _PADDED = 0x08
 _PRIORITY = 0x20
+
+# The first bits of an entry in a header block (RFC 7541, section 6)
+_INDEXED_FIELD = 0x80
+_LITERAL_WITH_INDEXING = 0x40
+_TABLE_SIZE_UPDATE = 0x20
+
 _MESSAGE = b"grpc-message"
 _DETAILS = b"grpc-status-details-bin"
 _MESSAGE_BYTES_MAX: Final = 2_048
@@ -50,7 +63,7 @@ def has_too_long(fields: Sequence[Header]) -> bool:
 
 def with_short_status(fields: Sequence[Header]) -> list[Header]:
     """Shorten a gRPC status, whose code matters more than its text and its details."""
-    shortened = [each for each in fields if each[0] not in (_MESSAGE, _DETAILS)]
+    shortened = [(name, value) for name, value in fields if name not in (_MESSAGE, _DETAILS)]
     if len(shortened) < len(fields):
         text = dict(fields).get(_MESSAGE, b"").removesuffix(TOO_LONG)
         if len(text) > _MESSAGE_BYTES_MAX:
@@ -82,17 +95,22 @@ class HeaderFilter:
         while True:
             if self._held:
                 self._held += data
-                if (released := self._release()) is None:
+                released = self._release()
+                if released is None:
                     return passed
-                passed = passed + released[0]
-                data = released[1]
+                ready, data = released
+                passed += ready
 
+            # Skip all frames up to the first header block that needs several frames.
             start = self._skipped
             size = len(data)
-            while start + 9 <= size:
-                if data[start + 3] == _HEADERS and not data[start + 4] & _END_HEADERS:
+            while start + _FRAME_HEADER_BYTES <= size:
+                is_headers = data[start + _TYPE_AT] == _HEADERS
+                if is_headers and not data[start + _FLAGS_AT] & _END_HEADERS:
                     break
-                start += 9 + data[start + 2] + 256 * (data[start + 1] + 256 * data[start])
+                # This is ``_length_of``, without the cost of a call for every frame.
+                length = 256 * (256 * data[start] + data[start + 1]) + data[start + 2]
+                start += _FRAME_HEADER_BYTES + length
 
             if start >= size:
                 self._skipped = start - size
@@ -107,58 +125,85 @@ class HeaderFilter:
     def _release(self) -> tuple[bytes, bytes] | None:
         """Return the bytes that can pass and the bytes after them, or None to wait for more."""
         held = self._held
-        while self._scanned + 9 <= len(held):
+        while self._scanned + _FRAME_HEADER_BYTES <= len(held):
             start: int = self._scanned
-            head, flags = _FRAME.unpack_from(held, start)
-            end = start + 9 + (head >> 8)
-            size = head >> 8
-            is_expected = head & 0xFF == (_CONTINUATION if start else _HEADERS)
-            is_whole = not start and flags & _END_HEADERS
-            if is_whole or not is_expected or size > _FRAME_BYTES_MAX or end > HEAD_BYTES_MAX:
+            payload_start = start + _FRAME_HEADER_BYTES
+            size = _length_of(held, start)
+            end: int = payload_start + size
+            flags = held[start + _FLAGS_AT]
+
+            is_first = start == 0
+            expected_type = _HEADERS if is_first else _CONTINUATION
+            is_whole_block = is_first and flags & _END_HEADERS
+            is_too_large = size > _FRAME_BYTES_MAX or end > HEAD_BYTES_MAX
+            if is_whole_block or is_too_large or held[start + _TYPE_AT] != expected_type:
+                self._held = bytearray()
                 # An invalid header block ends the connection, so the rest needs no filter.
-                self._held, self._skipped = bytearray(), sys.maxsize if start else size
-                return bytes(held[: start + 9]), bytes(held[start + 9 :])
+                self._skipped = size if is_first else sys.maxsize
+                return bytes(held[:payload_start]), bytes(held[payload_start:])
 
             if end > len(held):
                 break
-            self._scanned += 9 + int(size)
+            self._scanned = end
             if flags & _END_HEADERS:
                 self._held = bytearray()
                 return self._filtered(bytes(held[:end])), bytes(held[end:])
         return None
 
     def _filtered(self, frames: bytes) -> bytes:
-        with suppress(IndexError):
-            if len(frames) > STRING_BYTES_MAX:
-                block = _block_of(frames)
-                if len(shorter := _without_long_strings(block)) < len(block):
-                    self.has_replaced = True
-                    return _frames_of(shorter, frames[4] & _END_STREAM, frames[5:9])
-        return frames
+        if len(frames) <= STRING_BYTES_MAX:
+            return frames
+
+        try:
+            block = _block_of(frames)
+            shorter = _without_long_strings(block)
+        except IndexError:
+            return frames
+        if len(shorter) >= len(block):
+            return frames
+
+        self.has_replaced = True
+        flags = frames[_FLAGS_AT] & _END_STREAM
+        stream_id = frames[_STREAM_ID_AT:_FRAME_HEADER_BYTES]
+        return _frames_of(shorter, flags, stream_id)
+
+
+def _length_of(frames: bytes | bytearray, start: int) -> int:
+    """Return the length of the payload of the frame that begins at ``start``."""
+    return int.from_bytes(frames[start : start + _TYPE_AT])
 
 
 def _block_of(frames: bytes) -> bytes:
+    """Return the header block in a HEADERS frame and its CONTINUATION frames."""
     fragments = list[bytes]()
     start = 0
     while start < len(frames):
-        end = start + 9 + int.from_bytes(frames[start : start + 3])
-        fragments.append(frames[start + 9 : end])
+        payload_start = start + _FRAME_HEADER_BYTES
+        end = payload_start + _length_of(frames, start)
+        fragments.append(frames[payload_start:end])
         start = end
 
     first = fragments[0]
-    flags = frames[4]
+    flags = frames[_FLAGS_AT]
     if flags & _PADDED:
-        first = first[1 : len(first) - first[0]]
-    return b"".join((first[5:] if flags & _PRIORITY else first, *fragments[1:]))
+        padding_bytes = first[0]
+        first = first[1 : len(first) - padding_bytes]
+    if flags & _PRIORITY:
+        first = first[_PRIORITY_BYTES:]
+    return b"".join((first, *fragments[1:]))
 
 
 def _frames_of(block: bytes, flags: int, stream_id: bytes) -> bytes:
+    """Split a header block into a HEADERS frame with these flags, and CONTINUATION frames."""
     frames = list[bytes]()
     kind = _HEADERS
     for start in range(0, len(block), _FRAME_BYTES_MAX):
         fragment = block[start : start + _FRAME_BYTES_MAX]
-        flags |= _END_HEADERS if start + len(fragment) == len(block) else 0
-        frames += len(fragment).to_bytes(3), bytes((kind, flags)), stream_id, fragment
+        if start + len(fragment) == len(block):
+            flags |= _END_HEADERS
+        header = len(fragment).to_bytes(3) + bytes((kind, flags)) + stream_id
+        frames.append(header + fragment)
+
         kind = _CONTINUATION
         flags = 0
     return b"".join(frames)
@@ -173,27 +218,52 @@ def _without_long_strings(block: bytes) -> bytes:
         if at >= len(block):
             break
 
-        first = block[at]
-        bits = 7 if first & 0x80 else 6 if first & 0x40 else 5 if first & 0x20 else 4
-        index, at = _integer(block, at, bits)
-        # Only a literal field has strings. Its name is one of them unless an index names it.
-        for _ in range(0 if bits in (7, 5) else 1 if index else 2):
-            length, start = _integer(block, at, 7)
-            if STRING_BYTES_MAX < length <= len(block) - start:
-                parts += block[copied:at], _TOO_LONG_LENGTH, TOO_LONG
-                copied = start + length
-            at = start + length
-    return b"".join((*parts, block[copied:]))
+        string_count, at = _start_of_entry(block, at)
+        for _ in range(string_count):
+            length, start = _integer(block, at, bits=7)
+            end = start + length
+            if length > STRING_BYTES_MAX and end <= len(block):
+                parts += [block[copied:at], _TOO_LONG_LENGTH, TOO_LONG]
+                copied = end
+            at = end
+
+    parts.append(block[copied:])
+    return b"".join(parts)
+
+
+def _start_of_entry(block: bytes, at: int) -> tuple[int, int]:
+    """Return the number of strings in an entry of a header block, and the position of the first."""
+    first = block[at]
+    if first & _INDEXED_FIELD:
+        _, after = _integer(block, at, bits=7)
+        return 0, after
+
+    if first & _LITERAL_WITH_INDEXING:
+        name_index, after = _integer(block, at, bits=6)
+    elif first & _TABLE_SIZE_UPDATE:
+        _, after = _integer(block, at, bits=5)
+        return 0, after
+    else:
+        name_index, after = _integer(block, at, bits=4)
+
+    # A literal field has its value as a string, and also its name unless an index names it.
+    string_count = 1 if name_index else 2
+    return string_count, after
 
 
 def _integer(block: bytes, at: int, bits: int) -> tuple[int, int]:
     """Return the integer that begins in the last bits of a byte, and the position after it."""
     limit = (1 << bits) - 1
-    if (value := block[at] & limit) < limit:
-        return value, at + 1
-    for count in range(4):  # A longer number would exceed any block.
-        byte = block[at + 1 + count]
-        value += (byte & 0x7F) << 7 * count
-        if byte < 0x80:
-            return value, at + 2 + count
+    value = block[at] & limit
+    at += 1
+    if value < limit:
+        return value, at
+
+    # Each further byte adds seven bits. Its highest bit is set if another byte follows.
+    for shift in (0, 7, 14, 21):  # A longer number would exceed any block.
+        byte = block[at]
+        at += 1
+        value += (byte & 0x7F) << shift
+        if not byte & 0x80:
+            return value, at
     raise IndexError

@@ -54,14 +54,19 @@ class Http2Server(Http2Connection):
         self.accept(stream)
         self.changed[stream] = None
 
-        if (fields := self.received(stream, event.headers)) is not None:
-            stream.head = request = _request_of(fields, not event.end_stream)
-            stream.has_last, stream.may_send_body = event.end_stream, request.method != b"HEAD"
+        fields = self.received(stream, event.headers)
+        if fields is not None:
+            request = _request_of(fields, not event.end_stream)
+            stream.head = request
+            stream.has_last = event.end_stream
+            stream.may_send_body = request.method != b"HEAD"
+
         if len(self.streams) > UNCOUNTED_STREAMS:
             self.count_head(stream, event.headers)
 
     def deliver(self) -> None:
-        for stream in self.changed if self.error is None else self.streams.values():
+        affected = self.changed if self.error is None else self.streams.values()
+        for stream in affected:
             if self.error or stream.error:
                 # No response can reach the client, so its request is not worth forwarding.
                 stream.discard_input()
@@ -118,14 +123,17 @@ def _request_of(fields: Sequence[Header], has_body: bool) -> Request:
     if len(by_name) != len(fields):
         by_name = index_of(fields)
 
-    count = len(by_name)
+    name_count = len(by_name)
     method = by_name.pop(b":method")
     target = by_name.pop(b":path", b"")
     authority = by_name.pop(b":authority", b"") or by_name.get(b"host", b"")
     by_name.pop(b":scheme", None)
 
-    headers = list(fields[count - len(by_name) :])
-    request = Request(headers, by_name, method, target, authority, has_body, b"te" in by_name)
+    pseudo_header_count = name_count - len(by_name)
+    headers = list(fields[pseudo_header_count:])
+    accepts_trailers = b"te" in by_name
+    request = Request(headers, by_name, method, target, authority, has_body, accepts_trailers)
+
     if by_name.get(b"te") == b"trailers":  # This is a faster ``remove``, for every gRPC call.
         headers.remove((b"te", by_name.pop(b"te")))
     if not _PER_HOP.isdisjoint(by_name):

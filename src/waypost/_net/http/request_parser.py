@@ -22,6 +22,13 @@ class ProxyRequest(Exception):
     """The client has sent CONNECT."""
 
 
+def _is_about_method(error: httptools.HttpParserError) -> bool:
+    if isinstance(error, httptools.HttpParserInvalidMethodError):
+        return True
+    # The methods of RTSP, such as FLUSH, raise no HttpParserInvalidMethodError.
+    return str(error).startswith("Invalid method for")
+
+
 class BaseRequestParser(ABC):
     """The parser of one connection. ``httptools`` calls the methods that start with ``on_``."""
 
@@ -46,21 +53,20 @@ class BaseRequestParser(ABC):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
-            return self._after_upgrade_offer(data[upgrade.args[0] :])
+            head_end = upgrade.args[0]
+            return self._after_upgrade_offer(data[head_end:])
         except httptools.HttpParserError as error:
             # The parser doesn't report the position, so only the start of the data can be retried.
             is_at_start = not was_in_request and self._parsed_count == parsed_count
-            # The methods of RTSP, such as FLUSH, raise no HttpParserInvalidMethodError.
-            is_method = str(error).startswith("Invalid method for") or isinstance(
-                error, httptools.HttpParserInvalidMethodError
-            )
-            if not (is_method and is_at_start and (found := _UNKNOWN_METHOD.match(data))):
+            match = _UNKNOWN_METHOD.match(data)
+            if not (match and is_at_start and _is_about_method(error)):
                 raise MalformedRequest(f"The request is not valid HTTP/1.1 ({error}).") from None
 
-            self.unknown_method = found[1]
+            # Parse the request again, with a method that llhttp knows.
+            self.unknown_method = match.group(1)
             self._url = b""
             self._parser = httptools.HttpRequestParser(self)
-            return b"PATCH" + data[found.end(1) :]
+            return b"PATCH" + data.removeprefix(self.unknown_method)
         return None
 
     def on_message_begin(self) -> None:

@@ -192,4 +192,4 @@ def index_of(headers: Iterable[Header]) -> dict[bytes, bytes]:
 
 def without(headers: Iterable[Header], names: Container[bytes]) -> list[Header]:
     """Return the headers, except for those with one of these lowercase names."""
-    return [each for each in headers if each[0].lower() not in names]
+    return [header for header in headers if header[0].lower() not in names]
