@@ -22,7 +22,8 @@ def open_cache_file(path: Path) -> BinaryIO:
     # Check the open file, because another user could replace the path. A pipe must not block.
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     status = os.fstat(descriptor)
-    is_private = status.st_uid in (0, os.geteuid()) and not status.st_mode & 0o022
+    is_writable_by_others = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    is_private = status.st_uid in (0, os.geteuid()) and not is_writable_by_others
     if is_private and stat.S_ISREG(status.st_mode):
         return os.fdopen(descriptor, "rb")
     os.close(descriptor)
@@ -51,19 +52,22 @@ def directory_default(connection_file: Path | None = None) -> Path | None:
     """Return the directory beside a connection file, or else that of XDG or systemd."""
     if connection_file is not None:
         with suppress(OSError):
-            status = (beside := directory_beside(connection_file)).lstat()
+            beside = directory_beside(connection_file)
+            status = beside.lstat()
             is_own = not hasattr(os, "geteuid") or status.st_uid == os.geteuid()
             if is_own and stat.S_ISDIR(status.st_mode):
                 return beside
 
-    of_unit = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
-    for base in map(Path, (os.environ.get("XDG_CACHE_HOME", ""), of_unit)):
+    xdg_directory = os.environ.get("XDG_CACHE_HOME", "")
+    systemd_directory = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
+    for base in (Path(xdg_directory), Path(systemd_directory)):
         if base.is_absolute():
             return base / "waypost"
 
     with suppress(RuntimeError, OSError):  # A container's user may have no home.
         directory = Path.home() / ".cache" / "waypost"
-        existing = next(filter(Path.exists, (directory, *directory.parents)), directory)
+        ancestors = (directory, *directory.parents)
+        existing = next((path for path in ancestors if path.exists()), directory)
         if os.access(existing, os.W_OK | os.X_OK):
             return directory
     return temporary_directory()

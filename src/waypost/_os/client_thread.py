@@ -233,7 +233,9 @@ class _Threads:
     def enter(self) -> ClientThread:
         """Return the thread, starting it if necessary. Pair each call with ``leave``."""
         with self._lock:
-            thread = self._thread = self._thread or ClientThread()
+            if self._thread is None:
+                self._thread = ClientThread()
+            thread = self._thread
             thread.count += 1
         return thread
 
@@ -254,7 +256,8 @@ class _Threads:
 
         with suppress(Unavailable):  # The thread may have just stopped.
             ends_s = monotonic() + STOP_S
-            for future in [thread.submit(client.close()) for client in list(thread.clients)]:
+            closings = [thread.submit(client.close()) for client in list(thread.clients)]
+            for future in closings:
                 future.wait(max(0.0, ends_s - monotonic()))
         thread.has_ended.wait(SHUTDOWN_TIMEOUT_S)
 

@@ -10,8 +10,11 @@ def crash_of(error: BaseException | None) -> str:
     The exception's message is left out, because it may contain a secret.
     """
     if isinstance(error, SystemExit) and error.code:
-        return f"the program exited with code {error.code if isinstance(error.code, int) else 1}"
-    return f"the program raised {type(error).__name__[:80]}" if isinstance(error, Exception) else ""
+        code = error.code if isinstance(error.code, int) else 1
+        return f"the program exited with code {code}"
+    if isinstance(error, Exception):
+        return f"the program raised {type(error).__name__[:80]}"
+    return ""
 
 
 def crash_at_exit() -> str:

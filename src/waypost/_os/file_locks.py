@@ -42,7 +42,8 @@ if sys.platform == "win32":
         return _call("LockFileEx", file, _WHOLE_FILE, kind | _FAIL_IMMEDIATELY)
 
     def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
-        return _call("LockFileEx", file, byte, is_exclusive * (_EXCLUSIVE | _FAIL_IMMEDIATELY))
+        flags = _EXCLUSIVE | _FAIL_IMMEDIATELY if is_exclusive else 0
+        return _call("LockFileEx", file, byte, flags)
 
     def _unlock(file: int, byte: int) -> None:
         _call("UnlockFileEx", file, byte)
@@ -52,8 +53,9 @@ else:
 
     def try_lock(file: int, *, is_shared: bool = False) -> bool:
         """Lock a file until it is closed. Return False if it has a conflicting lock."""
+        kind = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
         try:
-            fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+            fcntl.flock(file, kind | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
         return True

@@ -125,16 +125,21 @@ def _pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bo
 
     os.register_at_fork(before=note_python_fork)
 
-    _c_callbacks.extend(map(ctypes.CFUNCTYPE(None), (pause, resume)))
+    c_function = ctypes.CFUNCTYPE(None)
+    before_fork = c_function(pause)
+    after_fork_in_parent = c_function(resume)
+    _c_callbacks.extend((before_fork, after_fork_in_parent))
+
     libc = ctypes.CDLL(None)
     # Glibc exports the function only under its internal name, which takes one more argument.
     register = getattr(libc, "__register_atfork", None) or libc.pthread_atfork
-    register(*_c_callbacks[-2:], None, None)
+    register(before_fork, after_fork_in_parent, None, None)
 
 
 def _write_all(descriptor: int, data: bytes) -> None:
     while data:
-        data = data[os.write(descriptor, data) :]
+        written = os.write(descriptor, data)
+        data = data[written:]
 
 
 def after_fork(callback: Callable[[], object]) -> None:
@@ -144,16 +149,16 @@ def after_fork(callback: Callable[[], object]) -> None:
 
 def close_in_children(socket: Any) -> None:
     """Keep forked children from holding a socket open after this process has closed it."""
-    _private_sockets.difference_update(
-        [private for private in _private_sockets.copy() if private.fileno() < 0]
-    )
+    closed = [private for private in _private_sockets.copy() if private.fileno() < 0]
+    _private_sockets.difference_update(closed)
     _private_sockets.add(socket)
 
 
 def _release_sockets() -> None:
     # The descriptors stay in use, because the objects that own them will close them.
     while _private_sockets:
-        if (descriptor := _private_sockets.pop().fileno()) >= 0:
+        descriptor = _private_sockets.pop().fileno()
+        if descriptor >= 0:
             null = os.open(os.devnull, os.O_RDWR)
             os.dup2(null, descriptor, inheritable=False)
             os.close(null)

@@ -41,7 +41,8 @@ class LogLimit:
             self._forget_ended(now_s)
             interval = self._intervals[key] = _Interval(now_s, [])
 
-        if len(interval.texts) >= self._lines or (text is not None and text in interval.texts):
+        is_repeated = text is not None and text in interval.texts
+        if is_repeated or len(interval.texts) >= self._lines:
             interval.omitted += 1
             return False
         interval.texts.append(text)

@@ -15,7 +15,7 @@ from _thread import get_native_id
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import wraps
 from time import monotonic
 from traceback import format_exception
 from typing import Any, Final, NamedTuple, ParamSpec
@@ -83,10 +83,13 @@ class _HubQueue:
 
     def _expire(self) -> None:
         while True:
-            sys.modules["gevent.monkey"].get_original("time", "sleep")(HUB_WAIT_S)
+            sleep = sys.modules["gevent.monkey"].get_original("time", "sleep")
+            sleep(HUB_WAIT_S)
+
             self._timed_pid = 0  # This precedes the check, so that ``put`` cannot be missed.
             try:
-                if self._lines[0][1] <= monotonic():
+                _, deadline_s, _ = self._lines[0]
+                if deadline_s <= monotonic():
                     self.flush(_Line.write)
             except IndexError:
                 return
@@ -94,7 +97,8 @@ class _HubQueue:
 
 
 def _is_patched() -> bool:
-    return bool(getattr(sys.modules.get("gevent.monkey"), "is_anything_patched", bool)())
+    is_anything_patched = getattr(sys.modules.get("gevent.monkey"), "is_anything_patched", None)
+    return is_anything_patched is not None and bool(is_anything_patched())
 
 
 def _must_queue() -> bool:
@@ -103,7 +107,11 @@ def _must_queue() -> bool:
 
 def note_hub() -> None:
     """Remember gevent's main hub, which only the main thread can look up."""
-    if _is_patched() and not _must_queue() and (hub := sys.modules["gevent"].get_hub()).main_hub:
+    if not _is_patched() or _must_queue():
+        return
+
+    hub = sys.modules["gevent"].get_hub()
+    if hub.main_hub:
         _queue.hub = hub
 
 
@@ -123,7 +131,9 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         if self._allows(level):
             error = kwargs.get("exc_info") or None
-            self._send(level, msg, args, sys.exception() if error is True else error)
+            if error is True:
+                error = sys.exception()
+            self._send(level, msg, args, error)
 
     def announce(self, text: str) -> None:
         """Log a line at INFO level, even if Python's default configuration would hide it.
@@ -150,18 +160,25 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     ) -> None:
         logger = self.logger
         with suppress(Exception):
-            path, number, function, _ = logger.findCaller(stacklevel=3)
+            path, line_number, function, _ = logger.findCaller(stacklevel=3)
             info = None if error is None else (type(error), error, error.__traceback__)
-            make = partial(logger.makeRecord, logger.name, level, path, number, msg, args, info)
+
+            def emit() -> None:
+                record = logger.makeRecord(
+                    logger.name, level, path, line_number, msg, args, info, function
+                )
+                logger.handle(record)
+
             text = str(msg) % args if args else str(msg)
             if error is not None:
                 text += "\n" + "".join(format_exception(error))
-            _hand_over(_Line(text, lambda: logger.handle(make(function))))
+            _hand_over(_Line(text, emit))
 
 
 def report_fault(place: str) -> None:
     """Log the exception that is being handled, which must not reach the application."""
-    if (now_s := monotonic()) >= faults.get(place, now_s):
+    now_s = monotonic()
+    if now_s >= faults.get(place, now_s):
         faults[place] = now_s + FAULT_PAUSE_S
         text = "Waypost continues after an unexpected error in %s."
         log.error(text, place, exc_info=sys.exception())

@@ -48,5 +48,6 @@ def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> ExitS
             loop.add_signal_handler(number, handle, number)
             handlers.callback(loop.remove_signal_handler, number)
         except NotImplementedError:  # Windows
-            handlers.callback(signal.signal, number, signal.signal(number, hand_over))
+            previous = signal.signal(number, hand_over)
+            handlers.callback(signal.signal, number, previous)
     return handlers

@@ -78,11 +78,7 @@ class Supervision:
         for byte in received:
             if byte == signal.SIGKILL:
                 self._kill_at = 0.0
-            elif byte in (signal.SIGTSTP, signal.SIGCONT) or (
-                byte == signal.SIGINT and self._is_running and self._has_terminal(os.getpgrp())
-            ):
-                # A terminal sends these signals to the whole process group, so shells and
-                # launchers such as uv do not forward them.
+            elif self._is_for_group(byte):
                 send_signal(os.killpg, self._program, byte)
             else:
                 self._send(byte)
@@ -93,6 +89,15 @@ class Supervision:
             # Also send SIGCONT, because a suspended process cannot handle SIGTERM.
             self._send(signal.SIGCONT)
             self._kill_at = time.monotonic() + END_S_MAX
+
+    def _is_for_group(self, number: int) -> bool:
+        """Return True if a terminal would send a signal to the whole process group.
+
+        Shells and launchers such as uv do not forward such signals.
+        """
+        if number == signal.SIGINT:
+            return self._is_running and self._has_terminal(os.getpgrp())
+        return number in (signal.SIGTSTP, signal.SIGCONT)
 
     def _send(self, number: int) -> None:
         """Send a signal to the program's main process.
@@ -188,8 +193,16 @@ def children() -> list[int]:
 
 def parents() -> dict[int, int]:
     """Return the parent of each process. The result is empty without /proc."""
-    pids = map(int, filter(str.isdigit, os.listdir("/proc") if os.access("/proc", os.R_OK) else ()))
-    return {pid: int(fields[1]) for pid in pids if (fields := status_of(pid))}
+    if not os.access("/proc", os.R_OK):
+        return {}
+
+    pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    parent_of: dict[int, int] = {}
+    for pid in pids:
+        if fields := status_of(pid):
+            _state, parent, *_ = fields
+            parent_of[pid] = int(parent)
+    return parent_of
 
 
 def status_of(pid: int) -> list[bytes]:

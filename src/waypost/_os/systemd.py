@@ -10,11 +10,11 @@ def notify_systemd(state: str) -> None:
 
     A socket name that starts with @ is in the abstract namespace.
     """
-    if name := os.environ.get("NOTIFY_SOCKET"):
-        with (
-            contextlib.suppress(OSError),
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender,
-        ):
-            sender.sendto(
-                state.encode(), socket.MSG_DONTWAIT, f"\0{name[1:]}" if name[0] == "@" else name
-            )
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    if address.startswith("@"):
+        address = "\0" + address.removeprefix("@")
+
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.sendto(state.encode(), socket.MSG_DONTWAIT, address)

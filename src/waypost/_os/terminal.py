@@ -47,4 +47,7 @@ def warn(message: str) -> None:
 
 def is_writable(descriptor: int) -> bool:
     """Return False if a short write would block. Windows can report that only for sockets."""
-    return sys.platform == "win32" or bool(select.select([], [descriptor], [], 0)[1])
+    if sys.platform == "win32":
+        return True
+    _, writable, _ = select.select([], [descriptor], [], 0)
+    return bool(writable)

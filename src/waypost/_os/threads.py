@@ -38,7 +38,8 @@ HUB_EXIT_S: Final = 1.0
 def refuse_eventlet(*, is_selected: bool = False) -> None:
     """Raise ``Invalid`` if eventlet has patched this process, or if a server is about to use it."""
     patcher = sys.modules.get("eventlet.patcher")
-    if is_selected or (patcher and any(map(patcher.is_monkey_patched, ("thread", "socket")))):
+    is_patched = patcher is not None and any(map(patcher.is_monkey_patched, ("thread", "socket")))
+    if is_selected or is_patched:
         raise Invalid(
             "Waypost does not support eventlet, which is being retired. Use gevent or threads "
             "instead of eventlet."
@@ -70,7 +71,8 @@ class Flag:
         with self._lock:
             self.is_set = True
             while self._wakers:
-                self._wakers.pop()()
+                wake = self._wakers.pop()
+                wake()
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the flag is set. Return False if the timeout expires first."""
@@ -98,9 +100,11 @@ _Waiter = tuple[Callable[[], None], Callable[[float | None], object]]
 def _thread_waiter() -> _Waiter:
     lock = unpatched("_thread", "allocate_lock")()
     lock.acquire()
-    return lock.release, lambda timeout_s: lock.acquire(
-        True, -1 if timeout_s is None else timeout_s
-    )
+
+    def block(timeout_s: float | None) -> None:
+        lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
+
+    return lock.release, block
 
 
 def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
@@ -143,7 +147,8 @@ hub_cleanups: Final[set[Flag]] = set()
 def _destroy_hub() -> None:
     """Destroy the hub of this thread, unless the process is exiting."""
     # Add the flag before the check, so that ``_finish_hub_cleanups`` cannot miss this thread.
-    hub_cleanups.add(is_done := Flag())
+    is_done = Flag()
+    hub_cleanups.add(is_done)
     try:
         if not _exiting.is_set:
             sys.modules["gevent"].get_hub().destroy()
