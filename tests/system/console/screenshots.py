@@ -15,12 +15,15 @@ from typing import Any
 
 import httpx2
 
+from tests.support import applications
 from tests.support.browser import VIEWS, chromium, faults_of
+from tests.support.nodes import server_in_thread
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import WAYPOST, run_process
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.console.shop import SHOP, Service, Shop, shop_of
 from waypost import Registration
+from waypost._protocol.native.commands import Attach, Command, RecordRun
 
 SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
 DOCS_VIEWS = ("service?service=orders", "overview", "dependencies", "cluster")
@@ -95,6 +98,38 @@ def photograph_for_docs(url: str, folder: Path) -> None:
             page.screenshot(path=folder / f"console-{view.partition('?')[0]}.png")
 
 
+def photograph_application(folder: Path) -> None:
+    """Take the picture of a deployed application, one of whose machines is off.
+
+    A real deploy needs machines with systemd, so a separate node gets its record and its replicas.
+    """
+    record = applications.shop(
+        applications.placed("api", "m1", "m2", "m3", replicas=2),
+        applications.placed("mail", "m1", "m2"),
+        applications.placed("backup", "m2", is_scheduled=True),
+    )
+    session = Attach("workers", "elsewhere", 600_000, 600_000)
+    commands: list[Command] = [
+        applications.DECLARATIONS,
+        session,
+        RecordRun("backup", "1", "m2", applications.CURRENT, exit_code=0),
+    ]
+    for machine in "m1", "m2":
+        commands.append(applications.api_replica(machine, number=1))
+        commands.append(applications.api_replica(machine, number=2))
+        commands.append(RecordRun("mail", machine, machine, applications.CURRENT, session.session))
+
+    with server_in_thread() as node, chromium() as page:
+        node.submit(node.server.registry.write(commands)).result()
+        node.submit(applications.store_record(node.server, record)).result()
+
+        page.set_viewport_size(DOCS_SIZE | {"height": 400})
+        page.emulate_media(color_scheme="dark")
+        page.goto(f"http://{node.server.http_address}/#/applications")
+        page.wait_for_selector("main section")
+        page.screenshot(path=folder / "console-applications.png")
+
+
 async def run(cluster: ClusterProcesses, options: argparse.Namespace) -> None:
     url = f"http://{cluster.nodes['a'].http}/"
     async with AsyncExitStack() as stack:
@@ -129,6 +164,9 @@ def main() -> None:
         cluster = ClusterProcesses(Path(directory), "--backup-dir", f"{directory}/backups")
         with cluster:
             asyncio.run(run(cluster, options))
+
+    if options.docs:
+        photograph_application(options.folder)
 
 
 if __name__ == "__main__":
