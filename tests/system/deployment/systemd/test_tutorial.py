@@ -46,25 +46,29 @@ def test_tutorial_rejects_a_release_and_alerts_without_a_failed_call(tmp_path: P
         output = _follow(on_one_machine, machines)
 
     assert "customer | Responses by status: {200: 50}" in output
+    assert '"machine":"m1","program":"orders","kind":"service","state":"healthy"' in output
     assert '{"cents":900}' in output
+    assert "step 3 of 3" in output
     assert re.search(r"(?m)^prices r2-\w+: accepted", output)
     assert re.search(r"(?m)^orders 1-\w+: unchanged", output)
     assert re.search(r"(?m)^prices r3-\w+: rejected", output)
     assert "The deploy failed with exit code 5." in output
-    assert re.search(r"(?m)^Responses by status: \{200: \d+\}$", output)
+    assert re.search(r"(?m)m1 prices r3-\w+ \| ZeroDivisionError: division by zero$", output)
+    assert re.search(r"(?m)m1 customer 1-\w+ \| Responses by status: \{200: \d+\}$", output)
     assert "\nWaypostRolloutRolledBack\n" in output
     assert "fails more often" in output
 
 
 def test_tutorial_grows_to_three_machines(tmp_path: Path) -> None:
     with booted(tmp_path, ["m1", "m2", "m3"]) as machines:
-        _follow(TUTORIAL, machines)
+        output = _follow(TUTORIAL, machines)
 
         members = machines[0].run("waypost cluster status --json")
         assert len(re.findall(r'"votes": ?true', members)) == 3, members
         instances = machines[0].run("waypost resolve prices --json")
         for each in machines:
             assert f'"{each.address}"' in instances
+            assert f'"machine":"{each.name}","program":"prices"' in output
             log = each.run(
                 "until journalctl -t shop-customer -o cat | grep Responses; do sleep 1; done"
             )
