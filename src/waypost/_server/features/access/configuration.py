@@ -83,8 +83,10 @@ class ConfigurationOperations:
         if (principal := PRINCIPAL.get()) is not None:
             principal.refresh()
         applicant = applicant_of(self._node.catalog, principal.identity.name if principal else "")
+
         if request.action == "export":
             return await self._export(applicant, request.configuration.namespace)
+
         # A viewer sees the changes that an admin would make, so a review needs no right to write.
         is_review = request.action == "diff" and applicant.grants.viewer
         if is_review:
@@ -93,10 +95,12 @@ class ConfigurationOperations:
         if isinstance(changes := plan(self._node.catalog, command, applicant), Refused):
             raise error_of(changes)
         self._refuse_silent_replacement(command, changes)
+
         warnings = self._evidence_warnings(command) + self._unpruned(
             request.configuration, applicant
         )
         result = replace(self._result(command, changes), warnings=warnings)
+
         writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
             command = await self._admit(command, writes, is_diff=request.action == "diff")
@@ -104,9 +108,11 @@ class ConfigurationOperations:
             if request.action == "apply":
                 raise Rejected(refusal)
             return replace(result, refusal=refusal)
+
         kinds = {change.kind for change in changes if change.is_write}
         if request.action == "diff" or not kinds:
             return result
+
         result = replace(result, enforced=self._newly_enforced(command))
         unwrap((await self._registry.write_setting([command])).outcomes[0])
         if "trust" in kinds:
@@ -144,7 +150,7 @@ class ConfigurationOperations:
         return await self._identities.in_use.refusal_of(command, changes)
 
     def _newly_enforced(self, command: Apply) -> list[ServiceName]:
-        wanted = (name for name, each in command.services.items() if each.mtls == "enforced")
+        wanted = (name for name, service in command.services.items() if service.mtls == "enforced")
         return [name for name in wanted if name not in self._node.catalog.enforced]
 
     async def _validated(self, configuration: Apply, applicant: Applicant) -> Apply:
@@ -157,6 +163,7 @@ class ConfigurationOperations:
                     raise Invalid("The entry appears twice. Remove one.", field="name")
                 if isinstance(entry, DeclaredService) and applicant.may_read((key[0], name)):
                     entry = self._with_stored_urls(name, entry)
+
             # A file's programs bring their identities along, which must not stop a pipeline.
             is_unchanged = key[0] == "identities" and entry == self._shown((key[0], name), None)
             if applicant.grants.admin or not (is_unchanged and applicant.grants.operate):
@@ -182,15 +189,18 @@ class ConfigurationOperations:
         # The client's address allows nothing, as a CI runner's soon belongs to another machine.
         origin = origin_of("", PRINCIPAL.get())
         admitted = {""}
+
         for name in self._newly_enforced(command)[:1]:
             with _about(("services", name)):
                 require_secured(self._node)
+
         for change in writes:
             with _about(change.key):
                 if change.kind == "trust" and change.action != "take":
                     self._identities.admit_rule(command.trust[change.name])
                 if change.kind != "services":
                     continue
+
                 service, before = services[change.name], stored.get(change.name)
                 urls = _urls(service)
                 if not is_diff:
@@ -244,6 +254,7 @@ class ConfigurationOperations:
             if is_selected and applicant.may_read(key) and (entry := self._shown(key, like)):
                 changes.append(EntryChange(*key, "keep", source))
                 entries[key] = entry
+
         warnings = [
             f"The service {name!r} enforces mutual TLS, but is not declared. To keep that in a "
             'file, declare it with mtls = "enforced".'
@@ -255,7 +266,7 @@ class ConfigurationOperations:
         return ConfigurationResult(changes, Apply("").with_entries(entries), warnings)
 
     def _result(self, command: Apply, changes: list[EntryChange]) -> ConfigurationResult:
-        keys = (each.key for each in changes if each.action != "keep")
+        keys = (change.key for change in changes if change.action != "keep")
         wanted = command.entries()
         entries = {key: entry for key in keys if (entry := self._shown(key, wanted.get(key)))}
         return ConfigurationResult(changes, Apply("").with_entries(entries))

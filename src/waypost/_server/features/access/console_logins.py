@@ -71,12 +71,14 @@ class Logins:
         match = _FORM.fullmatch(text)
         if match is None:
             return None
+
         node = self._node
         table = self._node.catalog.identities
         payload = match[1]
         name = match[2]
         ends_ms = int(match[3])
         nonce = int(match[4])
+
         identity = table.by_name.get(name)
         if (
             identity is None
@@ -84,6 +86,7 @@ class Logins:
             or table.is_logged_out(name, (ends_ms, nonce))
         ):
             return None
+
         for key, credential in product(node.operator_keys, identity.credentials + identity.expired):
             if hmac.compare_digest(match[5], _signature(key, credential.sha256, payload)):
                 return Login(name, credential.sha256, ends_ms, nonce)

@@ -75,6 +75,7 @@ class IdentityOperations:
         """Run an identity or security operation, and return the resulting ``AccessState``."""
         if request.operation in ("obtain", "check-token"):
             return await self._handle_for_holder(request)
+
         is_read = request.operation == "list"
         self._require_admin(or_viewer=is_read)
         node = self._node
@@ -83,6 +84,7 @@ class IdentityOperations:
         if principal is not None:
             principal.refresh()
         self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
+
         outcome = 0
         sent_to = list[str]()
         keys_failure = ""
@@ -110,10 +112,13 @@ class IdentityOperations:
                 outcome, ended = await self._change_rule(request.name, DropTrustRule(request.name))
             case "allow" | "rotate" | "revoke":
                 outcome, warning = await self._change_identity(request)
+
         table = node.catalog.identities
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
         views = [
-            self._view(each) for name, each in sorted(known.items()) if request.name in ("", name)
+            self._view(identity)
+            for name, identity in sorted(known.items())
+            if request.name in ("", name)
         ]
         return AccessState(
             table.is_enforced,
@@ -137,9 +142,11 @@ class IdentityOperations:
         validate_identity_name(name)
         if len(request.sha256) != 32:
             raise Invalid("The request needs the SHA-256 hash of a token.", field="sha256")
+
         await node.barrier()
         if principal is not None:
             principal.refresh()
+
         holder = request.holder
         grants = identity_grants(principal)
         if principal is None or grants.admin or not grants.deploy:
@@ -148,12 +155,17 @@ class IdentityOperations:
             holder = principal.identity.name
         else:
             raise denied(principal.identity, f"obtain a token of {name!r}", f"--deploy {name}")
+
         if request.operation == "obtain":
             validate_holder(holder)
             await self._commit(ObtainToken(name, request.sha256, holder))
+
         table = node.catalog.identities
         identity = table.by_name.get(name) or Identity(name, Grants(), 0)
-        is_valid = any(p.sha256 == request.sha256 and not p.until_ms for p in identity.credentials)
+        is_valid = any(
+            credential.sha256 == request.sha256 and not credential.until_ms
+            for credential in identity.credentials
+        )
         return AccessState(
             table.is_enforced,
             [IdentityView(name, Grants(namespace=identity.grants.namespace), 0, 0, 0)],
@@ -206,6 +218,7 @@ class IdentityOperations:
             await self._check(request, command)
         if request.operation == "rotate" and request.ms:
             warning = await self._rotation_warning(request)
+
         outcome = await self._commit(command)
         source = self._node.catalog.declarations.sources.get(("identities", request.name))
         if request.operation == "allow" and outcome and source is not None:
@@ -220,8 +233,13 @@ class IdentityOperations:
         identity = self._node.catalog.identities.by_name.get(request.name)
         if identity is None:
             return ""
-        older = [p.sha256 for p in identity.credentials if not p.holder]
-        loss = Loss(tokens={each: request.name for each in older if each != request.sha256})
+
+        older = [credential.sha256 for credential in identity.credentials if not credential.holder]
+        loss = Loss(
+            tokens={
+                token_hash: request.name for token_hash in older if token_hash != request.sha256
+            }
+        )
         sentences = list[str]()
         if lines := await self.in_use.affected_by(loss, may_wait=False):
             overlap = format_time_left(max(request.ms, 60_000))
@@ -229,6 +247,7 @@ class IdentityOperations:
                 f"The previous tokens end within {overlap}. Give the new one to these "
                 f"clients: {'; '.join(lines)}."
             )
+
         if holders := _holders_of(identity):
             sentences.append(
                 f"The tokens held by {shortened(', '.join(holders), 200)} stay valid. To end them "
@@ -251,8 +270,10 @@ class IdentityOperations:
                 name = identity.name
                 locks = sum(kind == LOCK_SESSION for kind, _ in owners.resources_of(name))
                 before[name] = identity, owners.total_of(name).instances, locks
+
         outcome = await self._commit(command)
         await self.purge_revoked()
+
         table = node.catalog.identities
         gone = [counts for name, counts in before.items() if name not in table.by_name]
         tokens = (token for identity, _, _ in before.values() for token in identity.credentials)
@@ -279,6 +300,7 @@ class IdentityOperations:
                 "The nodes of this registry do not authenticate each other yet. Run 'waypost "
                 "secure' first."
             )
+
         await self._check(request, command)
         if not request.anyway and node.engine.status.engine == "etcd":
             await node.engine.require_private_log()
@@ -290,12 +312,14 @@ class IdentityOperations:
             await self._commit(SetAccess(False))
             return
         _require_operator("lower the security mode")
+
         if node.catalog.enforced and not request.anyway:
             raise Rejected(
                 f"Mutual TLS is enforced for {shortened(', '.join(node.catalog.enforced), 200)}, "
                 "and any client without a token could then end that. Run 'waypost mtls SERVICE "
                 "--back' first, or pass --anyway."
             )
+
         if node.catalog.mode == "enforced":
             await self._commit(SetAccess(False), Secure(node.fingerprint))
         else:
@@ -313,6 +337,7 @@ class IdentityOperations:
         # here.
         if self._node.catalog.mode == "open":
             _require_operator("share the secret of an open registry")
+
         if request.operation == "rotate-secret":
             await self._check(request, RotateSecret("", self._node.fingerprint, (), 0))
             return await security.rotate(request.secret, request.without, request.learners)
@@ -357,7 +382,9 @@ class IdentityOperations:
 
 
 def _holders_of(identity: Identity) -> tuple[str, ...]:
-    return tuple(sorted(each.holder for each in identity.credentials if each.holder))
+    return tuple(
+        sorted(credential.holder for credential in identity.credentials if credential.holder)
+    )
 
 
 def _require_operator(what: str) -> None:
@@ -385,6 +412,7 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
         return PutIdentity(request.name, Grants(), b"", replaces=True)
     if request.operation == "revoke":
         return RevokeIdentity(request.name, has_operators)
+
     if len(request.sha256) not in (0, 32) or (request.name in WITHOUT_TOKEN and request.sha256):
         raise Invalid(
             f"The sha256 field has {len(request.sha256)} bytes. Send the SHA-256 hash of the "
@@ -393,10 +421,12 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
         )
     if request.ms < 0:
         raise Invalid("The token lifetime must not be negative.", field="ms")
+
     if request.operation == "rotate":
         if not request.sha256:
             raise Invalid("A rotation requires the SHA-256 hash of the new token.", field="sha256")
         return AddCredential(request.name, request.sha256, request.ms)
+
     if request.name in WITHOUT_TOKEN and request.ms:
         raise Invalid("An identity without a token cannot expire. Omit the lifetime.", field="ms")
     grants = validate_identity(request.name, request.grants)

@@ -112,15 +112,20 @@ class InUseCheck:
         """Describe the clients that a loss would cut off, other than the current one."""
         if loss == Loss():
             return []
+
         findings = await self._on_all_nodes(loss)
-        if may_wait and (wait_s := max(each.wait_s for each in findings)):
+        if may_wait and (wait_s := max(finding.wait_s for finding in findings)):
             await asyncio.sleep(wait_s)
             findings = await self._on_all_nodes(loss)
-        lines = [line for each in findings for line in each.lines]
-        connected = {client for each in findings for client in each.connected}
+
+        lines = [line for finding in findings for line in finding.lines]
+        connected = {client for finding in findings for client in finding.connected}
         moved = [
-            each.departed[key] for each in findings for key in each.departed.keys() & connected
+            finding.departed[key]
+            for finding in findings
+            for key in finding.departed.keys() & connected
         ]
+
         owned = list[str]()
         async for name in cooperatively(loss.grants):
             owned += self._owned_by(name, loss)
@@ -164,12 +169,14 @@ class InUseCheck:
             if effect := self._effect_on(client, loss, is_lost):
                 lines.append(f"{self._clients.describe(client)} and {effect}")
         lines += await self._disconnected(loss, self._node.name, sessions)
-        left = [each for tenant in self._clients.departed.values() for each in tenant.items()]
+
+        left = [item for tenant in self._clients.departed.values() for item in tenant.items()]
         departed = {
             key: f"{client.identity} at {client.address} {effect}"
             async for key, client in cooperatively(left)
             if (effect := self._effect_on(client, loss, is_lost))
         }
+
         connected = self._clients.connected_ids(loss.grants)
         return Findings(first_lines(lines), self._wait_s(self._restarted_ns), departed, connected)
 
@@ -183,16 +190,19 @@ class InUseCheck:
             if client.identity == ANYONE and ANYONE in self._node.catalog.identities.by_name:
                 return f"would be refused, unless it has TLS and the grants of {ANYONE!r} suffice"
             return "would be refused"
+
         if loss.fingerprint and client.fingerprint == loss.fingerprint:
             return "uses the previous fingerprint"
         if loss.ends_secret and client.identity == OPERATOR:
             return "uses the cluster secret"
+
         if client.token_hash in loss.tokens:
             # Only the claims of the old rule are stored, so the next login cannot be predicted.
             is_revoked = None in loss.grants.get(client.identity, ())
             if rule_name_of(client.identity) and not is_revoked:
                 return "would need a new login, which fails unless a rule accepts its JWT"
             return "uses a token that ends"
+
         if client.identity not in loss.grants or client.needs is None:
             return ""
         used = client.needs.all()
@@ -229,8 +239,8 @@ class InUseCheck:
     def _owned_by(self, name: str, loss: Loss) -> Iterator[str]:
         catalog = self._node.catalog
         held: set[Need] = {
-            (needs.LOCK, each) if kind == LOCK_SESSION else (needs.REGISTER, kind)
-            for kind, each in catalog.owners.resources_of(name)
+            (needs.LOCK, name_in_kind) if kind == LOCK_SESSION else (needs.REGISTER, kind)
+            for kind, name_in_kind in catalog.owners.resources_of(name)
             if kind == LOCK_SESSION or kind in catalog.services.by_name
         }
         if held and (effect := _effect(name, sorted(held), loss, partial(self._is_lost, loss))):
@@ -240,10 +250,11 @@ class InUseCheck:
         (action, name), across = need, self._registry.unfiltered.across_sites()
         parts: list[Need] = [need]
         if action == needs.LIST:
-            parts = [(needs.RESOLVE, each) for each in across.catalog.service_names()]
+            parts = [(needs.RESOLVE, service) for service in across.catalog.service_names()]
         elif action == needs.READ_KEYS:
             keys = [name, *(pair.key for pair in self._node.catalog.keys.under(name))]
             parts = [(needs.READ_KEY, key) for key in keys]
+
         before, after = (
             FilteredCatalog(across, Identity(identity, grants or Grants(), 0))
             for grants in loss.grants[identity]
@@ -265,6 +276,7 @@ def _effect(
     # The client's names would stand for other services and keys, whatever the grants allow.
     if before.namespace != after.namespace:
         return "would move to another namespace"
+
     for action, name in used:
         if is_lost(identity, (action, name)):
             is_key = action in (needs.READ_KEY, needs.READ_KEYS, needs.WRITE_KEY)
@@ -301,8 +313,10 @@ def loss_of(before: Catalog, command: Command) -> Loss:
     after.declarations.jobs = dict(before.declarations.jobs)
     after.enforced = dict(before.enforced)
     after.services.author = Author("", OPERATOR, "")
+
     if isinstance(COMMANDS[type(command)](after, command), Refused):
         return Loss()  # The write will report the reason.
+
     old = before.identities
     new = after.identities
     new_mode = "" if after.mode == before.mode else after.mode
@@ -313,9 +327,14 @@ def loss_of(before: Catalog, command: Command) -> Loss:
             has = _grants_in(after, name)
             if had is not None and (has is None or not _includes(has, had)):
                 grants[name] = had, has
+
     return Loss(
         grants,
-        {each: name for each, name in old.by_token_hash.items() if each not in new.by_token_hash},
+        {
+            token_hash: name
+            for token_hash, name in old.by_token_hash.items()
+            if token_hash not in new.by_token_hash
+        },
         fingerprint="" if after.trust.previous else before.trust.previous,
         ends_secret=bool(after.trust.previous and not before.trust.previous),
         new_mode=new_mode,

@@ -93,11 +93,12 @@ class InboundReports:
         catalog = self._node.catalog
         reports = dict(self._reports.get(service, {}))
         addresses = set[tuple[str, int]]()
-        for instance in (each.instance for each in catalog.records(service)):
+        for instance in (record.instance for record in catalog.records(service)):
             addresses.add((instance.host, instance.port))
             received = reports.pop((service, instance.id), None)
             is_own = received and received.report.incarnation == instance.incarnation
             yield Reported(instance, received if is_own and has_mutual_tls(instance) else None)
+
         for key, (instance, _) in list(self._lost.get(service, {}).items()):
             if (instance.host, instance.port) not in addresses:
                 yield Reported(instance, reports.get(key), is_lost=True)
@@ -123,11 +124,13 @@ class InboundReports:
         record = catalog.find(*key)
         if record is None or record.instance.incarnation != report.incarnation:
             return False
+
         self._forget(key)
         tenant = tenant_of(owner := catalog.owners.owner_of(key))
         has_room = self._callers_by_tenant[tenant] + len(report.callers) <= _TENANT_CALLERS_MAX
         report = report if has_room else replace(report, callers=())
         add_count(self._callers_by_tenant, tenant, len(report.callers))
+
         received = Received(report, self._node.clock(), owner, has_room)
         self._reports.setdefault(report.service, {})[key] = received
         return True
@@ -147,9 +150,11 @@ class InboundReports:
         catalog = self._node.catalog
         if not (self._reports or catalog.enforced):
             return
+
         for service, kind, _author, row in applied.entry.changes:
             if kind != "down" or not self.is_used_by(service):
                 continue
+
             record = unpack(row)
             key = service, record.instance.id
             if self._may_still_serve(key, record) and len(self._lost.get(service, ())) < _LOST_MAX:
@@ -167,5 +172,5 @@ class InboundReports:
 
 
 def _without_times(report: InboundReport) -> object:
-    callers = {(each.name, each.stamp, each.was_verified) for each in report.callers}
+    callers = {(caller.name, caller.stamp, caller.was_verified) for caller in report.callers}
     return replace(report, callers=(), certificate_age_s=0), callers

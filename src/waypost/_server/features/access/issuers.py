@@ -122,12 +122,14 @@ class Issuer:
         check = partial(self._signer, text, rule)
         if tried and (signer := await in_turn(check)):
             return signer
+
         # The issuer may have a new key, even if this node has just fetched the keys by itself.
         # Nomad creates its first key shortly after its start, and does not retry a refused login.
         if self._fetching or self._clock() - self._requested_ns >= RETRY_NS:
             if not self._fetching:
                 self._requested_ns = self._clock()
             await asyncio.wait([self.fetch()], timeout=_WAIT_S if tried else FETCH_S)
+
         if not self.has_keys:
             raise Unavailable(
                 "The keys of the JWT's issuer cannot be loaded. Ask an admin to check 'waypost "
@@ -230,12 +232,14 @@ def _key_of(entry: Any) -> _Key | None:
         jwk = jwt.PyJWK({name: entry[name] for name in _PUBLIC_FIELDS if name in entry})
     except (jwt.PyJWTError, KeyError, TypeError, ValueError):
         return None  # RFC 7517 says to ignore unsupported keys.
+
     if jwk.algorithm_name not in ALGORITHMS or jwk.public_key_use not in _KEY_USES:
         return None
     if isinstance(key := jwk.key, RSAPublicKey) and (
         key.key_size > _RSA_BITS_MAX or key.public_numbers().e > _RSA_EXPONENT_MAX
     ):
         return None
+
     # Only an RSA key leaves a choice, because the curve of any other key implies its algorithm.
     is_open = jwk.key_type == "RSA" and not entry.get("alg")
     encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

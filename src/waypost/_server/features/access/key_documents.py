@@ -35,6 +35,7 @@ def read_key_set(rule: TrustRule) -> list[Any]:
         context = _tls_context(rule)
         headers = _headers(rule)
         document = _get(rule.jwks_url or _discover(rule, context, headers), context, headers)
+
     match document:
         case {"keys": list()}:
             return list(document["keys"])
@@ -89,6 +90,7 @@ def _get(text: str, context: ssl.SSLContext, headers: dict[str, str]) -> Any:
         )
     except (ValueError, ImportError, httpx2.InvalidURL):  # The error could quote a password.
         raise ValueError("$HTTPS_PROXY is not an http:// or https:// URL") from None
+
     with http:
         try:
             return _parsed(_follow_redirects(http, url))
@@ -108,6 +110,7 @@ def _follow_redirects(http: httpx2.Client, url: httpx2.URL) -> bytes:
                     raise ValueError(f"{url} redirects to another origin, {moved}")
                 url = moved
                 continue
+
             response.raise_for_status()
             for chunk in response.iter_raw():
                 body += chunk

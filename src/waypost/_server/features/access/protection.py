@@ -77,6 +77,7 @@ class ServiceProtection:
         self._reports.add(report)
         if self._node.is_cut_off:
             raise CutOff("This node has no quorum, so its grants may be outdated. Try another.")
+
         service = report.service
         if (await self._admission(service)).digest == report.known:
             return None
@@ -92,13 +93,14 @@ class ServiceProtection:
             version = table.callers_version
             identities = list(table.by_name.values())
             stamps = {
-                each.name: each.stamp
-                async for each in cooperatively(identities)
-                if covers_service(calls_of(each), service)
+                identity.name: identity.stamp
+                async for identity in cooperatively(identities)
+                if covers_service(calls_of(identity), service)
             }
             if len(self._stamps) >= _CACHED_MAX:
                 self._stamps.clear()
             self._stamps[service] = version, stamps
+
         return Admission(
             catalog.enforced.get(service, 0),
             stamps,
@@ -118,6 +120,7 @@ class ServiceProtection:
         service = request.service
         require_request(wire.RESOLVE, "describe", service)
         await self._node.barrier()
+
         if request.is_enforced is not None:
             require(command := SetMutualTls(service, request.is_enforced))
             if request.is_enforced and service not in self._node.catalog.enforced:
@@ -137,23 +140,30 @@ class ServiceProtection:
         while True:
             instances = await list_cooperatively(self._reports.instances_of(service))
             unknown = {
-                e.instance.id async for e in cooperatively(instances) if self._lacks_callers(e)
+                reported.instance.id
+                async for reported in cooperatively(instances)
+                if self._lacks_callers(reported)
             }
             if not unknown or self._node.clock() >= ends_ns:
                 break
             await asyncio.sleep(_LOOK_S)
+
         async for instance, _, is_lost in cooperatively(instances):
             if not has_mutual_tls(instance):
                 runs = "was lost, but may still run" if is_lost else "runs"
                 lines.append(f"the instance {instance.id} {runs} without --mtls")
             elif instance.id in unknown:
                 lines.append(f"the instance {instance.id} has not reported its callers")
-        granted = {name for name, each in new_grants.items() if covers_service(each.calls, service)}
-        for each in await self._callers(instances, await self._admission(service)):
-            if each.verdict != "verified" and (
-                each.verdict != "no grant" or each.name not in granted
+
+        granted = {
+            name for name, grants in new_grants.items() if covers_service(grants.calls, service)
+        }
+        for caller in await self._callers(instances, await self._admission(service)):
+            if caller.verdict != "verified" and (
+                caller.verdict != "no grant" or caller.name not in granted
             ):
-                lines.append(caller_text(each, service))
+                lines.append(caller_text(caller, service))
+
         listed = "; ".join(first_lines(lines))
         fix = "Fix them first, or pass --anyway."
         return listed and f"Enforcing {service} would cut off callers: {listed}. {fix}"
@@ -175,6 +185,7 @@ class ServiceProtection:
         reports = list[InboundReport]()
         digest = admission.digest
         total = 0
+
         async for instance, received, is_lost in cooperatively(instances):
             if received is None:
                 if admission.is_enforced or has_mutual_tls(instance):
@@ -186,9 +197,12 @@ class ServiceProtection:
             total += not is_lost
             if received and not is_lost:
                 reports.append(received.report)
+
         is_shown = may_inspect(effective_identity(PRINCIPAL.get()), service)
         unreported = [
-            e.instance.id async for e in cooperatively(instances) if self._lacks_callers(e)
+            reported.instance.id
+            async for reported in cooperatively(instances)
+            if self._lacks_callers(reported)
         ]
         return Protection(
             service,
@@ -199,7 +213,7 @@ class ServiceProtection:
             unconfirmed=unconfirmed[:_IDS_MAX],
             outdated=outdated[:_IDS_MAX],
             unreported=unreported[:_IDS_MAX],
-            is_expected=any(each.expects_enforcement for each in reports),
+            is_expected=any(report.expects_enforcement for report in reports),
             bypasses=sorted({port for e in reports for port in e.bypasses}) if is_shown else None,
             callers=await self._callers(instances, admission) if is_shown else None,
         )
@@ -213,6 +227,7 @@ class ServiceProtection:
         verified = dict[tuple[str, Verdict], int]()
         others = dict[tuple[str, Verdict], int]()
         now_ns = self._node.clock()
+
         seen = (
             (caller, max(0, now_ns - each.received.at_ns - _RECENT_NS) // 10**9)
             for each in instances

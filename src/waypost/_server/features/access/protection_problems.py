@@ -77,20 +77,33 @@ class ProtectionProblems:
         overdue = dict[ServiceName, str]()
         behind = dict[ServiceName, _Behind]()
         expected_ns = dict[ServiceName, int]()
+
         async for service in cooperatively(services):
             await in_slices(self._reports.expire(service))
             if not (instances := await list_cooperatively(self._reports.instances_of(service))):
                 continue
+
             reports = [e.received.report for e in instances if e.received and not e.is_lost]
-            if (age_s := max((e.certificate_age_s for e in reports), default=0)) >= OVERDUE_S:
+            if (
+                age_s := max((report.certificate_age_s for report in reports), default=0)
+            ) >= OVERDUE_S:
                 overdue[service] = f"expires in {max(0, LIFETIME_S - age_s) / 86_400:.1f} days"
+
             admission = await self._admission_of(service)
-            if found := await self._find_behind(service, instances, admission):
-                behind[service] = found
+            if lagging := await self._find_behind(service, instances, admission):
+                behind[service] = lagging
+
             # Enforcement has to wait until a rolling update has replaced the other instances.
-            is_due = all(each.is_lost or has_mutual_tls(each.instance) for each in instances)
-            if is_due and not admission.is_enforced and any(e.expects_enforcement for e in reports):
+            is_due = all(
+                reported.is_lost or has_mutual_tls(reported.instance) for reported in instances
+            )
+            if (
+                is_due
+                and not admission.is_enforced
+                and any(report.expects_enforcement for report in reports)
+            ):
                 expected_ns[service] = self._expected_ns.get(service, self._reviewed_ns)
+
         self._overdue = overdue
         self._behind = behind
         self._expected_ns = expected_ns
@@ -112,8 +125,10 @@ class ProtectionProblems:
     def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
         notes = {service: note for service, note in self._overdue.items() if shows(service)}
         yield from per_service("CredentialEnding", "error", "mutual TLS", _OVERDUE, notes)
+
         if self._node.is_cut_off:
             return
+
         before_ns = self._node.clock() - GRACE_NS
         notes = dict[str, str]()
         for service, behind in self._behind.items():
@@ -121,6 +136,7 @@ class ProtectionProblems:
             if ids and shows(service):
                 notes[service] = f"at {listed(ids)}"
         yield from per_service("MtlsUnconfirmed", "error", "", _UNCONFIRMED, notes)
+
         notes = {
             name: "" for name, at in self._expected_ns.items() if at <= before_ns and shows(name)
         }

@@ -54,6 +54,7 @@ class RefusedLogins:
         self._own: dict[str, NodeProblem] = {}
         self._relayed: dict[str, tuple[NodeProblem, float]] = {}
         """The latest problem of any peer for each subject, and the time of its arrival."""
+
         self._reviewed_s = -inf
         self._channel = node.peers.channel("refused logins", self._take_relayed)
         registry.connection_tracker.on_expired_token.append(self._note_token)
@@ -78,7 +79,7 @@ class RefusedLogins:
     def _valid_until_ms(self, name: str) -> float:
         """Return the cluster time at which an identity's last token expires, or 0 if it has."""
         identity = self._node.catalog.identities.by_name.get(name)
-        ends = [each.until_ms for each in identity.credentials] if identity else []
+        ends = [credential.until_ms for credential in identity.credentials] if identity else []
         if not all(ends):
             return inf
         return max(ends) if ends and not has_passed(self._node, max(ends)) else 0
@@ -86,6 +87,7 @@ class RefusedLogins:
     def _review(self) -> None:
         if (now_s := self._now_s()) - self._reviewed_s < _REVIEW_S:
             return
+
         self._reviewed_s, table = now_s, self._node.catalog.identities
         locked_out = list[str]()
         refused = list[str]()
@@ -102,8 +104,9 @@ class RefusedLogins:
                 locked_out.append(name)
             elif refusal.last_s >= refusal.counts_from_s:
                 refused.append(name)
+
         problems = [] if self._node.is_cut_off else _describe(locked_out, refused)
-        self._own = {each.subject: each for each in problems}
+        self._own = {problem.subject: problem for problem in problems}
         if problems:
             self._channel.broadcast(msgspec.msgpack.encode(problems))
 
@@ -114,7 +117,7 @@ class RefusedLogins:
 
     def _problems(self) -> list[NodeProblem]:
         since_s = self._now_s() - _RELAYED_S
-        relayed = {key: each for key, (each, at_s) in self._relayed.items() if at_s > since_s}
+        relayed = {key: problem for key, (problem, at_s) in self._relayed.items() if at_s > since_s}
         return list((relayed | self._own).values())
 
 

@@ -49,9 +49,11 @@ async def sign(node: Node, request: SignRequest) -> Signed:
         require_secured(node)
     if keys.present is None or node.catalog.trust.fingerprint not in ("", keys.fingerprint):
         raise Unavailable("This node has an outdated cluster secret. Try another node.")
+
     identity = Identity(ANYONE, Grants(), 0) if principal is None else principal.identity
     if service and not (identity.grants.admin or may_register(identity.grants, service)):
         raise denied(identity, f"serve {service!r}")
+
     signer = keys.present.services_key
     stamp = identity.stamp or mutual_tls.NO_STAMP
     now = datetime.datetime.fromtimestamp(node.wall_ms() / 1000, datetime.UTC)
@@ -66,10 +68,12 @@ async def sign(node: Node, request: SignRequest) -> Signed:
             now + datetime.timedelta(seconds=mutual_tls.LIFETIME_S),
         )
     ]
+
     roots = [registry_certificate(signer)]
     if keys.previous is not None:  # Some clients have not renewed since the rotation.
         chain.append(registry_certificate(signer, keys.previous.services_key))
         roots.append(registry_certificate(keys.previous.services_key))
+
     chain_pem, roots_pem = (
         b"".join(e.public_bytes(Encoding.PEM) for e in each) for each in (chain, roots)
     )

@@ -67,6 +67,7 @@ class SignatureChecks:
                 "that send invalid JWTs, and try again.",
                 retry_after=1.0,
             )
+
         self._logins.add(account)
         try:
             yield partial(self._in_turn, account)
@@ -88,6 +89,7 @@ class SignatureChecks:
         loop = asyncio.get_running_loop()
         slices = scheduler()
         self._is_scheduled = True
+
         while self._queue:
             if (wait_s := self._paid_until_s - _BURST_S - loop.time()) > 0:
                 loop.call_later(wait_s + _BURST_S / 10, self._run)
@@ -95,6 +97,7 @@ class SignatureChecks:
             if not slices.has_time():
                 slices.defer(self._run, Priority.INPUT)
                 return
+
             began_s = thread_time()
             waiting = self._queue.pop()
             assert waiting is not None
@@ -102,10 +105,12 @@ class SignatureChecks:
             if result.cancelled():
                 self._logins.add(account, -1)
                 continue
+
             try:
                 result.set_result(check())
             except Exception as error:  # noqa: BLE001 - the login raises it
                 result.set_exception(error)
+
             cost_s = (thread_time() - began_s) * 100 / CPU_PERCENT
             self._paid_until_s = max(self._paid_until_s, loop.time()) + cost_s
         self._is_scheduled = False

@@ -94,6 +94,7 @@ class TrustedIssuers:
         """
         if accepted := await self._accepted_at_once(text):
             return accepted
+
         with self._checks.login(sender) as in_turn:
             login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
             candidates = list[Candidate]()
@@ -107,6 +108,7 @@ class TrustedIssuers:
                     candidates.append((rule, match))
                 else:
                     misses.append(NearMiss(rule, claims, match.unmet))
+
             if not candidates:
                 raise await self._no_rule(login, min(misses, key=NearMiss.distance, default=None))
             return await self._choose(login, _one_per_source(login.payload, candidates))
@@ -129,6 +131,7 @@ class TrustedIssuers:
         with suppress(Unauthenticated):
             validate_jwt_size(text)
             payload = unverified_claims(text)
+
             candidates = list[Candidate]()
             for rule in oldest_first(self._node.catalog.identities.rules.values()):
                 if claimed_issuer(payload) != rule.issuer or not _has_audience(
@@ -139,6 +142,7 @@ class TrustedIssuers:
                 match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
                 if isinstance(match, Match):
                     candidates.append((rule, match))
+
             candidates = _one_per_source(payload, candidates)
             for rule, _ in candidates:
                 issuer = self._issuers.get(rule.key_source)
@@ -173,6 +177,7 @@ class TrustedIssuers:
             f"No trust rule matches the JWT of the issuer {issuer} for the subject {subject}. Ask "
             "an admin to check the node's log."
         )
+
         if miss is None:
             self._log.write(login.sender, f"Its issuer is {issuer}, which no trust rule has.")
         elif await login.in_turn(partial(self._issuer_of(miss.rule).knows, login.text, miss.rule)):
@@ -202,13 +207,14 @@ class TrustedIssuers:
         try:
             while attempts:
                 done, attempts = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
-                for each in done:
-                    each.result()
+                for task in done:
+                    task.result()
                 if choice := choose(rivals, signers, lacking):
                     return choice
         finally:
-            for each in attempts:
-                each.cancel()
+            for task in attempts:
+                task.cancel()
+
         if signers and not any(isinstance(error, TokenExpired) for _, error in refusals):
             names = ", ".join(repr(rule.name) for rule, _ in rivals if rule.name not in lacking)
             reason = f"Its key may belong to any of the trust rules {names}."
@@ -217,6 +223,7 @@ class TrustedIssuers:
             raise Unavailable(
                 "Another trust rule may own the JWT's key. Ask an admin to check the node's log."
             )
+
         candidate, error = max(refusals, key=lambda each: _weight(login, each[0][0], each[1]))
         self._report(login, *candidate, error)
         raise error
@@ -228,6 +235,7 @@ class TrustedIssuers:
         elif isinstance(error, TokenExpired):
             for callback in self.on_expired_jwt:
                 callback(f"{match.name}@{rule.name}")
+
         signed_for = rule.name if isinstance(error, TokenExpired | InvalidClaim) else ""
         self._log.write(login.sender, f"{reason}. {error.message}", signed_for)
 
@@ -262,6 +270,7 @@ class TrustedIssuers:
         rules = self._node.catalog.identities.rules.values()
         if rules and not self._begin_import().done():
             return
+
         self._issuers = {rule.key_source: self._issuer_of(rule) for rule in rules}
         # Start only one fetch per second, because each takes CPU time to load the CAs.
         if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:

@@ -82,17 +82,23 @@ class WorkloadLogins:
             raise Unauthenticated("A JWT is accepted from other machines only over TLS.")
         if self._node.is_blank:
             raise Unavailable("This node has not yet received the catalog. Try another node.")
+
         # A renewal counts toward its identity, so a forger at the same address cannot delay it.
         sender = identity_name(client.principal) or account_at(network_of(client.address))
         rule, (name, claims), precedents = await self.issuers.verify(text, sender)
         issue = partial(self._issue, rule.as_issued, precedents, name, str(claims["sub"]), client)
         if len(encode(claims)) > RECORDED_BYTES_MAX:
             claims = {}
+
         if not is_shared:
             with suppress(Rejected):
                 return await issue(claims, is_shared=False)
+
         stored = self._node.catalog.identities.by_name.get(f"{name}@{rule.name}")
-        if not stored or sum(each.is_shared for each in stored.credentials) < SEPARATE_TOKENS_MAX:
+        if (
+            not stored
+            or sum(credential.is_shared for credential in stored.credentials) < SEPARATE_TOKENS_MAX
+        ):
             with suppress(Rejected):
                 return await issue(claims, is_shared=True)
         return await issue({}, is_shared=True)
@@ -119,6 +125,7 @@ class WorkloadLogins:
         else:
             token = token_of(secrets.token_bytes(SECRET_BYTES))
             until_ms = now_ms + rule.lifetime_ms
+
         new = Credential(sha256_of(token), until_ms, claims=claims, is_shared=is_shared)
         if new.sha256 not in node.catalog.identities.by_token_hash:
             # No quota covers this write, so keep the refused attempts out of the log.
@@ -138,6 +145,7 @@ class WorkloadLogins:
                 precedents,
             )
             unwrap((await self._registry.write_as_node([command])).outcomes[0])
+
         client.note("jwt-log-in", subject, by=identity)
         return LoginToken(token, left_ms(node, until_ms), identity)
 
@@ -150,10 +158,15 @@ class WorkloadLogins:
         principal = current_workload()
         if principal is None:
             raise Denied("The token does not come from a login. Use 'waypost revoke' to end it.")
+
         identity = principal.identity
         token_hash = principal.sha256
-        if any(each.is_shared and each.sha256 == token_hash for each in identity.credentials):
+        if any(
+            credential.is_shared and credential.sha256 == token_hash
+            for credential in identity.credentials
+        ):
             return False
+
         done = await self._registry.write([EndLogin(identity.name, token_hash)])
         unwrap(done.outcomes[0])
         return True
@@ -169,8 +182,10 @@ class WorkloadLogins:
     def _latest_token(self, rule: TrustRule, name: str, claims: Claims) -> str:
         """Return the newest shared token of a subject in the catalog, or "" if it has none."""
         identity = self._node.catalog.identities.by_name.get(name)
-        for each in reversed(identity.credentials if identity else ()):
-            if each.claims in (claims, {}) and (token := self._token_if_shared(rule, name, each)):
+        for stored in reversed(identity.credentials if identity else ()):
+            if stored.claims in (claims, {}) and (
+                token := self._token_if_shared(rule, name, stored)
+            ):
                 return token
         return ""
 
@@ -186,6 +201,7 @@ class WorkloadLogins:
         period_ms = rule.lifetime_ms // _PERIODS
         if not keys:
             raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
+
         until_ms = now_ms // period_ms * period_ms + _span_ms(rule)
         # The rule and its serial are part of the input, so a revoked token is never issued again.
         message = f"workload token {identity} {until_ms} {rule!r} {sorted(claims.items())}".encode()

@@ -16,14 +16,16 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     record = catalog.find(service, instance_id)
     if record is None:
         return ProbeResult("critical", f"Instance {target} is not registered.")
+
     health = record.health
-    held = catalog.checks.instances.get((service, instance_id))
+    checked = catalog.checks.instances.get((service, instance_id))
     owner = catalog.find(state.service, state.id)
     is_suspect = record.suspect
-    if held is not None and owner is not None and owner.instance.node == record.instance.node:
-        counted = [each for each in held.checks if held.is_evicted or not each.is_silent]
-        health, _ = worst(held.declared, "", counted)
-        is_suspect = len(counted) < len(held.checks) or has_silent_session(record)
+    if checked is not None and owner is not None and owner.instance.node == record.instance.node:
+        counted = [check for check in checked.checks if checked.is_evicted or not check.is_silent]
+        health, _ = worst(checked.declared, "", counted)
+        is_suspect = len(counted) < len(checked.checks) or has_silent_session(record)
+
     status: CheckStatus = "critical"
     if health in ("passing", "warning") and not is_suspect:
         status = "passing" if health == "passing" else "warning"

@@ -89,6 +89,7 @@ def machine_host(catalog: Catalog, key: CheckKey, check: Check) -> str:
         return ""
     if check.registered_from not in ("", ANYWHERE):
         return check.registered_from
+
     node = required_node(catalog, key, check)
     entry = catalog.nodes.entries.get(node)
     if entry is not None:

@@ -62,6 +62,7 @@ class ExpiredPorts:
                 leads = node.writes.leads and not node.is_cut_off
                 keys = cooperatively(list(node.catalog.services.silent) if leads else [])
                 self._ports = {key: port async for key in keys if (port := self._port_of(key))}
+
                 ports = sorted(self._ports.values(), key=lambda port: port.tested_ns)
                 for port in in_turns(ports, lambda port: port.owner)[:PORTS_PER_S]:
                     port.tested_ns = node.clock()
@@ -74,23 +75,27 @@ class ExpiredPorts:
             return None
         if (known := self._ports.get(key)) is not None and known.silence == silence:
             return known
+
         states = *checks.own(key), *checks.of_node(checks.instances[key].node)
-        ttls = [each for each in states if each.check.kind == "ttl"]
-        if not (expired := [each for each in ttls if each.is_silent]):
+        ttls = [state for state in states if state.check.kind == "ttl"]
+        if not (expired := [state for state in ttls if state.is_silent]):
             return None
+
         # A machine's check may come from another identity, so its origin allows no connection.
-        origin = next((s.check.registered_from for s in ttls if s.service), "")
+        origin = next((state.check.registered_from for state in ttls if state.service), "")
         owner = catalog.owners.owner_of(key)
         return _Port(key, silence, owner, origin, PortEvidence(any(map(is_agent_session, expired))))
 
     async def _test(self, port: _Port) -> None:
         if self._port_of(port.key) is not port:
             return
+
         record = self._node.catalog.services.record(port.key)
         host = record.instance.host
         number = record.instance.port
         if number == NO_PORT or has_silent_session(record):
             return
+
         state = await self._reachability.port_state(host, number, port.origin, port.owner)
         if port.evidence.shows_death(host, state, self._node.clock()):
             with suppress(WaypostError):  # The next round tries again.

@@ -55,9 +55,11 @@ def request_of(check: Check) -> bytes:
             b"\x00" + _text("te") + _text("trailers"),
         )
     )
+
     name = service.encode()
     message = protobuf.octets(1, name)
     data = b"\x00" + len(message).to_bytes(4, "big") + message
+
     no_push_no_table = b"\x00\x02\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00"
     return b"".join(
         (
@@ -83,21 +85,24 @@ class GrpcResponseReader:
         self._buffer += data
         if not self._frames and len(self._buffer) >= 9 and self._buffer[3] != _SETTINGS:
             return self._failure("The response is not HTTP/2.")
+
         while len(self._buffer) >= 9:
             size = int.from_bytes(self._buffer[:3], "big")
             if size > FRAME_BYTES_MAX or self._frames >= FRAMES_MAX:
                 return self._failure("The response has too many frames or an oversized frame.")
             if len(self._buffer) < 9 + size:
                 return None
+
             kind = self._buffer[3]
             flags = self._buffer[4]
             stream = int.from_bytes(self._buffer[5:9], "big") & 0x7FFF_FFFF
             payload = self._buffer[9 : 9 + size]
             self._buffer = self._buffer[9 + size :]
             self._frames += 1
-            found = self._take(kind, flags, stream, payload)
-            if found is not None:
-                return found
+
+            result = self._take(kind, flags, stream, payload)
+            if result is not None:
+                return result
         return None
 
     def end(self) -> ProbeResult:
@@ -114,6 +119,7 @@ class GrpcResponseReader:
             return self._failure(
                 f"The server sent RST_STREAM with error {int.from_bytes(payload[:4], 'big')}."
             )
+
         if kind == _DATA:
             if flags & _PADDED and payload:
                 payload = payload[1 : len(payload) - payload[0]]
@@ -124,6 +130,7 @@ class GrpcResponseReader:
                     return self._failure("The response message is compressed or too long.")
                 if len(self._message) >= 5 + size:
                     return self._read(self._message[5 : 5 + size])
+
         if kind in (_DATA, _HEADERS) and flags & _END_STREAM:
             return self._failure(
                 "The call ended without a result. The server has rejected it, has no health "

@@ -56,6 +56,7 @@ def request_of(check: Check) -> bytes:
     path = quote(url.path or "/", _IN_URLS)
     if url.query:
         path += "?" + quote(url.query, _IN_URLS)
+
     user, at, _ = url.netloc.rpartition("@")
     headers = {
         "host": _sent_host(check),
@@ -68,10 +69,15 @@ def request_of(check: Check) -> bytes:
         headers["authorization"] = f"Basic {b64encode(pair).decode()}"
     headers |= {name.lower(): value for name, value in check.headers.items()}
     headers |= {"connection": "close", PROBE_HEADER: "1"}
+
     body = check.body.encode()
     if body or check.method in ("POST", "PUT", "PATCH"):
         headers["content-length"] = str(len(body))
-    lines = [f"{check.method} {path} HTTP/1.1", *(f"{k}: {v}" for k, v in headers.items())]
+
+    lines = [
+        f"{check.method} {path} HTTP/1.1",
+        *(f"{name}: {value}" for name, value in headers.items()),
+    ]
     return "\r\n".join([*lines, "", ""]).encode("ascii", "replace") + body
 
 
@@ -128,6 +134,7 @@ class HttpResponseReader:
             data = data[room:]
             self._received += len(chunk)
             is_complete = self._read(chunk)
+
             if self._preludes > PRELUDES_MAX:
                 return self._failure(
                     f"The server sent more than {PRELUDES_MAX} informational responses."
@@ -254,23 +261,26 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
         is_trusted = _is_same_server(before, after)
     except ValueError:
         return None
+
     headers = {
         name: value
         for name, value in check.headers.items()
         if (is_trusted or name.lower() in _PUBLIC_HEADERS)
         and not (is_absolute and name.lower() == "host")
     }
+
     body = check.body if is_trusted else ""  # A body may hold credentials too.
-    found = structs.replace(check, target=target, headers=headers, body=body)
+    redirected = structs.replace(check, target=target, headers=headers, body=body)
     if before.hostname != after.hostname:
-        found = structs.replace(found, tls_server_name="")
+        redirected = structs.replace(redirected, tls_server_name="")
     if code not in _SAME_METHOD and check.method != "HEAD":
-        found = structs.replace(found, method="GET", body="")
+        redirected = structs.replace(redirected, method="GET", body="")
+
     try:
-        validate_check(found)
+        validate_check(redirected)
     except Invalid:
         return None
-    return found
+    return redirected
 
 
 def _is_same_server(before: SplitResult, after: SplitResult) -> bool:

@@ -124,6 +124,7 @@ class CheckOperations:
         )
         require(command)
         await self._node.freshness.require_majority()
+
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if (
             state is not None

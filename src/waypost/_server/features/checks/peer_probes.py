@@ -64,6 +64,7 @@ class PeerProbes:
         """Return the result of a probe by another member, or None if the member cannot run it."""
         if not self.can_request(check):
             return None
+
         within_s = check.probe_timeout_ms / 1000 + ROUND_TRIP_S
         try:
             result = _decode_result(
@@ -80,9 +81,11 @@ class PeerProbes:
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if state is None or state.check != check or not is_remote(check):
             raise Unavailable("This node does not know the check. Try again in a moment.")
+
         account = self._node.catalog.owners.owner_of_check((service, instance_id, node, check_id))
         if not (self._free and self._shares.room(account)):
             raise Unavailable("This node is running too many probes. Try again in a moment.")
+
         self._free -= 1
         self._shares.add(account, bool(account))
         ACCOUNT.set(account)

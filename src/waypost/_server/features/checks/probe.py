@@ -76,6 +76,7 @@ class Probes:
         """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":
             return await self._run(check)
+
         timeout_s = check.probe_timeout_ms / 1000
         responder = _Responder()
         try:
@@ -122,15 +123,18 @@ class Probes:
             await self._dialer.load_names(host, check.registered_from)
             # The time to load the certificates must not count against the target.
             context = await self._contexts.of(next_check) if is_tls else None
+
             ends_s = loop.time() + left_s
             async with asyncio.timeout_at(ends_s):
-                found = await self._probe(next_check, context, responder)
+                result = await self._probe(next_check, context, responder)
             left_s = ends_s - loop.time()
-            if found.elsewhere is None:
-                return found
-            next_check = found.elsewhere
+
+            if result.elsewhere is None:
+                return result
+            next_check = result.elsewhere
             # Omit the path and the query, which may differ in every redirect.
             responder.redirect = f" (redirected to {join_host_port(*where(next_check)[:2])})"
+
         return ProbeResult(
             "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
         )
@@ -169,8 +173,8 @@ class TlsContexts:
         context = self._contexts.get(key)
         if context is None:
             # Use a thread, because loading the system certificates takes tens of milliseconds.
-            made = await asyncio.to_thread(ssl.create_default_context)
-            context = self._contexts.setdefault(key, made)
+            created = await asyncio.to_thread(ssl.create_default_context)
+            context = self._contexts.setdefault(key, created)
             if check.tls_skip_verify:
                 context.check_hostname = False
                 context.verify_mode = ssl.CERT_NONE
@@ -196,9 +200,9 @@ class _ProbeConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._reader is not None and not self.found.done():
             self._responder.stage = "reading the response"
-            found = self._reader.feed(data)
-            if found is not None:
-                self.found.set_result(found)
+            result = self._reader.feed(data)
+            if result is not None:
+                self.found.set_result(result)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.found.done():
@@ -227,14 +231,17 @@ async def _exchange(
     elif check.kind == "grpc":
         request = grpc_probe.request_of(check)
         reader = grpc_probe.GrpcResponseReader(check)
+
     responder.reader = reader
     connection = _ProbeConnection(request, responder)
     transport: asyncio.Transport | None = None
+
     # Connect separately, because a busy server accepts a connection but delays the handshake.
     sock = await _connect(address, port)
     responder.has_connected = True
     if context is not None:
         responder.stage = "negotiating TLS"
+
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(
             lambda: connection,

@@ -58,6 +58,7 @@ class Proposals:
         """Propose commands for a check, unless the node is overloaded or has no quorum."""
         if self._is_held() or self._node.is_cut_off:
             return
+
         node = self._node
         part = encode_part([*commands])
         owner = node.catalog.owners.owner_of_check(entry.key)
@@ -69,6 +70,7 @@ class Proposals:
             if entry.state.check.kind != "ttl":  # An overdue TTL check has its own timer.
                 self._probe_in(entry, RETRY_S)
             return
+
         entry.is_proposing = True
         node.offer(part, _ProposalListener(entry, self._probe_in, end), 0)
 

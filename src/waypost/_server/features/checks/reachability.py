@@ -106,9 +106,11 @@ class Reachability:
             if seen_as and seen_as != host
             else " Check that the provider is listening and that no firewall blocks the port."
         )
+
         target = join_host_port(host, port)
         self.require_room(account)
         self._this_second.add(account)
+
         try:
             await self._dial(host, port, seen_as, account)
         except TimeoutError:
@@ -195,12 +197,15 @@ class BackgroundTests:
             test.host, test.port, test.seen_as = instance.host, instance.port, seen_as()
             self._latest[key] = test
             return
+
         if len(self._queue) >= QUEUED_MAX or self._is_closed:
             return
+
         if len(self._latest) >= _RETAINED_MAX:
             del self._latest[next(iter(self._latest))]
         self._latest[key] = test = _Test(key, instance.host, instance.port, seen_as(), account)
         self._queue.append(test)
+
         if self._task is None or self._task.done():
             # The task outlives the request, so it must not retain the request's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -235,6 +240,7 @@ class BackgroundTests:
                 test.key, test.host, test.port, test.seen_as, test.account
             )
             test.failure = result.why
+
         if test.failure:
             log.info("The address of %s/%s failed its test. %s", *test.key, test.failure)
         elif self._latest.get(test.key) is test:

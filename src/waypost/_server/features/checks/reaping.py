@@ -48,6 +48,7 @@ class Reaper:
         if entry.reap is not None:
             entry.reap.cancel()
             entry.reap = None
+
         if after_ms and (state.service or is_agent_session(state)) and state.status == "critical":
             left_ms = state.since_ms + after_ms - self._node.catalog.now_ms
             entry.reap_from_s = max(entry.reap_from_s, self._loop.time() + left_ms / 1000)
@@ -58,6 +59,7 @@ class Reaper:
         state = self._proposals.state_of(entry)
         if state is None or (state.status, state.since_ms) != ("critical", entry.state.since_ms):
             return
+
         entry.reap = self._loop.call_later(RETRY_S, self._poll, entry)
         if not self._can_hear(state) or self._is_kept(state):
             self.restart(entry, after_outage=True)

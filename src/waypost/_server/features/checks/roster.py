@@ -108,32 +108,36 @@ class Roster:
         if checks is not self._table:
             known = (node or (service, id_) for service, id_, node in self._of)
             changed = [*checks.instances, *checks.nodes, *known]
+
         self._table = checks
         checks.changed = {}
-        for each in changed:
-            if isinstance(each, str):
-                self._take(("", "", each), checks.of_node(each), changes)
+
+        for owner in changed:
+            if isinstance(owner, str):
+                self._take(("", "", owner), checks.of_node(owner), changes)
             else:
-                self._take((*each, ""), checks.own(each), changes)
+                self._take((*owner, ""), checks.own(owner), changes)
         return changes
 
     def _take(self, owner: _Owner, states: States, changes: RosterChanges) -> None:
         known = self._of.get(owner, {})
-        now = {state.check.id: state for state in states}
-        for check_id in [each for each in known if each not in now]:
+        current = {state.check.id: state for state in states}
+        for check_id in [known_id for known_id in known if known_id not in current]:
             removed = known.pop(check_id)
             changes.removed.append(removed)
             del self.entries[removed.key]
-        for check_id, state in now.items():
+
+        for check_id, state in current.items():
             entry = known.get(check_id)
             if entry is None:
                 entry = known[check_id] = RosterEntry((*owner, check_id), state)
                 self.entries[entry.key] = entry
                 changes.redefined.append(entry)
             elif entry.state is not state:
-                is_other = entry.state.check != state.check
+                is_redefined = entry.state.check != state.check
                 entry.state = state
-                (changes.redefined if is_other else changes.updated).append(entry)
+                (changes.redefined if is_redefined else changes.updated).append(entry)
+
         if known:
             self._of[owner] = known
         else:

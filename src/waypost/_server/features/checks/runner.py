@@ -160,24 +160,28 @@ class CheckRunner:
         self._renewals = peers.channel(RENEW_TTL, self._on_renewal)
         self._random = Random()  # This generator is only used for jitter.
         self._loop = asyncio.get_running_loop()
+
         self._roster = Roster()
         self._aliases: dict[ServiceName, dict[RosterEntry, None]] = {}
         """The alias checks that this node runs, by target service."""
         self._changed_targets: dict[ServiceName, None] = {}
         """The services whose alias checks are waiting to be reevaluated."""
         self._mirroring: asyncio.Task[None] | None = None
+
         self._members: tuple[NodeName, ...] = (node.name,)
         self._living: tuple[NodeName, ...] = (node.name,)
         first, second = (max(1, min(most, files // 8)) for most in slots)
         self._lanes = (_Lane(first), _Lane(second))
         # This set holds all running probe tasks, including the tasks of removed checks.
         self._tasks: set[asyncio.Task[None]] = set()
+
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scan_duration_s = 0.0
         self._is_cut_off = False
         self._proposals = Proposals(node, lambda: self._is_cut_off, self._probe_in)
         self._ttls = TtlChecks(node, self._proposals)
         self._reaper = Reaper(node, self._proposals, lambda: self._living != self._members)
+
         self._has_warned = False
         """True once a warning about a skipped probe has been logged.
 
@@ -203,6 +207,7 @@ class CheckRunner:
             observers.on_applied.remove(self._applied)
             observers.check_events.listeners.remove(self._changed)
             self._node.on_tick.remove(self._on_tick)
+
         if self._scan_timer is not None:
             self._scan_timer.cancel()
         for entry in self._roster.entries.values():
@@ -229,6 +234,7 @@ class CheckRunner:
             self._living = living
             for entry in self._roster.entries.values():
                 self._assign(entry)
+
         if self._is_cut_off and not self._node.is_cut_off:
             for entry in self._roster.entries.values():
                 self._reaper.restart(entry, after_outage=True)
@@ -258,6 +264,7 @@ class CheckRunner:
         self._scan_timer = None
         began_s = time.perf_counter()
         changes = self._roster.scan(self._node.catalog.checks)
+
         for entry in changes.removed:
             self._stop_check(entry)
         for entry in changes.redefined:
@@ -268,6 +275,7 @@ class CheckRunner:
         for entry in changes.updated:
             if entry.is_mine:
                 self._reaper.arm(entry)
+
         self._scan_duration_s = time.perf_counter() - began_s
 
     def _assign(self, entry: RosterEntry) -> None:
@@ -276,11 +284,13 @@ class CheckRunner:
         nodes = self._members if entry.key[2] else self._living
         owner = self._best_node(entry, nodes) or owner_of(entry.seed, self._living)
         is_mine = owner == self._node.name
+
         if is_mine and not entry.is_mine:
             entry.is_mine = True
             self.mine += 1
             entry.streak = 0
             entry.prober = self._node.name
+
             check = entry.state.check
             if check.kind == "ttl":
                 self._ttls.start(entry)
@@ -290,6 +300,7 @@ class CheckRunner:
                     self._aliases.setdefault(entry.follows, {})[entry] = None
                 spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
                 self._probe_in(entry, self._random.random() * spread_s)
+
             self._reaper.restart(entry)  # This node does not know how much time has counted.
             self._reaper.arm(entry)
         elif entry.is_mine and not is_mine:
@@ -323,11 +334,13 @@ class CheckRunner:
         """
         if not is_remote(check) or not result.is_refused:
             return is_remote(check)
+
         catalog = self._node.catalog
         state = entry.state
         record = catalog.find(state.service, state.id)
         if record is None or (session := catalog.sessions.find(record.session)) is None:
             return False
+
         silent_ms = self._node.writes.cluster_ms(self._node.clock()) - state.since_ms
         return not state.is_silent or silent_ms < session.ttl_ms or has_silent_session(record)
 
@@ -342,10 +355,12 @@ class CheckRunner:
         if entry.probes or entry.is_waiting:  # Don't overlap with the previous probe.
             entry.is_late = True
             return
+
         entry.is_late = False
         check = entry.state.check
         # Schedule the next probe within the interval, with jitter to spread the checks out.
         self._probe_in(entry, next_s(check, self._random.random()))
+
         if check.registered_from.startswith(BY_AGENT):
             if not has_agent(self._node.catalog, entry.key, check):
                 self._take_result(entry, _NO_AGENT, is_sure=True)
@@ -354,6 +369,7 @@ class CheckRunner:
             entry.is_late = entry.is_proposing
             self._take_result(entry, result_of_alias(self._node.catalog, entry.state), is_sure=True)
             return
+
         lane = self._lanes[entry.is_slow and entry.state.status == "critical"]
         entry.account = self._node.catalog.owners.owner_of_check(entry.key)
         if lane.has_room(entry.account):
@@ -366,6 +382,7 @@ class CheckRunner:
         entry.is_waiting = False
         if not entry.is_mine:
             return
+
         entry.began_s = self._loop.time()
         if needs_second(entry.state, entry.streak, is_shared=self._is_shared(entry)):
             delay_s = second_s(entry.state.check)
@@ -405,6 +422,7 @@ class CheckRunner:
         result = None
         if member != self._node.name and member in self._living:
             result = await self._peer_probes.request(member, entry.key, entry.state.check)
+
         if result is None:
             # Record the fallback now, so that an overlapping probe does not run here as well.
             member = entry.prober = self._node.name
@@ -423,6 +441,7 @@ class CheckRunner:
         elif not best and (host := machine_host(catalog, entry.key, check)):
             is_here = host == self._node.settings.public_host or self._probes.is_this_machine(host)
             requested = check if is_here else at_host(check, host)
+
         try:
             result = await self._probe_from(member, entry, requested)
         except Exception as error:
@@ -430,25 +449,30 @@ class CheckRunner:
             result = ProbeResult("critical", f"The probe failed: {error}")
         if result.is_silent and not self._may_be_cut_off(entry, requested, result):
             result = msgspec.structs.replace(result, is_silent=False)
+
         self.probed += 1
         entry.is_slow = result.is_slow
         if entry.second is not None:  # Cancel the scheduled second probe, which is not needed.
             entry.second.cancel()
             entry.second = None
+
         if result.status == "critical" and entry.state.status != "critical":
             # This node may have just lost its network, which it takes seconds to notice. A write
             # would wait in a queue and be committed after the outage, so wait for the quorum here.
             with suppress(WaypostError):
                 await self._node.barrier()
-        this = asyncio.current_task()
-        assert this is not None
-        entry.probes.discard(this)
+
+        task = asyncio.current_task()
+        assert task is not None
+        entry.probes.discard(task)
+
         if is_stand_in and (result.is_refused or result.is_forbidden):
             return
         # A probe that was skipped because the node is busy reveals nothing about the target.
         if result.is_busy and entry.state.output and not entry.appears_by_s:
             self._keep_status(entry, result)
             return
+
         if entry.is_mine and entry.state.check is check:
             if result.status == entry.state.status:
                 entry.cancel_probes()
@@ -465,10 +489,12 @@ class CheckRunner:
         state = self._proposals.state_of(entry)
         if state is None or entry.is_proposing:
             return
+
         check = state.check
         is_first = not state.output or entry.appears_by_s > 0
         if result.status != "critical" and confirmed_by(self._node.catalog, state):
             is_first = True
+
         left_s = entry.appears_by_s - self._loop.time()
         if left_s > 0 and result.status == "critical" and not is_sure:
             # The status stays critical, but store the probe's output so that users can see why the
@@ -477,11 +503,13 @@ class CheckRunner:
                 self._proposals.report(entry, result)
             self._probe_in(entry, appears_in_s(check, left_s))
             return
+
         entry.appears_by_s = 0.0
         is_other, entry.streak = judge(check, state.status, result.status, entry.streak)
         if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
             is_first = is_other = False  # Only one member has failed to reach the target so far.
         is_other |= _has_new_cause(state, result)
+
         if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
             self._probe_in(entry, recheck_s(check))
         if is_first or is_other or (is_sure and result.status != state.status):
@@ -508,7 +536,7 @@ class CheckRunner:
         """Reevaluate the alias checks that target these services."""
         if not self._aliases:
             return
-        self._changed_targets |= {each: None for each in services if each in self._aliases}
+        self._changed_targets |= {name: None for name in services if name in self._aliases}
         if self._changed_targets and (self._mirroring is None or self._mirroring.done()):
             self._mirroring = self._loop.create_task(self._mirror())
             self._node.problems.watch(self._mirroring, "mirroring of checks")
@@ -536,6 +564,7 @@ class CheckRunner:
             entry = self._roster.entries.get(key)
             if entry is None or not entry.is_mine:
                 continue
+
             check = entry.state.check
             if check.kind == "ttl":
                 self._ttls.restart(entry)
@@ -556,6 +585,7 @@ class CheckRunner:
         key = (state.service, state.id, state.node, state.check.id)
         if self._renew_own_ttl(key):
             return True
+
         entry = self._roster.entries.get(key)
         if entry is None:
             return False
@@ -576,6 +606,7 @@ def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:
     """Return True if a check stays critical, but its stored state no longer says why."""
     if not state.status == result.status == "critical":
         return False
+
     if state.has_timed_out:
         has_ended = not result.is_slow
     else:

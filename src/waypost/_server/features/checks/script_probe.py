@@ -75,6 +75,7 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
     timeout_s = check.probe_timeout_ms / 1000
     ended = _end_of(process)
     output = _Output()
+
     try:
         await asyncio.get_running_loop().connect_read_pipe(
             lambda: output, cast("IO[bytes]", process.stdout)
@@ -92,6 +93,7 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
             await asyncio.wait((ended,), timeout=LINGER_S)
         await output.closed()
         cast("IO[bytes]", process.stdout).close()
+
     if code is None:
         text = f"{name} timed out after {timeout_s:g} s.\n{output.text}"
         return ProbeResult("critical", text, True)

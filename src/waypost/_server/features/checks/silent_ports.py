@@ -68,6 +68,7 @@ class SilentPorts:
         session = catalog.sessions.find(held.id)
         if session is None or session.attachment != held.attachment:
             return None
+
         records = sorted(catalog.held(session), key=lambda record: not is_resolvable(record))
         return next((record.instance for record in records), None)
 

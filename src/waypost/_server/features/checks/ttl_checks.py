@@ -61,6 +61,7 @@ class TtlChecks:
         state = self._proposals.state_of(entry)
         ttl_ms = entry.state.check.ttl_ms
         is_pending = state is not None and state.status != "critical"
+
         if late_s >= STALL_S and is_pending:
             # The timer fired late, which means that this process was stalled. A renewal may still
             # be waiting to be read, so postpone the expiry.
@@ -91,9 +92,11 @@ class TtlChecks:
         node, (service, instance_id, machine, _) = self._node, entry.key
         if is_agent_session(entry.state):
             return False
+
         machine = machine or node.catalog.services.record((service, instance_id)).instance.node
         if agent_session(node.catalog.checks.of_node(machine)) is None:
             return False
+
         overdue_s = self._loop.time() - entry.renewed_s - entry.state.check.ttl_ms / 1000
         return any(
             overdue_s < (node.clock() - node.peers.last_contact_ns(name)) / 1e9 < AGENT_FAILOVER_S

@@ -43,6 +43,7 @@ class Webhooks:
                 "characters that start with http:// or https://.",
                 field=field,
             ) from None
+
         try:
             await self._dialer.load_names(host, origin)
             await self._dialer.allowed_addresses(host, origin)

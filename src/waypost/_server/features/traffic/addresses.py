@@ -66,6 +66,7 @@ class ServiceAddresses:
             return None
         if not holders:
             return None
+
         best = max(holders, key=_rank)
         for other in holders:
             if other.version == best.version:
@@ -85,6 +86,7 @@ class ServiceAddresses:
                 return
             if before.left_ms is None:
                 before.left_ms = at_ms
+
         ports = (instance.port, *instance.ports.values())
         holder = self._by_id[instance.id] = _Holder(
             instance.id, instance.version, revision, record.suspect, at_ms if is_gone else None
@@ -114,10 +116,12 @@ class InstanceAddresses:
         if index is None or index.catalog is not catalog or index.revision < catalog.history.floor:
             self._indexes.pop(service, None)
             index = self._indexes[service] = ServiceAddresses(catalog, service, now_ms)
+
         for _ in index.building:  # With "yield from", a canceled lookup would close the steps.
             yield
         if not index and self._indexes.get(service) is index:
             del self._indexes[service]  # Clients can invent any number of names.
+
         revision = catalog.history.revision
         if index.revision < revision:
             for entry in catalog.history.entries(index.revision, service):
@@ -139,12 +143,14 @@ def _build(index: ServiceAddresses, service: ServiceName) -> Steps[None]:
     catalog = index.catalog
     now_ms = index.built_ms
     records = catalog.records(service)
+
     recent = list[EntryChanges]()
     for entry in catalog.history.backwards(service, index.revision + 1):
         if entry.at_ms < now_ms - LEFT_MS:
             break
         recent.append(entry)
         yield
+
     for entry in reversed(recent):
         yield from _apply(index, entry, service)
     for record in records:

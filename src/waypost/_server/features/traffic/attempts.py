@@ -39,6 +39,7 @@ class AttemptReports:
         async for attempt in cooperatively(report.attempts):
             item = attempt, _status_of(attempt)
             by_service.setdefault(service_in(attempt.service, namespace), []).append(item)
+
         principal = PRINCIPAL.get()
         tally = Tally()
         unknown = dict[ServiceName, list[str]]()
@@ -57,11 +58,13 @@ class AttemptReports:
             }
             if missing:
                 unknown[service] = sorted(missing)
+
         consumer = identity_name(principal) or report.consumer
         parts = tally.take_reports(report.source, consumer, report.period_ms)
         async for part in cooperatively(parts):
             part.is_partial = report.is_partial
             self._traffic.accept(principal, part)
+
         if denial is not None:
             raise denial
         return ReportReceipt(self._traffic.interval_ms, unknown)
@@ -81,9 +84,11 @@ def _count(
     if not attempt.address:
         tally.calls[service, "no_instance"] += count
         return True
+
     if (instance := index.find(attempt.address, period_ms)) is not None:
         latency_ns = None if latency_ms is None else round(latency_ms * 1e6)
         tally.add(service, *instance, status, latency_ns, count)
+
     is_impatient = status == CANCELED and latency_ms is not None and latency_ms < PATIENCE_S * 1000
     # A gateway may also have upstreams that are not services, and those raise no alerts.
     if index and not (attempt.is_retried or is_impatient):
@@ -98,6 +103,7 @@ def _status_of(attempt: Attempt) -> str:
         status = int(status)
     if isinstance(status, int):
         return CANCELED if status == _CLIENT_LEFT else status_of_http(status)
+
     if status != "OK" and status not in STATUSES:
         raise Invalid(
             f"The status {status[:40]!r} is unknown. Send an HTTP status, a gRPC code such as "

@@ -65,8 +65,10 @@ class _Caller:
             began_s, answered, failed = periods.pop()
             period = _Period(began_s, answered + counts.answered, failed + counts.failed)
         periods.append(period)
+
         self.unrouted_s = now_s if counts.no_instance else self.unrouted_s
         del periods[:-_PERIODS_MAX]
+
         gap_s = max((b.began_s - a.began_s for a, b in pairwise(periods)), default=0)
         self.until_s = now_s + min(max(VALID_MIN_S, 2 * gap_s), VALID_MAX_S)
         self._decide(now_s)
@@ -79,6 +81,7 @@ class _Caller:
                 break
             answered = answered + period.answered
             failed = failed + period.failed
+
         self.is_failing = level_of(failed, answered + failed) == "failing"
 
 
@@ -116,6 +119,7 @@ class CallHealth:
         for service, callers in list(self._callers.items()):
             if service not in self._known and exists(service):
                 self._known.add(service)
+
             failed_callers = list[str]()
             for identity, caller in list(callers.items()):
                 if now_s - caller.unrouted_s < CALLED_S:
@@ -126,14 +130,17 @@ class CallHealth:
                 elif now_s < caller.until_s and caller.is_failing:
                     failed_callers.append(identity)
                 yield
+
             if failed_callers and service in self._known:
                 failing[service] = min(failed_callers)
             elif not callers:
                 del self._callers[service]
                 self._known.discard(service)
+
         for service, (errors, served) in unreported.items():
             if level_of(round(errors), served) == "failing":
                 failing.setdefault(service, PROVIDERS)
             yield
+
         self.failing = dict(sorted(failing.items()))
         self.unrouted = unrouted

@@ -58,15 +58,16 @@ class _Failures(msgspec.Struct, gc=False):
 
     def note_instance(self, instance_id: InstanceId) -> None:
         if instance_id:
-            earlier = [each for each in self.instances if each != instance_id]
+            earlier = [other for other in self.instances if other != instance_id]
             self.instances = [*earlier[-_INSTANCES_MAX:], instance_id]
 
     def merge(self, other: "_Failures") -> None:
         for own, side in zip(self.sides, other.sides, strict=True):
             for status, count in side.items():
                 _count(own, status, count)
-        for each in other.instances:
-            self.note_instance(each)
+        for instance_id in other.instances:
+            self.note_instance(instance_id)
+
         last_s = max(self.last_s, other.last_s)
         self.weight = self.rank(last_s) + other.rank(last_s)
         self.first_s = min(self.first_s, other.first_s)
@@ -75,7 +76,7 @@ class _Failures(msgspec.Struct, gc=False):
     @property
     def statuses(self) -> dict[str, int]:
         larger = max(self.sides, key=lambda side: sum(side.values()))
-        return dict(sorted(larger.items(), key=lambda each: -each[1]))
+        return dict(sorted(larger.items(), key=lambda item: -item[1]))
 
 
 _Routes = dict[tuple[str, str], _Failures]
@@ -123,6 +124,7 @@ class FailingRoutes:
         """Add the failed attempts of a validated report. ``rejected`` is the last such version."""
         if reporter.source == "tcp":
             return
+
         routes = self.services.setdefault(name, {})
         is_provider = reporter.source == "provider"
         others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
@@ -132,6 +134,7 @@ class FailingRoutes:
                 failures.add(is_provider, status, count, now_s)
                 failures.note_instance(row.id)
                 self._trim(routes, rejected, now_s)
+
         if others > 0 and (failures := self._entry(routes, _OTHERS, reporter.identity, now_s)):
             failures.add(is_provider, UNKNOWN, others, now_s)
 
@@ -139,7 +142,7 @@ class FailingRoutes:
         """Move the rarest routes to a pattern for their siblings, or else to the other routes."""
         exempt: set[tuple[str, str]] = {_OTHERS}
         while len(routes) - (_OTHERS in routes) > ROUTES_MAX:
-            ranks = {key: each.rank(now_s) for key, each in routes.items() if key not in exempt}
+            ranks = {key: entry.rank(now_s) for key, entry in routes.items() if key not in exempt}
             # A rejected version gets no more calls, but its worst route explains the rollback.
             if of_rejected := [key for key in ranks if key[1] == rejected]:
                 del ranks[max(of_rejected, key=ranks.__getitem__)]
@@ -164,19 +167,20 @@ class FailingRoutes:
         routes = self.services.get(name, {})
         if routes.keys() <= {_OTHERS}:  # The service's sources report no routes.
             return []
+
         return [
             FailingRoute(
                 service=name,
                 route=route,
                 version=version,
-                failures=sum(each.statuses.values()),
-                statuses=each.statuses if route else {},
-                instances=sorted(each.instances[-_INSTANCES_MAX:]),
-                has_more_instances=len(each.instances) > _INSTANCES_MAX,
-                first_ms=unix_ms(each.first_s),
-                last_ms=unix_ms(each.last_s),
+                failures=sum(failures.statuses.values()),
+                statuses=failures.statuses if route else {},
+                instances=sorted(failures.instances[-_INSTANCES_MAX:]),
+                has_more_instances=len(failures.instances) > _INSTANCES_MAX,
+                first_ms=unix_ms(failures.first_s),
+                last_ms=unix_ms(failures.last_s),
             )
-            for (route, version), each in sorted(
+            for (route, version), failures in sorted(
                 routes.items(), key=lambda item: (item[0] == _OTHERS, -item[1].rank(now_s))
             )
         ]
@@ -188,7 +192,9 @@ class FailingRoutes:
     def expire(self, now_s: float) -> Steps[None]:
         """Forget the routes that have not failed for ``RETAINED_S``."""
         for name, routes in list(self.services.items()):
-            for key in [key for key, each in routes.items() if now_s - each.last_s > RETAINED_S]:
+            for key in [
+                key for key, failures in routes.items() if now_s - failures.last_s > RETAINED_S
+            ]:
                 self._limit.add(routes.pop(key).owner, -1)
             if not routes:
                 self.services.pop(name, None)

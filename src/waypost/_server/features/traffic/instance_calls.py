@@ -97,12 +97,14 @@ class _Attempts(msgspec.Struct, gc=False):
         if not periods or now_s - periods[-1].began_s >= REPORT_S / 2:
             periods.append(_Period(now_s))
             del periods[:-_OTHERS_MIN]
+
         period = periods[-1]
         period.answered += answered
         period.failed += failed
         if counts.latency:
             period.quickest = min(period.quickest, *counts.latency)
             period.median = max(period.median, counts.quantile_bucket(0.5) or 0)
+
         if answered:
             self.answered_s = now_s
             self.unanswered.pop(machine, None)
@@ -129,21 +131,22 @@ class _Attempts(msgspec.Struct, gc=False):
                 break
             answered = answered + period.answered
             failed = failed + period.failed
+
         return level_of(failed, answered + failed) == "failing"
 
     def often_fail(self) -> bool:
         # An outage that has ended leaves at most two periods with both successes and failures.
-        mixed = [bool(each.failed and each.answered) for each in self.periods]
-        failed = sum(each.failed for each in self.periods)
-        total = failed + sum(each.answered for each in self.periods)
+        mixed = [bool(period.failed and period.answered) for period in self.periods]
+        failed = sum(period.failed for period in self.periods)
+        total = failed + sum(period.answered for period in self.periods)
         is_ongoing = sum(mixed) >= _EVIDENCE and any(mixed[-_EVIDENCE:])
         return is_ongoing and level_of(failed, total) != "normal"
 
     def latest(self) -> tuple[int, int]:
         """Return the numbers of the latest failures and attempts, for a comparison."""
         periods = self.periods[-_EVIDENCE:]
-        failed = sum(each.failed for each in periods)
-        return failed, failed + sum(each.answered for each in periods)
+        failed = sum(period.failed for period in periods)
+        return failed, failed + sum(period.answered for period in periods)
 
     def final_failures(self, total: int, reported_s: float) -> int:
         """Count the failures after which the instance has served no call in any later report.
@@ -155,6 +158,7 @@ class _Attempts(msgspec.Struct, gc=False):
             failed += period.failed
             if period.answered:
                 break
+
         is_avoided = total - self.total_at_answer >= _OTHERS_MIN
         is_silent = reported_s - self.answered_s > _SILENT_S
         return failed if is_silent and (is_avoided or not self.periods[-1].answered) else 0
@@ -190,24 +194,28 @@ class _Side(msgspec.Struct, gc=False):
         faults = dict[InstanceId, InstanceFault]()
         quickest = dict[InstanceId, int]()
         latest = dict[InstanceId, tuple[int, int]]()
-        for instance_id, each in list(self.instances.items()):
-            latest[instance_id] = each.latest()
-            final = each.final_failures(self.total, self.reported_s)
-            needed = _UNANSWERED_MIN if each.status in _UNANSWERED else FAILURES_MIN
-            is_recent = now_s - each.periods[-1].began_s < _UNCONFIRMED_S
-            if final >= needed or each.is_failing():
-                faults[instance_id] = InstanceFault("failing", each.status)
-            elif machines := each.blocked_machines(self.reported_s):
+
+        for instance_id, attempts in list(self.instances.items()):
+            latest[instance_id] = attempts.latest()
+            final = attempts.final_failures(self.total, self.reported_s)
+            needed = _UNANSWERED_MIN if attempts.status in _UNANSWERED else FAILURES_MIN
+            is_recent = now_s - attempts.periods[-1].began_s < _UNCONFIRMED_S
+
+            if final >= needed or attempts.is_failing():
+                faults[instance_id] = InstanceFault("failing", attempts.status)
+            elif machines := attempts.blocked_machines(self.reported_s):
                 faults[instance_id] = InstanceFault("blocked", ", ".join(machines))
-            elif final and is_recent and each.status in (CONNECT, TIMEOUT):
+            elif final and is_recent and attempts.status in (CONNECT, TIMEOUT):
                 # After one timeout, a quiet caller may avoid an instance for minutes.
-                faults[instance_id] = InstanceFault("silent", each.status)
-            elif is_recent and each.often_fail():
-                faults[instance_id] = InstanceFault("flaky", each.status)
+                faults[instance_id] = InstanceFault("silent", attempts.status)
+            elif is_recent and attempts.often_fail():
+                faults[instance_id] = InstanceFault("flaky", attempts.status)
             else:
-                quickest[instance_id] = each.quickest()
+                quickest[instance_id] = attempts.quickest()
             yield
+
         yield from _compare_failures(faults, latest)
+
         best = min((bucket for bucket in quickest.values() if bucket >= 0), default=BUCKETS)
         limit = max(_SLOW_BUCKET, best + _SLOWER_BUCKETS)
         if slow := {key: bucket for key, bucket in quickest.items() if bucket >= limit}:
@@ -226,6 +234,7 @@ class _Side(msgspec.Struct, gc=False):
                 if period.median >= 0:
                     responses[period.median] += period.answered
             yield
+
         if responses.total() < _OTHERS_MIN:
             return None
         # With a lower quantile, a few calls to a slow route would make an instance seem slow.
@@ -242,6 +251,7 @@ def _compare_failures(
         for counts in (total,) if instance_id in faults else (total, faultless):
             counts.update(failed=failed, attempts=attempts)
         yield
+
     for instance_id, fault in list(faults.items()):
         # A refused connection concerns one address, whatever the other instances do.
         if fault.kind in ("failing", "flaky") and fault.detail != CONNECT:
@@ -249,8 +259,8 @@ def _compare_failures(
             others = total - Counter(failed=failed, attempts=attempts)
             # At this instance's rate, they would have had twice the failures, and at least one.
             is_worse = any(
-                failed * each["attempts"] >= (2 * each["failed"] + 1) * attempts
-                for each in (others, faultless)
+                failed * group["attempts"] >= (2 * group["failed"] + 1) * attempts
+                for group in (others, faultless)
             )
             faults[instance_id] = fault._replace(stands_out=is_worse)
         yield
@@ -283,10 +293,12 @@ class InstanceCalls:
         service = self._services.get(name)
         if service is None:
             service = self._services[name] = _Service((_Side(), _Side()))
+
         is_caller = reporter.source != "provider"
         caller = (reporter.consumer, reporter.identity)
         if is_caller and (len(service.callers) < _CALLERS_MAX or caller in service.callers):
             service.callers[caller] = now_s
+
         side = service.sides[is_caller]
         side.reported_s = now_s
         side.total += sum(row.counts.requests for row in rows)
@@ -294,8 +306,9 @@ class InstanceCalls:
             counts = row.counts
             if reporter.source == "tcp" and (resets := counts.statuses.get(RESET)):
                 # Some servers end every connection with a reset, and the proxy cannot tell why.
-                statuses = {key: n for key, n in counts.statuses.items() if key != RESET}
+                statuses = {key: count for key, count in counts.statuses.items() if key != RESET}
                 counts = replace(counts, errors=max(0, counts.errors - resets), statuses=statuses)
+
             slowest = max(counts.latency, default=-1)
             if counts.errors or counts.client_errors or counts.overdue or slowest >= _SLOW_BUCKET:
                 self.unusual[name] = now_s
@@ -305,10 +318,12 @@ class InstanceCalls:
             if slowest >= _OVERDUE_BUCKET:
                 service.long_call_s = now_s
             hung = counts.overdue if now_s - service.long_call_s > RETAINED_S else 0
+
             if row.is_long_poll:  # The latency of a long poll says nothing about its instance.
                 counts = replace(counts, latency={})
             if not row.id or not (counts.requests or hung):
                 continue
+
             if row.id not in side.instances and self._limit.take(reporter.identity):
                 side.instances[row.id] = _Attempts(reporter.identity)
             if (attempts := side.instances.get(row.id)) is not None:
@@ -326,10 +341,15 @@ class InstanceCalls:
         if name not in self.unusual:
             return {}
         providers, callers = self._services[name].sides
+
         now_s = self._expired_s + RETAINED_S
         served = yield from providers.faults(now_s)
         called = yield from callers.faults(now_s)
-        faults = served | called | {key: e for key, e in served.items() if e.kind == "failing"}
+        faults = (
+            served
+            | called
+            | {key: fault for key, fault in served.items() if fault.kind == "failing"}
+        )
         for key in served.keys() & called.keys():  # Only one side may know the other instances.
             stands_out = served[key].stands_out or called[key].stands_out
             faults[key] = faults[key]._replace(stands_out=stands_out)
@@ -354,6 +374,7 @@ class InstanceCalls:
         """Forget the reports that are too old. Most calls return at once, to save CPU time."""
         if now_s - RETAINED_S < self._expired_s + 2 * REPORT_S:
             return
+
         since_s = self._expired_s = now_s - RETAINED_S
         for name, service in list(self._services.items()):
             for side in service.sides:
@@ -362,6 +383,7 @@ class InstanceCalls:
                     if attempts is not None and attempts.periods[-1].began_s < since_s:
                         self._limit.add(side.instances.pop(instance_id).owner, -1)
                     yield
+
             service.callers = {key: at_s for key, at_s in service.callers.items() if at_s > since_s}
             is_idle = not any(side.instances or side.reported_s > since_s for side in service.sides)
             if is_idle or self.unusual.get(name, inf) < since_s:

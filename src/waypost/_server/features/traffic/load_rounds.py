@@ -87,6 +87,7 @@ class LoadRounds:
                     f"{getattr(load, field)}. Report only the activity since the last report.",
                     field=field,
                 )
+
         self.add(load)
         self._unrelayed.append(load)
         if len(self._unrelayed) == _RELAYED_MAX:
@@ -128,6 +129,7 @@ class LoadRounds:
         frames = len(self._reporters) + sum(map(self._publish, list(self._services)))
         self._reporters.clear()
         self.round_s = min(max(frames / FRAMES_PER_S, self.round_s * 0.9, REPORT_S), ROUND_S_MAX)
+
         self._timer = None
         if self._services:
             self._begin_round()
@@ -140,11 +142,13 @@ class LoadRounds:
         reports = self._services[service]
         weights = reports.take()
         frames = len(reports) / _INSTANCES_PER_FRAME
+
         if weights or service in self._uneven:
             body = wire.encode(weights)
             for listener in list(self._listeners.get(service, ())):
                 listener(body)
                 frames += 1 + len(body) // _BYTES_PER_FRAME
+
         (self._uneven.add if weights else self._uneven.discard)(service)
         if not reports:
             del self._services[service]

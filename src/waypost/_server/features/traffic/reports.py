@@ -112,6 +112,7 @@ class Traffic:
         self._catalog = catalog
         self._clock = clock
         self._wall_ms = wall_ms
+
         # Start from the wall clock, so that the slots of all nodes begin at the same times.
         self._offset_s = wall_ms() / 1000 - clock() / 1e9
         self.store = TrafficStore(self._now_s())
@@ -119,11 +120,13 @@ class Traffic:
         self.instance_calls = InstanceCalls()
         self._routes = FailingRoutes()
         self.since_ms = wall_ms()
+
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
         self._own_slot = 0
         self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
         self._versions: dict[ServiceName, _Versions] = {}
+
         self._unrelayed: list[_Relayed] = []
         self._unrelayed_rows = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -184,10 +187,14 @@ class Traffic:
         validate_report(report)
         services = {validate_service(name): rows for name, rows in report.services.items()}
         calls = {validate_service(name): counts for name, counts in report.calls.items()}
-        refused = [n for n in services | calls if not may_report(principal, report.source, n)]
+
+        refused = [
+            name for name in services | calls if not may_report(principal, report.source, name)
+        ]
         # A grant that was withdrawn must not hide the client's calls to other services.
         report.services = {name: rows for name, rows in services.items() if name not in refused}
         report.calls = {name: counts for name, counts in calls.items() if name not in refused}
+
         self.report(
             identity_name(principal), report, machine=principal.address if principal else ""
         )
@@ -198,11 +205,13 @@ class Traffic:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
         known = {name: self._known_rows(name, rows) for name, rows in report.services.items()}
         report.services = {name: rows for name, rows in known.items() if rows}
+
         now_s = self._now_s()
         self._admit(identity, report, now_s)
         reporter = Reporter(identity, report.consumer, True, report.source, machine)
         size = self._add(reporter, report, now_s)
         self._own_rows.add(identity, size)
+
         if report.services or report.calls:
             self._unrelayed.append(_Relayed(identity, now_s, report, machine))
             self._unrelayed_rows += size
@@ -214,6 +223,7 @@ class Traffic:
     def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
         if (slot := int(now_s // SLOT_S)) != self._own_slot:
             self._own_slot, self._own_rows = slot, SharedLimit(ROWS_PER_SLOT_MAX)
+
         # A large report can overdraw the limit, which must not silence a quiet tenant.
         rows = self._own_rows
         if rows.held_by_tenant(tenant_of(identity)) and not rows.room(identity):
@@ -232,6 +242,7 @@ class Traffic:
         records = self._catalog().service(name) or {}
         stored = self.store.services.get(name)
         versions = stored.versions if stored else ()
+
         known: list[InstanceCounts] = []
         for row in rows:
             if row.id not in records:
@@ -251,6 +262,7 @@ class Traffic:
         now_s = self._now_s()
         if (revision := catalog.service_revision(name)) is None:
             return frozenset()
+
         if scan is None or (
             scan.revision != revision and now_s - scan.scanned_s >= instances * _RESCAN_S
         ):
@@ -262,11 +274,15 @@ class Traffic:
         """Record the reports that a peer has received."""
         sent_s, reports = _decode_relayed(body)
         now_s = self._now_s()
-        async for each in cooperatively(reports):
+        async for relayed in cooperatively(reports):
             reporter = Reporter(
-                each.identity, each.report.consumer, False, each.report.source, each.machine
+                relayed.identity,
+                relayed.report.consumer,
+                False,
+                relayed.report.source,
+                relayed.machine,
             )
-            self._add(reporter, each.report, now_s - (sent_s - each.received_s))
+            self._add(reporter, relayed.report, now_s - (sent_s - relayed.received_s))
         return b""
 
     def _add(self, reporter: Reporter, report: TrafficReport, ended_s: float) -> int:
@@ -276,6 +292,7 @@ class Traffic:
         for name, rows in report.services.items():
             if not rows:
                 continue
+
             attempts = [row for row in rows if row.page_role != "failure"]
             shown = _without_long_polls(attempts)
             by_version = _by_version(shown)
@@ -285,12 +302,14 @@ class Traffic:
                 if row.counts.errors and not row.is_long_poll:
                     size += _ROWS_PER_ROUTE * len(row.routes)
                     self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
+
             if shown:
                 self.store.add(reporter, name, shown, by_version, period)
                 self.instance_calls.add(reporter, name, shown, ended_s)
             for callback in self.on_counts:
                 callback(reporter.identity, name, rows, reporter.source)
             size += 2 * len(by_version)
+
         # A provider cannot know how a call has ended for its consumer.
         for name, calls in report.calls.items() if reporter.source != "provider" else ():
             # A tunnel hides its calls, so only those that find no instance are known to fail.
@@ -301,8 +320,10 @@ class Traffic:
                 if name in self.store.services:  # The store limits the names that clients invent.
                     self.instance_calls.add(reporter, name, [], ended_s)
                 size += 2
+
         for name in report.services | report.calls if report.is_partial else ():
             self.store.note_partial(name, ended_s)
+
         size += len(report.calls)
         self._rows += size
         return size
@@ -321,12 +342,14 @@ class Traffic:
         """Adjust the interval between reports, and start closing the slots that are complete."""
         now_s = self._now_s()
         interval_s = max(self.shortest_s, self._slowed_s)
+
         if now_s - self._paced_s >= 2 * interval_s:
             load = self._rows / (now_s - self._paced_s) / ROWS_PER_S
             self._slowed_s = min(interval_s * load, INTERVAL_S_MAX)
             self._rows = 0
             self._paced_s = now_s
             self._wait_s = interval_s
+
         # Clients learn a new interval with their next report, so the previous one still counts.
         complete_s = now_s - max(interval_s, self._wait_s) - _LATE_S
         is_closing = self._closing is not None and not self._closing.done()
@@ -398,11 +421,13 @@ def validate_report(report: TrafficReport) -> None:
             f"The report has {count} instances. Send at most {ROWS_PER_REPORT_MAX} per frame.",
             field="services",
         )
+
     if not 0 <= report.period_ms < 2**32:
         raise Invalid(
             f"The period is {report.period_ms} ms. Send the time since the first attempt.",
             field="period_ms",
         )
+
     if len(report.calls) > ROWS_PER_REPORT_MAX or not all(
         min(each.answered, each.no_instance, each.failed - each.no_instance) >= 0
         and 0 < each.answered + each.failed <= _REQUESTS_MAX
@@ -413,6 +438,7 @@ def validate_report(report: TrafficReport) -> None:
             f"most {ROWS_PER_REPORT_MAX} services per frame.",
             field="calls",
         )
+
     _validate_routes([row for rows in report.services.values() for row in rows if row.routes])
     for rows in report.services.values():
         for row in rows:

@@ -50,6 +50,7 @@ class RoutingOperations:
             if service
             else await sorted_cooperatively(list(self._node.catalog.routing_rules))
         )
+
         catalog = self._registry.visible().catalog
         return [
             (name, rule)

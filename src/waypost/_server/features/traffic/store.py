@@ -91,6 +91,7 @@ class Series:
             self._points += _NO_POINT * min(slot - self._end, SLOTS)
         p50_ms = sums.quantile_ms(0.5)
         p99_ms = sums.quantile_ms(0.99)
+
         errors = sums.errors if sums.has_error_rate else nan
         self._points.extend((sums.requests, errors, p50_ms or nan, p99_ms or nan))
         del self._points[: -SLOTS * _FIELDS]
@@ -217,6 +218,7 @@ class TrafficStore:
         service = self._service(name, identity, latest)
         if service is None:
             return
+
         stored: dict[str, Counts] = {}
         for version, counts in by_version.items():
             is_total = version == NO_VERSION
@@ -229,20 +231,24 @@ class TrafficStore:
             stored[version] = counts
             if reporter.is_own and reporter.source != "provider":
                 series.counter(reporter.source).add_counts(counts, reporter.source)
+
         for number in range(max(floor(began_s / SLOT_S), self._first_open), latest + 1):
             from_s = max(began_s, number * SLOT_S)
             to_s = min(ended_s, (number + 1) * SLOT_S)
             if to_s <= from_s:
                 continue
+
             share = (to_s - from_s) / (ended_s - began_s)
             opened = self._open[number]
             slot = opened.services.get(name) or opened.services.setdefault(name, ServiceSlot(to_s))
             slot.began_s = min(slot.began_s, from_s)
             slot.is_partial |= _OTHER_VERSIONS in stored
+
             add = _add_served if reporter.source == "provider" else _add_totals
             add(opened, slot, reporter, stored, share)
             if not (slot.versions or slot.served):  # There may be no figures to mark as partial.
                 self.dropped_at = max(self.dropped_at, number)
+
             if rows:  # Dividing the instances among the slots would double the cost of a report.
                 share = (ended_s - from_s) / (ended_s - began_s)
                 _add_instances(opened, slot, reporter, rows, share)
@@ -281,13 +287,14 @@ class TrafficStore:
         versions = service.versions
         if version not in versions:
             if len(versions) >= VERSIONS_MAX:
-                oldest = min(versions, key=lambda each: versions[each].last)
+                oldest = min(versions, key=lambda name: versions[name].last)
                 if not self._is_idle(versions[oldest]):
                     return None
                 owner = versions.pop(oldest).owner  # A replacement needs no further room.
             elif not self._take_series(owner):
                 return None
             versions[version] = Series(owner, slot)
+
         series = versions[version]
         series.last = max(series.last, slot)
         return series
@@ -303,11 +310,12 @@ class TrafficStore:
     def close_until(self, complete_s: float) -> Steps[None]:
         """Close the slots that end by ``complete_s``, and remove the data that has expired."""
         end = self._first_open = max(self._first_open, floor(complete_s / SLOT_S))
-        for number in sorted(each for each in self._open if each < end):
+        for number in sorted(pending for pending in self._open if pending < end):
             for name, slot in self._open.pop(number).services.items():
                 if (service := self.services.get(name)) is not None:
                     _close(service, number, slot)
                 yield
+
         before = self.end
         self.end = end
         unreported: dict[ServiceName, Unreported] = {}
@@ -315,8 +323,8 @@ class TrafficStore:
             if (service := self.services.get(name)) is not None:
                 _count_excess(service, before, end)
                 self._expire(name, service)
-                if (found := _unreported(service)) is not None:
-                    unreported[name] = found
+                if (errors := _unreported(service)) is not None:
+                    unreported[name] = errors
             yield
         self.unreported = unreported
 
@@ -325,8 +333,9 @@ class TrafficStore:
         return series.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS)
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
-        for number in [each for each in service.recent if each < self.end - WINDOW_SLOTS]:
+        for number in [closed for closed in service.recent if closed < self.end - WINDOW_SLOTS]:
             del service.recent[number]
+
         for version, series in list(service.versions.items()):
             if self._has_expired(series):
                 del service.versions[version]
@@ -341,9 +350,11 @@ class TrafficStore:
         start = self.end - WINDOW_SLOTS
         if service is None:
             return None
+
         slots = [slot for number, slot in service.recent.items() if start <= number < self.end]
         if not any(slot.versions or slot.served for slot in slots):
             return None
+
         # Traffic that has just begun is not averaged over the time before it began.
         has_begun = not any(service.total.read(start - SPARKLINE_SLOTS, start).rate)
         began_s = slots[0].began_s if has_begun else start * SLOT_S
@@ -354,6 +365,7 @@ class TrafficStore:
         service = self.services.get(name)
         if service is None:
             return None
+
         if service.summary[0] != self.end:
             summary = None
             window = self.window(name)
@@ -382,22 +394,25 @@ def _by_version(tables: Iterable[dict[str, Sums]]) -> dict[str, Sums]:
     for table in tables:
         for version, sums in table.items():
             parts[version].append(sums)
-    return {version: total_of(some) for version, some in parts.items()}
+    return {version: total_of(sums_of_slots) for version, sums_of_slots in parts.items()}
 
 
 def _merged(slots: list[ServiceSlot]) -> dict[str, Sums]:
     called = _by_version(slot.versions for slot in slots)
     served = _by_version(slot.served for slot in slots)
-    return {each: merge(called.get(each), served.get(each)) for each in called | served}
+    return {version: merge(called.get(version), served.get(version)) for version in called | served}
 
 
 def _unreported(service: StoredService) -> Unreported | None:
     slots = service.recent.values()
     if not any(sums.errors for slot in slots for sums in slot.served.values()):
         return None
+
     called = _by_version(slot.versions for slot in slots)
     served = _by_version(slot.served for slot in slots)
-    total = total_of(excess(called.get(each) or Sums(), sums) for each, sums in served.items())
+    total = total_of(
+        excess(called.get(version) or Sums(), sums) for version, sums in served.items()
+    )
     return Unreported(total.errors, total.served)
 
 
@@ -405,6 +420,7 @@ def _count_excess(service: StoredService, before: int, end: int) -> None:
     """Add this node's part of the providers' excess to its counters, for each new window."""
     if not any(slot.own_served for slot in service.recent.values()):
         return
+
     for last in range(before, min(end, max(service.recent) + WINDOW_SLOTS)):
         slots = [slot for at, slot in service.recent.items() if last - WINDOW_SLOTS < at <= last]
         called = _by_version(slot.versions for slot in slots)
@@ -434,13 +450,14 @@ def _add_totals(
     consumer = slot.consumers.get(key)
     if consumer is None and len(slot.consumers) < CONSUMERS_MAX:
         consumer = _create(opened.detail_rows, slot.consumers, key, identity)
+
     for version, counts in by_version.items():
         sums = versions.get(version) or _create(opened.version_rows, versions, version, identity)
-        for each in (sums, consumer):
-            if each is None:
+        for row in (sums, consumer):
+            if row is None:
                 slot.is_partial = True
             else:
-                each.add_counts(counts, reporter.source, share)
+                row.add_counts(counts, reporter.source, share)
 
 
 def _add_served(

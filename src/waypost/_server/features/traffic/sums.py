@@ -57,9 +57,11 @@ class Sums:
         self.requests += counts.requests * share
         self.overdue += counts.overdue * share
         self.source_bits |= _BITS[source]
+
         latency = self.latency
         for bucket, count in counts.latency.items():
             latency[bucket] += count * share
+
         if counts.redirects:
             self.redirects += counts.redirects * share
         if counts.errors or counts.client_errors:
@@ -137,6 +139,7 @@ class Sums:
         below = list(accumulate(self.latency))
         if not below[-1]:
             return None
+
         rank = quantile * below[-1]
         bucket = bisect_left(below, rank)
         return bucket - (below[bucket] - rank) / self.latency[bucket]
@@ -174,6 +177,7 @@ def total_of(parts: Iterable[Sums]) -> Sums:
     first, *others = list(parts) or [Sums()]
     if not others:
         return first
+
     total = Sums()
     total.add_counters(first, 1)
     latency = first.latency.tolist()
@@ -190,6 +194,7 @@ def merge(called: Sums | None, served: Sums | None) -> Sums:
         return called or Sums()
     if called is None:
         return excess(Sums(), served)
+
     part = excess(called, served)
     total = total_of((called, part))
     if called.source_bits & _BITS["grpc"]:
@@ -209,12 +214,14 @@ def excess(called: Sums, served: Sums) -> Sums:
     share = _missing_share(called.requests - unreached, served.requests)
     part.served = served.requests
     part.requests = part.unaccounted = served.requests * share
+
     part.overdue = max(0, served.overdue - called.overdue)
     # A consumer knows better why it has left a request.
     explained = served.statuses.get(CANCELED, 0) * (1 - share)
     part.errors = max(0, served.errors - explained - (called.errors - unreached))
     part.client_errors = max(0, served.client_errors - called.client_errors)
     part.redirects = max(0, served.redirects - called.redirects)
+
     surplus = {
         status: count * (share if status == CANCELED else 1) - called.statuses.get(status, 0)
         for status, count in served.statuses.items()
@@ -222,8 +229,8 @@ def excess(called: Sums, served: Sums) -> Sums:
     part.statuses = {}
     # The sides may label one error differently, such as "500" and "exception".
     for total, are_failures in (part.errors, True), (part.client_errors, False):
-        if total and (some := _part(surplus, are_failures=are_failures)):
-            part.add_statuses(some, min(1, total / sum(some.values())))
+        if total and (statuses := _part(surplus, are_failures=are_failures)):
+            part.add_statuses(statuses, min(1, total / sum(statuses.values())))
     return part
 
 

@@ -67,20 +67,26 @@ async def service_traffic(
     service = store.services.get(name)
     summary = store.summary(name)
     window = store.window(name) or Window([], 1.0)
+
     total = (service.total if service else Series("", end)).read(end - SLOTS, end)
     series: dict[str, TrafficSeries] = {
-        version: each.read(end - SLOTS, end)
-        async for version, each in cooperatively(list(service.versions.items()) if service else ())
+        version: stored.read(end - SLOTS, end)
+        async for version, stored in cooperatively(
+            list(service.versions.items()) if service else ()
+        )
     }
+
     by_version = window.versions()
     versions = await _figures(window, by_version.items())
     instances = await _instance_traffic(window, by_version)
+
     served = [sums for slot in window.slots for sums in slot.served.values()]
     providers = None
     if served and summary:
         providers = replace(
             total_of(served).figures(window.seconds), unaccounted=summary.unaccounted
         )
+
     return ServiceTraffic(
         summary.is_partial if summary else _has_dropped(traffic),
         summary,
@@ -89,9 +95,9 @@ async def service_traffic(
         SLOT_S * 1000,
         total,
         [
-            VersionTraffic(version, versions.get(version), each)
-            for version, each in series.items()
-            if any(each.rate) or version in versions
+            VersionTraffic(version, versions.get(version), points)
+            for version, points in series.items()
+            if any(points.rate) or version in versions
         ],
         instances,
         None if shown_as is None else await consumer_traffic(window, shown_as),
@@ -105,11 +111,13 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
     served = await _totals(part for slot in slots for part in slot.served_by_instance.items())
     called_scale = _scale(called, (slot.versions for slot in slots))
     served_scale = _scale(served, (slot.served for slot in slots))
+
     rows: list[InstanceTraffic] = []
     async for key in cooperatively(await sorted_cooperatively(called | served)):
         instance_id, version = key
         if not instance_id:
             continue
+
         own = served.get(key)
         if key in called:
             factor = served_scale / called_scale
@@ -117,6 +125,7 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
         else:
             sums = merge(None, own)
         figures = sums.figures(window.seconds / (called_scale if key in called else served_scale))
+
         if own and ("", version) in called and version in by_version:
             # Some consumers cannot say which instance they call, but account for requests.
             figures = replace(figures, unaccounted=by_version[version].unaccounted_share)
@@ -139,7 +148,7 @@ async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> li
         for (consumer, _), sums in slot.consumers.items()
     )
     figures = await _figures(window, parts)
-    return [ConsumerTraffic(name, each) for name, each in figures.items()]
+    return [ConsumerTraffic(name, traffic) for name, traffic in figures.items()]
 
 
 async def _totals(parts: Iterable[tuple[_K, Sums]]) -> dict[_K, Sums]:
@@ -163,6 +172,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
     unlisted = 0
     store = traffic.store
+
     async for name, version, source, sums in cooperatively(store.own_counts()):
         if not shows(name):
             continue
@@ -178,11 +188,13 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             samples["latency"] += _histogram(labels, sums)
             for status, count in sums.by_status().items():
                 samples["statuses"].append((labels | {"status": status}, count))
+
     async for name in cooperatively(list(store.services)):
         if not shows(name) or (summary := store.summary(name)) is None:
             continue
         if summary.unaccounted is not None:
             samples["unaccounted"].append(({"service": name}, summary.unaccounted))
+
     failing = filter(shows, traffic.call_health.failing)
     return [
         metric("waypost_traffic_calls_failing", [({"service": name}, 1) for name in failing]),
@@ -202,7 +214,10 @@ def _histogram(labels: dict[str, str], sums: Sums) -> list[tuple[dict[str, str],
     # Reports have no exact sum, so take each attempt to lie in the middle of its bucket.
     sum_s = sum(upper_bound_s(bucket - 0.5) * count for bucket, count in enumerate(sums.latency))
     return [
-        *((labels | {"le": f"{upper_bound_s(n):g}"}, below[n]) for n in _EXPORTED_BUCKETS),
+        *(
+            (labels | {"le": f"{upper_bound_s(bucket):g}"}, below[bucket])
+            for bucket in _EXPORTED_BUCKETS
+        ),
         (labels | {"le": "+Inf"}, below[-1]),
         (labels, sum_s),
     ]

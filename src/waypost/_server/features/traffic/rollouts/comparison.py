@@ -113,12 +113,13 @@ class Comparison:
         self._plan = plan
         self.intervals_min = intervals_min
         self.evidence: dict[Signal, Evidence] = {
-            each: Evidence(intervals_min) for each in SIGNALS if each != "cold"
+            signal: Evidence(intervals_min) for signal in SIGNALS if signal != "cold"
         }
         self.repair = Evidence(intervals_min)
         """The evidence that the old version fails more often than the new one."""
         self.slowdown = Slowdown()
         """The latency of the calls to cold instances, since there were last none."""
+
         self._new = Counts()
         self._old = Counts()
         self._usual = Counts()
@@ -127,6 +128,7 @@ class Comparison:
         self._paths: dict[Path, _Timings] = {}
         self._skew = 1.0
         """The factor by which the pending calls may understate the new version's current share."""
+
         self.compared_in = 0
         """The latest report interval in which calls were compared."""
         self.failures = Failures()
@@ -168,22 +170,27 @@ class Comparison:
         old = self._old
         if not ((new.requests or new.overdue) and old.requests):
             return False
+
         if interval != self.compared_in:
             for evidence in (*self.evidence.values(), self.repair):
                 evidence.begin_interval(interval)
         self.compared_in = interval
+
         self._new, self._old = Counts(), Counts()
         self._usual.add(old)
         self._compared_new.add(new)
         self._skew = max(1, odds_min * old.requests / max(new.requests, 1))
+
         self.good += new.requests - new.errors
         self.failures.compare(new, old)
         self._compare_errors(new, old)
         self._look_for_repair(new, old)
+
         repaired = _repaired(_refused(new), new.requests, _refused(old), old.requests)
         repaired += self._repaired_redirects(new, old)
         self._compare_hangs(new, old, repaired)
-        if not any(each.cold.requests for each in self._paths.values()):
+
+        if not any(timings.cold.requests for timings in self._paths.values()):
             self.slowdown = Slowdown()
         for timings in self._paths.values():
             self._compare_latency(timings, old, repaired)
@@ -193,6 +200,7 @@ class Comparison:
         odds = ERROR_FACTOR * self._skew * new.requests / old.requests
         margin = self._error_margin
         self.evidence["errors"].add(new.errors, old.errors + margin * old.requests, odds)
+
         # A repair can turn an error into the client error that was always due.
         repaired = _repaired(new.errors, new.requests, old.errors, old.requests)
         repaired += self._repaired_redirects(new, old)
@@ -236,6 +244,7 @@ class Comparison:
         old, usual = (timings.old, timings.usual) if is_near else (all_old, self._usual)
         distance_s = 0 if is_near else DISTANCE_S
         timings.old = Counts()
+
         if not (old_count := _count_above(old, -1)):
             return
         warm, cold, timings.warm, timings.cold = timings.warm, timings.cold, Counts(), Counts()
@@ -244,6 +253,7 @@ class Comparison:
         self.warm += warm_count
         self.near += (warm_count + cold_count) * is_near
         self.distant += (warm_count + cold_count) * (not is_near)
+
         slowdown = self._plan.max_slowdown
         for signal, slow_share, factor, slower_s_min in _PERCENTILES if warm_count else ():
             bucket = usual.quantile_bucket(1 - slow_share) or 0
@@ -257,6 +267,7 @@ class Comparison:
                 slow_old + repaired * old_count,
                 self._skew * warm_count / old_count,
             )
+
         # A mean cannot be corrected for the calls that have skipped the canary.
         if cold_count and repaired <= _REPAIRED_MAX and self._skew <= ERROR_FACTOR:
             mean = sum(bucket * count for bucket, count in old.latency.items()) / old_count
@@ -282,10 +293,12 @@ def suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
 def strength(signal: Signal, tenants: Sequence[Sequence[Comparison]]) -> float:
     """Return the strength of the joint evidence of some tenants, given their comparisons."""
     if signal != "cold":
-        return strength_of([[each.evidence[signal] for each in subjects] for subjects in tenants])
-    every = [each for subjects in tenants for each in subjects]
-    intervals_min = max((each.intervals_min for each in every), default=0)
-    return cold_strength_of([each.slowdown for each in every], intervals_min)
+        return strength_of(
+            [[comparison.evidence[signal] for comparison in subjects] for subjects in tenants]
+        )
+    comparisons = [comparison for subjects in tenants for comparison in subjects]
+    intervals_min = max((comparison.intervals_min for comparison in comparisons), default=0)
+    return cold_strength_of([comparison.slowdown for comparison in comparisons], intervals_min)
 
 
 def _repaired(new_bad: int, new_calls: int, old_bad: int, old_calls: int) -> float:
@@ -302,11 +315,11 @@ def _mostly_redirects(counts: Counts) -> bool:
 
 
 def _no_route(counts: Counts) -> int:
-    return sum(counts.statuses.get(each, 0) for each in NO_ROUTE_STATUSES)
+    return sum(counts.statuses.get(status, 0) for status in NO_ROUTE_STATUSES)
 
 
 def _count_above(counts: Counts, bucket: int) -> int:
-    return sum(count for each, count in counts.latency.items() if each > bucket)
+    return sum(count for other, count in counts.latency.items() if other > bucket)
 
 
 def _begun(counts: Counts) -> int:

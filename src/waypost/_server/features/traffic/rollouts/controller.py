@@ -54,6 +54,7 @@ class RolloutController:
         self._node = node
         self._routing = routing
         self._checks = ExternalChecks(node, webhooks, self._progress_of)
+
         self._active: dict[ServiceName, Progress] = {}
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
         """The instances of the services that have a rule, each with the service's revision."""
@@ -64,11 +65,13 @@ class RolloutController:
         """The time of each service's latest report of a call."""
         self._hearing_since_ns = self._informed_ns
         """The time since which this node would have heard of any call."""
+
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
         self._due_ns: int | None = 0
         """The time of the next decisions, or None while they are being queued."""
         self._deciding = set[str]()
         """The tenants whose decisions are queued or being made."""
+
         node.on_tick.append(self._tick)
         node.observers.on_applied.append(self._note_crashes)
         node.observers.on_services_changed.append(self._forget_callers)
@@ -85,6 +88,7 @@ class RolloutController:
         if (progress := self._progress_of(service)) is not None:
             progress.see(fleet)
             return progress.status(service)
+
         rule = self._node.catalog.routing_rules.get(service)
         return status_of(service, rule, fleet) if rule and rule.rollout else None
 
@@ -95,10 +99,12 @@ class RolloutController:
         cached = self._fleets.get(service)
         if cached is not None and cached[0] == revision:
             return cached[1]
+
         fleet = Fleet()
         for batch in batches(catalog.rows(service)):
             fleet.add(map(unpack, batch))
             yield
+
         if service in catalog.routing_rules:
             self._fleets[service] = revision, fleet
         return fleet
@@ -115,6 +121,7 @@ class RolloutController:
             self._active.pop(service, None)
             self._checks.cancel(service)
             return None
+
         if progress is None or _attempt_of(progress.rollout) != _attempt_of(rule.rollout):
             may_operate = partial(self._may_operate, service)
             progress = self._active[service] = Progress(rule, self.now_ms, may_operate)
@@ -145,10 +152,12 @@ class RolloutController:
         identity = identity or ANYONE
         if has_calls(rows) and self._exists(service):
             self._called_ns[service] = self._node.clock()
+
         if source != "provider" and self._exists(service):
             tenant = tenant_of(identity)
-            others = (each for each in self._callers.get(service, ()) if each != tenant)
+            others = (caller for caller in self._callers.get(service, ()) if caller != tenant)
             self._callers[service] = [*others, tenant][-RULE_ITEMS_MAX:]
+
         if (progress := self._progress_of(service)) is not None:
             progress.add(identity, rows, source)
 
@@ -191,6 +200,7 @@ class RolloutController:
                 self._fleets.pop(service, None)
             if self._progress_of(service) is not None:
                 services[tenant_of(catalog.owners.owner_of((ROUTING, service)))].append(service)
+
         for tenant in services.keys() - self._deciding:
             self._deciding.add(tenant)
             steps = self._decide_for(tenant, services[tenant])
@@ -210,11 +220,13 @@ class RolloutController:
         fleet = yield from self.fleet_of(service)
         if progress is None or progress is not self._progress_of(service):
             return
+
         rule = progress.decide(self.now_ms, fleet)
         # The catalog has begun the canary, but knows no traffic.
         if progress.rollout.callers is None and self._node.clock() >= self._informed_ns:
             rule = rule or self._node.catalog.routing_rules[service]
             rule = rule.with_rollout(callers=self.callers_of(service))
+
         self._write(service, rule)
         self._checks.call_if_due(service, progress)
 

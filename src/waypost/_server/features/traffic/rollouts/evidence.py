@@ -73,7 +73,7 @@ class Evidence:
         self._interval, self._starts = interval, self.logs.copy()
 
     def begin_step(self) -> None:
-        self.logs = [max(each, _STEP_FLOOR) for each in self.logs]
+        self.logs = [max(value, _STEP_FLOOR) for value in self.logs]
         self.begin_interval(self._interval)
 
     def add(self, bad_new: float, bad_old: float, allowed_odds: float) -> None:
@@ -97,8 +97,9 @@ def strength_of(tenants: Sequence[Sequence[Evidence]]) -> float:
     ]
     if not logs:
         return 0.0
+
     gain_max = tenants[0][0].gain_max
-    joint = [sum(some) for some in zip(*logs, strict=True)]
+    joint = [sum(column) for column in zip(*logs, strict=True)]
     for at, total in enumerate(joint):
         if total > gain_max:
             # All reporters see the same pause or reset, which must count only once.
@@ -112,7 +113,7 @@ def _burst(tenants: Sequence[Sequence[Evidence]], logs: Sequence[float], at: int
     bursts = defaultdict[int, float](float)
     for subjects, total in zip(tenants, logs, strict=True):
         own = defaultdict[int, float](float)
-        for peak, interval in (each.peaks[at] for each in subjects):
+        for peak, interval in (evidence.peaks[at] for evidence in subjects):
             # The reports of one event arrive in two adjacent intervals.
             own[interval] += peak
             own[interval + 1] += peak
@@ -125,7 +126,7 @@ def _burst(tenants: Sequence[Sequence[Evidence]], logs: Sequence[float], at: int
 def _mixed(logs: Sequence[float]) -> float:
     """Return the logarithm of the mean of the ratios whose logarithms are given."""
     highest = max(logs)
-    return highest + log(sum(exp(each - highest) for each in logs) / len(logs))
+    return highest + log(sum(exp(value - highest) for value in logs) / len(logs))
 
 
 class Slowdown:
@@ -151,6 +152,7 @@ class Slowdown:
             excess = (bucket - limit) * _LOG_PER_BUCKET
             total += count * excess
             self.squares += count * excess**2
+
         self.calls += calls
         self.old_calls += old_calls
         self.total += total
@@ -164,12 +166,13 @@ class Slowdown:
 
 def cold_strength_of(slowdowns: Sequence[Slowdown], intervals_min: int) -> float:
     """Return the result of the test for cold instances on the scale of ``strength_of``."""
-    calls = sum(each.calls for each in slowdowns)
+    calls = sum(slowdown.calls for slowdown in slowdowns)
     if calls < _COLD_CALLS_MIN:
         return 0.0
-    mean = sum(each.total for each in slowdowns) / calls
-    variance = max(0.0, sum(each.squares for each in slowdowns) / calls - mean**2)
-    error = sqrt(variance * (1 / calls + 1 / sum(each.old_calls for each in slowdowns)))
+
+    mean = sum(slowdown.total for slowdown in slowdowns) / calls
+    variance = max(0.0, sum(slowdown.squares for slowdown in slowdowns) / calls - mean**2)
+    error = sqrt(variance * (1 / calls + 1 / sum(slowdown.old_calls for slowdown in slowdowns)))
     if (
         mean > max(log(_COLD_PROOF), log(COLD_SLOWDOWN) + _COLD_STANDARD_ERRORS * error)
         and len({at for each in slowdowns for at in each.intervals}) >= intervals_min

@@ -85,6 +85,7 @@ class ExternalChecks:
             status = progress.status(service)
             body = msgspec.json.encode(status.anonymous())
             failure = await self._webhooks.post(rollout.plan.check_url, rollout.origin, body)
+
         self._channel.broadcast(msgspec.msgpack.encode((service, stage, failure)))
         self._note(service, stage, failure)
 

@@ -64,6 +64,7 @@ class Fleet:
             self.members[instance.id] = _Member(
                 version, zone, instance.incarnation, is_usable, record.suspect, is_critical
             )
+
             if record.health != "draining":
                 self.running[version] += is_usable
                 self.healthy[version] += is_usable and not record.suspect
@@ -79,7 +80,7 @@ class Fleet:
         offers.add(self._candidates)
         parts = offers.shares or offers.counts
         total = sum(parts.values()) or 1
-        return {each: round(100 * parts.get(each, 0) / total, 2) for each in self.running}
+        return {version: round(100 * parts.get(version, 0) / total, 2) for version in self.running}
 
     def is_newer(self, version: str, other: str) -> bool:
         """Return True if a version is running, and has registered after another running one."""
@@ -126,12 +127,13 @@ class Restarts:
     def observe(self, fleet: Fleet, now_ms: int) -> list[InstanceId]:
         """Take note of the current instances, and return those that have just started."""
         healthy = {
-            (primary_id(name), each.incarnation)
-            for name, each in fleet.members.items()
-            if self._includes(each.version) and each.is_usable and not each.is_suspect
+            (primary_id(name), member.incarnation)
+            for name, member in fleet.members.items()
+            if self._includes(member.version) and member.is_usable and not member.is_suspect
         }
         self._crashed &= healthy
         healthy -= self._crashed
+
         missing = {process: at_ms for process, at_ms in self._missing.items() if at_ms > now_ms}
         for process in self._healthy - healthy:
             member = fleet.members.get(secondary_id(*process)) or fleet.members.get(process[0])
@@ -140,10 +142,12 @@ class Restarts:
             else:
                 is_silent = member is not None and member.is_suspect
                 missing[process] = now_ms + (RESTARTED_MS if is_silent else REPLACED_MS)
+
         started = [each for each in healthy - self._healthy if missing.pop(each, None) is None]
         for replaced in list(missing)[: len(started)]:
             del missing[replaced]
             self.count += 1
+
         self._healthy = healthy
         self._missing = missing
         self.instances = max(self.instances, len(healthy))
@@ -178,10 +182,12 @@ class Sampler:
         for row, zone in zip(rows, zones, strict=True):
             if row.version != version:
                 old_calls[zone] += row.counts.requests
+
         # A report does not name its consumer's zone, but consumers prefer their own.
         origin = max(old_calls, key=old_calls.__getitem__, default=None)
         if origin is None:
             origin = fleet.only_zone(filter(self._is_old, fleet.running))
+
         samples = [
             Sample(
                 row.version == version,
@@ -191,6 +197,7 @@ class Sampler:
             )
             for row, zone in zip(rows, zones, strict=True)
         ]
+
         for row in rows:
             if row.version == version:
                 self._first_ms.setdefault(row.id, now_ms)

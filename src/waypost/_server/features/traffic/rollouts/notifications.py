@@ -81,6 +81,7 @@ class Notifications:
         self._controller = controller
         self._webhooks = webhooks
         self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
+
         self._latest: dict[ServiceName, Rollout] = {}
         """The current rollouts that have a webhook."""
         self._outboxes: dict[ServiceName, _Outbox] = {}
@@ -88,13 +89,14 @@ class Notifications:
         self._slots = Slots(SharedLimit(REQUESTS_MAX))
         self._results = Counter(delivered=0, failed=0)
         self._review_ns = 0
+
         self._note_changes(node.catalog.routing_rules, is_starting=True)
         node.observers.on_services_changed.append(self._note_changes)
         node.on_tick.append(self._review)
         node.on_stop.append(self._stop)
 
     def metrics(self) -> list[Metric]:
-        samples = [({"result": result}, float(n)) for result, n in self._results.items()]
+        samples = [({"result": result}, float(count)) for result, count in self._results.items()]
         return [metric("waypost_rollout_notifications_total", samples)]
 
     @property
@@ -111,11 +113,13 @@ class Notifications:
         catalog = self._node.catalog
         if not (catalog.routing_rules or self._latest):
             return
+
         for service in services:
             rule = catalog.routing_rules.get(service)
             before = self._latest.pop(service, None)
             if rule is None or (rollout := rule.rollout) is None or not rollout.plan.notify_url:
                 continue
+
             self._latest[service] = rollout
             if (event := _transition(before, rollout)) and not self._is_expired(rollout.since_ms):
                 account = catalog.owners.owner_of((ROUTING, service))
@@ -134,6 +138,7 @@ class Notifications:
         outbox = self._outbox_of(service)
         if notification.rule.revision <= outbox.finished:
             return
+
         outbox.queue.append(notification)
         if not self._queued.take(notification.account):
             self._queued.add(notification.account)
@@ -175,6 +180,7 @@ class Notifications:
                 with contextlib.suppress(WaypostError):
                     for response in await self._channel.call_all(_encode((service, 0))):
                         self._finish(outbox, _decode_finished(response)[1])
+
             while outbox.queue and self._is_sender:
                 notification = outbox.queue[0]
                 if (failure := await self._send(service, outbox, notification)) is not None:
@@ -191,6 +197,7 @@ class Notifications:
         ACCOUNT.set(notification.account)
         body = _body_of(service, notification, await in_slices(self._controller.fleet_of(service)))
         rollout = notification.rollout
+
         failure = ""
         for delay_s in (0, *RETRY_DELAYS_S):
             await asyncio.sleep(delay_s)
@@ -234,6 +241,7 @@ def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
     stage = rollout.state, rollout.step, rollout.since_ms
     if before is not None and (before.state, before.step, before.since_ms) == stage:
         return None
+
     if rollout.state != "running":
         return rollout.state
     if before is None:

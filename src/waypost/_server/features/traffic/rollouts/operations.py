@@ -64,15 +64,18 @@ class RolloutOperations:
         service = validate_service(request.service)
         validate_names((request.version,), "version")
         request = replace(request, service=service)
+
         if request.action != "status":
             require(SetRouting(service, None))
         await self._node.barrier()  # A stale "completed" could let a pipeline go on.
+
         if request.action == "start":
             await self._start(self._completed(request), client)
         elif request.action == "cancel":
             await self._cancel(service, request.version)
         elif request.action != "status":
             await self._update(service, lambda rule, _: self._act(request, rule))
+
         if self._routing.get(service) is None or (status := await self._status(service)) is None:
             raise _unknown(service)
         return await self._with_warning(status) if request.action == "start" else status
@@ -129,6 +132,7 @@ class RolloutOperations:
             rule = started(
                 replace(end_other(rule, running), shares={}), version, plan, origin, now_ms
             )
+
             if version not in running:
                 return rule
             callers = self._controller.callers_of(service)
@@ -136,6 +140,7 @@ class RolloutOperations:
 
         # An invalid request must not end the other rollout, whose end has its own history entry.
         validate_rule(started(RoutingRule(), version, plan, origin, now_ms))
+
         canary = self._node.catalog.rule_of(service).canary
         fleet = await in_slices(self._controller.fleet_of(service))
         # Overtaking accepts the canary, which a typo or an attempt to go back must not do.
@@ -149,6 +154,7 @@ class RolloutOperations:
                 f"since. First run 'waypost rollout abort {command_argument(service)}', "
                 "or promote the canary."
             )
+
         await self._update(service, end_other)
         await self._update(service, start)
 
@@ -165,7 +171,9 @@ class RolloutOperations:
         if not request.version:
             raise Invalid("The version is empty. Name the version to roll out.", field="version")
         declared = self._node.catalog.declarations.plan_of(request.service)
-        omitted = {name: v for name, v in asdict(declared).items() if name in request.omitted}
+        omitted = {
+            name: value for name, value in asdict(declared).items() if name in request.omitted
+        }
         validate_plan(plan := replace(request.plan, **omitted))
         return replace(request, plan=plan)
 
@@ -177,12 +185,14 @@ class RolloutOperations:
         before = self._node.catalog.rule_of(service).active_rollout
         if before and (before.version, before.plan) == (request.version, plan):
             return before.origin  # A repeated request must succeed even if a lookup fails now.
+
         origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
         catalog = self._node.catalog
         declared = catalog.declarations.plan_of(service)
         own_urls = {plan.check_url, plan.notify_url} - {"", declared.check_url, declared.notify_url}
         if not own_urls:
             origin = catalog.declarations.of(service).origin or origin
+
         for field, url in (("check_url", plan.check_url), ("notify_url", plan.notify_url)):
             if url:
                 await self._webhooks.validate(url, origin, field)
@@ -201,6 +211,7 @@ class RolloutOperations:
             plan = declarations.plan_of(service)
             origin = declarations.of(service).origin
             rule = started(rule, request.version, plan, origin, now_ms)
+
         if (rollout := rule.rollout) is None:
             raise _unknown(request.service)
         if request.version not in ("", rollout.version):
@@ -208,6 +219,7 @@ class RolloutOperations:
                 f"The latest rollout has version {rollout.version}, not {request.version}. "
                 "Check the rollout's status before you retry."
             )
+
         match request.action, rollout.state:
             case ("pause", "paused") | ("resume", "running") | ("promote", "completed"):
                 return rule
@@ -245,10 +257,11 @@ class RolloutOperations:
         warning = ""
         fleet = await in_slices(self._controller.fleet_of(status.service))
         version = status.version
-        others = [each for each, share in status.shares.items() if share and each != version]
+        others = [other for other, share in status.shares.items() if share and other != version]
+
         if not fleet.running:
             warning = f"The service {status.service!r} has no instances. Check its name."
-        elif version in fleet.running and any(fleet.is_newer(each, version) for each in others):
+        elif version in fleet.running and any(fleet.is_newer(other, version) for other in others):
             warning = (
                 f"Version {version} is now the canary, so a newer version gets most calls. To go "
                 "back instead, promote this canary, and then set a split or stop the newer version."

@@ -82,14 +82,19 @@ class Progress:
         self.rollout = rollout
         self._may_operate = may_operate
         self._began_ms = self._decided_ms = now_ms
+
         self._fleet = Fleet()
         self._sampler = Sampler(rule)
         self._witnesses = Witnesses(rollout.plan)
         self._has_ignored_reports = False
         self._page_loads = PageLoads(rollout.version)
-        self._restarts = Restarts(lambda each: each == rollout.version), Restarts(rule.accepts)
+        self._restarts = (
+            Restarts(lambda version: version == rollout.version),
+            Restarts(rule.accepts),
+        )
         self._new = _Calls()
         self._old = _Calls()
+
         self._healthy_ms = holds.holds_before(rollout.plan, rollout.step)
         """The time for which the canary has had a healthy instance."""
         self._step_ms = 0
@@ -100,10 +105,12 @@ class Progress:
         """The time since the canary last had a healthy instance."""
         self._earlier_restarts = 0
         """The canary's restarts before that time, which do not explain its absence."""
+
         self._old_instances_max = rollout.old_instances
         """The most healthy old instances so far. An autoscaler may add some beside the canary."""
         self._share, self._rising_until_ms = 0.0, 0
         """The canary's share in percent, and the time until which reports can span a rise."""
+
         self._check_failures = 0
         self._check_failure = ""
         self._is_checked = False
@@ -133,11 +140,12 @@ class Progress:
         if not (is_provider or self._is_witness(identity)):
             self._has_ignored_reports = True
             return
+
         rows = [row for row in rows if row.version not in rejected]
         rows = self._page_loads.as_calls(identity, rows)
         samples = self._sampler.take(rows, self._fleet, self._decided_ms, is_provider=is_provider)
-        for each in samples:
-            (self._new if each.is_new else self._old).add(each.counts, source)
+        for sample in samples:
+            (self._new if sample.is_new else self._old).add(sample.counts, source)
         self._witnesses.add(PROVIDERS if is_provider else identity, samples)
 
     def _is_witness(self, identity: str) -> bool:
@@ -163,6 +171,7 @@ class Progress:
             version = self.rollout.version
             if self._healthy_ms and version in fleet.running and version not in self._fleet.running:
                 self._unhealthy_ms = 0  # The version was deployed again, and needs time to start.
+
             self._fleet, (new, old) = fleet, self._restarts
             self._sampler.retain(fleet, new.observe(fleet, self._decided_ms))
             old.observe(fleet, self._decided_ms)
@@ -179,6 +188,7 @@ class Progress:
         plan = self.rollout.plan
         if not rollout.has_failed and (ended := self._after_fault() or self._after_absence()):
             return ended
+
         if (limit := self._limit()) != rollout.limit:
             return rule.with_rollout(limit=limit)
         if (is_failing := self._witnesses.failing() is not None) != rollout.is_failing:
@@ -190,6 +200,7 @@ class Progress:
             return accepted
         if self._hold_left_ms() or self._obstacle():
             return None
+
         if (step := rollout.step + 1) < len(plan.steps):
             limit = max(rollout.limit, plan.steps[step])
             return rule.with_rollout(step=step, limit=limit, since_ms=now_ms)
@@ -223,10 +234,12 @@ class Progress:
             self._unhealthy_ms, self._earlier_restarts = 0, self._restarts[0].count
         elif not fleet.running[self.rollout.version]:  # A suspect may only have lost the registry.
             self._unhealthy_ms += elapsed_ms
+
         share = fleet.shares(self._rule).get(self.rollout.version, 0)
         if share > self._share > 0:
             self._rising_until_ms = now_ms + _HEARD_ALL_MS
         self._share = share
+
         self._witnesses.update(
             (now_ms - self._began_ms) / 1000,
             share / (100 - share) if share < 100 else 0,
@@ -264,6 +277,7 @@ class Progress:
                 )
             if not self.rollout.callers:
                 return f"No caller has reported calls to this service. {HOW_TO_REPORT}"
+
         if good < CALLS_MIN:
             calls = self._new.merged()
             return (
@@ -271,6 +285,7 @@ class Progress:
                 f"{calls.requests:,.0f}, of which {calls.errors:,.0f} failed. {good} successful "
                 f"calls of reporting callers could be compared, but {CALLS_MIN} are needed."
             )
+
         if suspicion := self._suspicion():
             return f"{suspicion}, but that was not proved."
         if signal := self._witnesses.doubt():
@@ -361,12 +376,14 @@ class Progress:
             )
             why = verdicts.describe(finding.signal, version, new, old)
             return self._failed(f"{why} {self._coverage()}", finding.witnesses)
+
         if self._excess_restarts() >= 1:
             new_count, old_count = (each.count for each in self._restarts)
             return self._failed(
                 f"The instances of version {version} restarted or failed their health checks "
                 f"{new_count} times, against {old_count} for the old version. Check their logs."
             )
+
         if self._check_failures >= CHECK_FAILURES_MAX:
             why = f"The external check failed {self._check_failures} times in a row."
             return self._failed(f"{why} {self._check_failure}")
@@ -377,6 +394,7 @@ class Progress:
         timeout_ms = self.rollout.plan.stall_timeout_ms
         if self._unhealthy_ms < timeout_ms:
             return None
+
         if version not in self._fleet.running and self._restarts[0].count == self._earlier_restarts:
             why = f"Version {version} was stopped before its verdict."
             return in_state(self._rule, "canceled", why, self._decided_ms)
@@ -412,10 +430,12 @@ class Progress:
         if failing := self._witnesses.failing() or self._witnesses.failing_overall():
             failures, names = failing
             return self._failed(verdicts.describe_failures(self.rollout.version, failures), names)
+
         if not (missing := self._missing_evidence()):
             why = f"Every step passed. {self._coverage()}"
             names = self._witnesses.in_favor()
             return in_state(rule, "completed", why, now_ms, label="passed", decided_by=names)
+
         if self.rollout.plan.require_evidence:
             return self._failed(f"{missing} The plan requires evidence.")
         if self._witnesses.has_callers and not self.rollout.plan.deadline_ms:

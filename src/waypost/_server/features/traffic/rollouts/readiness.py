@@ -38,6 +38,7 @@ async def readiness_of(node: Node, request: ReadyRequest) -> ReadyStatus:
         raise Invalid(
             "The version and the instance are both empty. Name at least one.", field="version"
         )
+
     await node.barrier()  # A node that lags may have missed the start of a rollout.
     rule = node.catalog.rule_of(service)
     state, versions = await _state_of(node.catalog, service, rule, request)
@@ -66,6 +67,7 @@ def _explained(
             "This deploy had no canary, so it was not measured. Only a new version that starts "
             "beside another one, and without a split, is a canary."
         )
+
     if state == "canary":
         why += f" For an urgent fix, run 'waypost rollout promote {command_argument(service)}'."
     if state == "rejected":
@@ -82,12 +84,14 @@ async def _state_of(
     versions = set[str]()
     is_healthy = False
     is_circular = False
+
     async for record in cooperatively([named] if named else catalog.records(service)):
         if _matches(record, request) and (named or record.health != "draining"):
             versions.add(record.instance.version)
             is_healthy |= record.health in ("passing", "warning") and not record.suspect
             checks = catalog.checks.own((service, record.instance.id))
-            is_circular |= any(is_readiness_url(each.check.target) for each in checks)
+            is_circular |= any(is_readiness_url(state.check.target) for state in checks)
+
     # A version that was rejected for its crashes may have no instance left.
     judged = versions or {request.version}
     verdicts = set(map(rule.verdict_on, judged))

@@ -45,7 +45,7 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
         if new.errors and (status := next(iter(new.by_status()))) != UNKNOWN:
             why += f" The most frequent status was {status}."
     elif signal == "no_route":
-        status = max(NO_ROUTE_STATUSES, key=lambda each: new.statuses.get(each, 0))
+        status = max(NO_ROUTE_STATUSES, key=lambda label: new.statuses.get(label, 0))
         counts = new.statuses.get(status, 0), old.statuses.get(status, 0)
         why = f"may have lost a route, because it responds with {status}. {against(*counts)}"
     elif signal == "client_errors":
@@ -67,6 +67,7 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
             why += f" Its p{percent} was {new_ms:,g} ms, against {old_ms:,g} ms."
         if signal == "cold":
             why += " If it only needs time to warm up, set warm_up in the rollout's plan."
+
     sources = f" Reported by: {', '.join(new.sources)}." if new.sources else ""
     return f"Version {version} {why}{sources}"
 
@@ -99,25 +100,29 @@ def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     comparisons = witnesses.latency_comparisons
     if not witnesses.has_compared_providers:
         sources.discard("provider")
-    near = sum(c.near for c in comparisons)
-    distant = sum(c.distant for c in comparisons)
+
+    near = sum(comparison.near for comparison in comparisons)
+    distant = sum(comparison.distant for comparison in comparisons)
     compared = ["errors"]
     unseen = list[str]()
     # Load reports and TCP connections have no statuses.
     (compared if sources - {"grpc", "tcp"} else unseen).append("client errors")
+
     if not near + distant:
         unseen.append("latency")
     else:
         compared.append("latency")
         if distant > near:
             unseen.append("latency within one zone")
-        has_tail = any(each.warm for each in comparisons)
+        has_tail = any(comparison.warm for comparison in comparisons)
         (compared if has_tail else unseen).append("slowest calls")
     compared += ["restarts", *["external check"] * bool(plan.check_url)]
+
     if "provider" not in sources:
         unseen.append("callers that do not report")
     elif sources == {"provider"}:
         unseen.append("calls that do not reach a provider")
+
     text = f"Compared: {', '.join(compared)}."
     return f"{text} Not seen: {', '.join(unseen)}." if unseen else text
 
@@ -128,6 +133,7 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
     assert rollout is not None
     version = rollout.version
     shares = _listed_shares(rule, fleet)
+
     waiting = warning = ""
     if rollout.state == "running" and not rollout.has_begun:
         waiting = f"Version {version} has not registered. Start it, or check its spelling."
@@ -138,6 +144,7 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
             "accept this one with "
             f"'waypost rollout promote {command_argument(service)} {quote(version)}'."
         )
+
     return RolloutStatus(
         **asdict(rollout.plan),
         service=service,
@@ -175,7 +182,9 @@ def versions_of(rule: RoutingRule, fleet: Fleet) -> list[VersionShare]:
 def _listed_shares(rule: RoutingRule, fleet: Fleet) -> dict[str, float]:
     """Return a bounded number of shares, because each instance can have its own version."""
     shares = fleet.shares(rule)
-    first = sorted(shares, key=lambda each: (rule.accepts(each), -shares[each]))[:RULE_ITEMS_MAX]
+    first = sorted(shares, key=lambda version: (rule.accepts(version), -shares[version]))[
+        :RULE_ITEMS_MAX
+    ]
     return {version: shares[version] for version in sorted(first)}
 
 
@@ -186,16 +195,19 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
         return f"The split gives it {rule.shares.get(version, 0):g}%."
     if rule.shares:
         return "No version with a share of the split has a usable instance."
+
     if share == 100 and not rule.accepts(version):
         return "No accepted version has a usable instance."
     if version in rule.rejected:
         return "A rejected version gets calls only if no other version has a usable instance."
+
     if rule.rollout and version == rule.canary:
         if share > round(step := rule.rollout.plan.steps[rule.rollout.step], 2):
             return f"It gets more than its step of {step:g}%, because old instances have gone."
         if share < round(step, 2):
             return "A canary never gets more than its share by instances."
         return f"Step {rule.rollout.step + 1} of its rollout allows {share:g}%."
+
     if not share:
         return "Its instances are suspect, and another version has healthy ones."
     return (

@@ -72,7 +72,10 @@ class Witnesses:
         if name == PROVIDERS:
             self._providers.add(samples)
             return
-        self._has_timing_callers |= any(each.is_new and each.counts.latency for each in samples)
+        self._has_timing_callers |= any(
+            sample.is_new and sample.counts.latency for sample in samples
+        )
+
         tenant = tenant_of(name)
         if name not in self._callers and len(self._callers) >= IDENTITIES_MAX:
             name = tenant = _OTHERS if tenant == name else tenant
@@ -90,8 +93,9 @@ class Witnesses:
         interval = int(elapsed_s / REPORT_S)
         before = self._interval
         self._interval = interval
+
         odds_min = odds if has_risen else 0
-        changes = [each.compare(interval, odds_min) for each in self._callers.values()]
+        changes = [caller.compare(interval, odds_min) for caller in self._callers.values()]
         if interval != before:  # Each provider reports once per interval.
             # Requests that skip the canary must not make the old version's bad calls look rarer.
             changes.append(self._providers.compare(interval, odds))
@@ -100,8 +104,8 @@ class Witnesses:
 
     def begin_step(self) -> None:
         """Let the calls of the next step weigh more than those of the earlier ones."""
-        for each in self.comparisons:
-            each.begin_step()
+        for comparison in self.comparisons:
+            comparison.begin_step()
 
     @property
     def comparisons(self) -> list[Comparison]:
@@ -146,10 +150,13 @@ class Witnesses:
         tenants = list(self._tenants.values())
         for signal in suspected_signals(self.comparisons):
             # A fault may affect only a few callers. Testing each of them needs a higher threshold.
-            each_alone = (_own_strength(signal, each) - log(len(tenants)) for each in tenants)
+            each_alone = (
+                _own_strength(signal, subjects) - log(len(tenants)) for subjects in tenants
+            )
             if max([strength(signal, tenants), *each_alone]) >= threshold:
-                own = {name: strength(signal, [[each]]) for name, each in self._callers.items()}
+                own = {name: strength(signal, [[caller]]) for name, caller in self._callers.items()}
                 return Finding(signal, _ranked(own) or self.in_favor())
+
             providers_judge = signal == "errors" or not self._has_timing_callers
             if providers_judge and strength(signal, [[self._providers]]) >= threshold:
                 return Finding(signal, (PROVIDERS,))
@@ -157,13 +164,14 @@ class Witnesses:
 
     def failing(self) -> tuple[Failures, tuple[str, ...]] | None:
         """Return the figures and the names of a witness whose calls to the canary mostly fail."""
-        by_name = {name: each.failures for name, each in self._callers.items()}
+        by_name = {name: caller.failures for name, caller in self._callers.items()}
         by_tenant = defaultdict[str, list[str]](list)
         for name in by_name:
             by_tenant[tenant_of(name)].append(name)
         for names in [*([name] for name in by_name), *by_tenant.values(), list(by_name)]:
             if (total := sum((by_name[name] for name in names), Failures())).is_fault:
                 return total, _ranked({name: by_name[name].errors for name in names})
+
         served = self._served_failures()
         return (served, (PROVIDERS,)) if served.is_fault else None
 
@@ -217,12 +225,12 @@ class Witnesses:
         The providers' count may consist of health probes, so it is only an upper limit. It keeps a
         caller from inventing good calls.
         """
-        good = sum(each.good for each in self._callers.values())
+        good = sum(caller.good for caller in self._callers.values())
         return min(good, self._providers.good) if self.has_compared_providers else good
 
     def in_favor(self) -> tuple[str, ...]:
         """Return the callers that have compared successful calls, the busiest first."""
-        return _ranked({name: each.good for name, each in self._callers.items()})
+        return _ranked({name: caller.good for name, caller in self._callers.items()})
 
 
 def _total_failures(comparisons: Iterable[Comparison]) -> Failures:
@@ -234,7 +242,9 @@ def _own_strength(signal: Signal, subjects: Sequence[Comparison]) -> float:
     joint = strength(signal, [subjects])
     if len(subjects) == 1:
         return joint
-    return max(joint, max(strength(signal, [[each]]) for each in subjects) - log(len(subjects)))
+    return max(
+        joint, max(strength(signal, [[subject]]) for subject in subjects) - log(len(subjects))
+    )
 
 
 def _ranked(scores: Mapping[str, float]) -> tuple[str, ...]:
