@@ -61,9 +61,10 @@ class ServiceAddresses:
         the failures of one version must not count against the other.
         """
         try:
-            holders = self._by_address.get(_normalized(*parse_host_port(address)), {}).values()
+            key = _normalized(*parse_host_port(address))
         except ValueError:
             return None
+        holders = self._by_address.get(key, {}).values()
         if not holders:
             return None
 
@@ -88,9 +89,9 @@ class ServiceAddresses:
                 before.left_ms = at_ms
 
         ports = (instance.port, *instance.ports.values())
-        holder = self._by_id[instance.id] = _Holder(
-            instance.id, instance.version, revision, record.suspect, at_ms if is_gone else None
-        )
+        left_ms = at_ms if is_gone else None
+        holder = _Holder(instance.id, instance.version, revision, record.suspect, left_ms)
+        self._by_id[instance.id] = holder
         for port in ports:
             holders = self._by_address.setdefault(_normalized(instance.host, port), {})
             holders.pop((holder.id, holder.version), None)
@@ -172,4 +173,6 @@ def _rank(holder: _Holder) -> tuple[bool, bool, Revision]:
 
 
 def _normalized(host: str, port: int) -> _Address:
-    return (str(read_address(host) or host) if ":" in host else host.lower().rstrip("."), port)
+    if ":" in host:  # An IPv6 address has several spellings.
+        return str(read_address(host) or host), port
+    return host.lower().rstrip("."), port

@@ -51,11 +51,11 @@ class AttemptReports:
                 denial = error
                 continue
             index = await in_slices(self._addresses.of(service))
-            missing = {
-                attempt.address
-                async for attempt, status in cooperatively(attempts)
-                if not _count(tally, service, index, attempt, status, report.period_ms)
-            }
+            missing = set[str]()
+            async for attempt, status in cooperatively(attempts):
+                is_known = _count(tally, service, index, attempt, status, report.period_ms)
+                if not is_known:
+                    missing.add(attempt.address)
             if missing:
                 unknown[service] = sorted(missing)
 

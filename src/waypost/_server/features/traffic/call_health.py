@@ -66,10 +66,12 @@ class _Caller:
             period = _Period(began_s, answered + counts.answered, failed + counts.failed)
         periods.append(period)
 
-        self.unrouted_s = now_s if counts.no_instance else self.unrouted_s
+        if counts.no_instance:
+            self.unrouted_s = now_s
         del periods[:-_PERIODS_MAX]
 
-        gap_s = max((b.began_s - a.began_s for a, b in pairwise(periods)), default=0)
+        gaps_s = [later.began_s - earlier.began_s for earlier, later in pairwise(periods)]
+        gap_s = max(gaps_s, default=0)
         self.until_s = now_s + min(max(VALID_MIN_S, 2 * gap_s), VALID_MAX_S)
         self._decide(now_s)
 
@@ -79,8 +81,8 @@ class _Caller:
             is_enough = not failed or answered + failed >= SAMPLE_MIN / FAILING_SHARE
             if is_enough and now_s - period.began_s >= _LATEST_S:
                 break
-            answered = answered + period.answered
-            failed = failed + period.failed
+            answered += period.answered
+            failed += period.failed
 
         self.is_failing = level_of(failed, answered + failed) == "failing"
 

@@ -53,8 +53,10 @@ class _Failures(msgspec.Struct, gc=False):
         return self.weight * exp2(min(0, self.last_s - now_s) / _HALF_LIFE_S)
 
     def add(self, is_provider: bool, status: str, count: int, now_s: float) -> None:
-        _count(self.sides[is_provider], status, count)
-        self.weight, self.last_s = self.rank(now_s) + count, max(self.last_s, now_s)
+        callers, providers = self.sides
+        _count(providers if is_provider else callers, status, count)
+        self.weight = self.rank(now_s) + count
+        self.last_s = max(self.last_s, now_s)
 
     def note_instance(self, instance_id: InstanceId) -> None:
         if instance_id:
@@ -76,7 +78,7 @@ class _Failures(msgspec.Struct, gc=False):
     @property
     def statuses(self) -> dict[str, int]:
         larger = max(self.sides, key=lambda side: sum(side.values()))
-        return dict(sorted(larger.items(), key=lambda item: -item[1]))
+        return {status: larger[status] for status in sorted(larger, key=lambda name: -larger[name])}
 
 
 _Routes = dict[tuple[str, str], _Failures]
@@ -93,13 +95,20 @@ def _pattern_for(key: tuple[str, str], routes: _Routes, *, may_add: bool) -> tup
 
     A reporter cannot tell a slug, as in /blog/first-post, from a word.
     """
-    segments = key[0].split("/")
-    version = key[1]
-    others = [route.split("/") for route, its_version in routes if its_version == version]
-    for at in range(len(segments) - 1, 0, -1) if segments[0] else ():  # gRPC has no method.
+    route, version = key
+    segments = route.split("/")
+    if not segments[0]:  # Only an HTTP route begins with a method. A gRPC route has no variables.
+        return _OTHERS
+
+    others = [other.split("/") for other, its_version in routes if its_version == version]
+    for at in reversed(range(1, len(segments))):
         before = segments[:at]
         after = segments[at + 1 :]
-        siblings = sum(len(e) > at and e[:at] == before and e[at + 1 :] == after for e in others)
+        siblings = 0
+        for other in others:
+            if len(other) > at and other[:at] == before and other[at + 1 :] == after:
+                siblings += 1
+
         pattern = "/".join([*before, "*", *after]), version
         if pattern != key and (pattern in routes or (may_add and siblings >= _SIBLINGS_MIN)):
             return pattern
@@ -141,15 +150,19 @@ class FailingRoutes:
     def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
         """Move the rarest routes to a pattern for their siblings, or else to the other routes."""
         exempt: set[tuple[str, str]] = {_OTHERS}
-        while len(routes) - (_OTHERS in routes) > ROUTES_MAX:
+        while len(routes.keys() - {_OTHERS}) > ROUTES_MAX:
             ranks = {key: entry.rank(now_s) for key, entry in routes.items() if key not in exempt}
             # A rejected version gets no more calls, but its worst route explains the rollback.
-            if of_rejected := [key for key in ranks if key[1] == rejected]:
+            if of_rejected := [(route, version) for route, version in ranks if version == rejected]:
                 del ranks[max(of_rejected, key=ranks.__getitem__)]
-            rarest = routes.pop(key := min(ranks, key=ranks.__getitem__))
+
+            rarest_key = min(ranks, key=ranks.__getitem__)
+            rarest = routes.pop(rarest_key)
             self._limit.add(rarest.owner, -1)
+
             # One new pattern at a time ensures that the loop ends.
-            exempt.add(into := _pattern_for(key, routes, may_add=len(exempt) == 1))
+            into = _pattern_for(rarest_key, routes, may_add=len(exempt) == 1)
+            exempt.add(into)
             if failures := self._entry(routes, into, rarest.owner, rarest.first_s):
                 failures.merge(rarest)
 
@@ -168,22 +181,24 @@ class FailingRoutes:
         if routes.keys() <= {_OTHERS}:  # The service's sources report no routes.
             return []
 
-        return [
-            FailingRoute(
-                service=name,
-                route=route,
-                version=version,
-                failures=sum(failures.statuses.values()),
-                statuses=failures.statuses if route else {},
-                instances=sorted(failures.instances[-_INSTANCES_MAX:]),
-                has_more_instances=len(failures.instances) > _INSTANCES_MAX,
-                first_ms=unix_ms(failures.first_s),
-                last_ms=unix_ms(failures.last_s),
+        listed = list[FailingRoute]()
+        ranked = sorted(routes, key=lambda key: (key == _OTHERS, -routes[key].rank(now_s)))
+        for route, version in ranked:
+            failures = routes[route, version]
+            listed.append(
+                FailingRoute(
+                    service=name,
+                    route=route,
+                    version=version,
+                    failures=sum(failures.statuses.values()),
+                    statuses=failures.statuses if route else {},
+                    instances=sorted(failures.instances[-_INSTANCES_MAX:]),
+                    has_more_instances=len(failures.instances) > _INSTANCES_MAX,
+                    first_ms=unix_ms(failures.first_s),
+                    last_ms=unix_ms(failures.last_s),
+                )
             )
-            for (route, version), failures in sorted(
-                routes.items(), key=lambda item: (item[0] == _OTHERS, -item[1].rank(now_s))
-            )
-        ]
+        return listed
 
     def rank_of(self, route: FailingRoute, now_s: float) -> float:
         """Return about the number of recent failures of a result of ``of``."""
@@ -192,10 +207,10 @@ class FailingRoutes:
     def expire(self, now_s: float) -> Steps[None]:
         """Forget the routes that have not failed for ``RETAINED_S``."""
         for name, routes in list(self.services.items()):
-            for key in [
-                key for key, failures in routes.items() if now_s - failures.last_s > RETAINED_S
-            ]:
-                self._limit.add(routes.pop(key).owner, -1)
+            for key, failures in list(routes.items()):
+                if now_s - failures.last_s > RETAINED_S:
+                    del routes[key]
+                    self._limit.add(failures.owner, -1)
             if not routes:
                 self.services.pop(name, None)
             yield

@@ -113,24 +113,27 @@ class _Attempts(msgspec.Struct, gc=False):
             unlabeled = UNKNOWN if counts.errors else TIMEOUT
             self.status = max(statuses, key=counts.statuses.__getitem__, default=unlabeled)
             if machine and self.status in _UNANSWERED:
-                before, first_s, _ = self.unanswered.pop(machine, (0, now_s, now_s))
-                # A few timeouts among successes are normal, and the caller may never call again.
-                count = 1 if answered and self.status != CONNECT else before + failed
-                self.unanswered[machine] = count, first_s, now_s
-                if len(self.unanswered) > _MACHINES_MAX:
-                    del self.unanswered[next(iter(self.unanswered))]
+                self._note_unanswered(machine, answered, failed, now_s)
+
+    def _note_unanswered(self, machine: str, answered: int, failed: int, now_s: float) -> None:
+        before, first_s, _ = self.unanswered.pop(machine, (0, now_s, now_s))
+        # A few timeouts among successes are normal, and the caller may never call again.
+        count = 1 if answered and self.status != CONNECT else before + failed
+        self.unanswered[machine] = count, first_s, now_s
+        if len(self.unanswered) > _MACHINES_MAX:
+            del self.unanswered[next(iter(self.unanswered))]
 
     def is_failing(self) -> bool:
         """Judge the latest attempts. Those before a repair do not count."""
         answered = failed = 0
         for period in reversed(self.periods):
             is_old = self.periods[-1].began_s - period.began_s > _SILENT_S
-            if (is_old and answered + failed >= SAMPLE_MIN) or (
-                answered >= _EVIDENCE and not failed
-            ):
+            has_enough = is_old and answered + failed >= SAMPLE_MIN
+            is_repaired = answered >= _EVIDENCE and not failed
+            if has_enough or is_repaired:
                 break
-            answered = answered + period.answered
-            failed = failed + period.failed
+            answered += period.answered
+            failed += period.failed
 
         return level_of(failed, answered + failed) == "failing"
 
@@ -164,11 +167,13 @@ class _Attempts(msgspec.Struct, gc=False):
         return failed if is_silent and (is_avoided or not self.periods[-1].answered) else 0
 
     def blocked_machines(self, reported_s: float) -> list[str]:
-        return sorted(
-            machine
-            for machine, (count, first_s, last_s) in self.unanswered.items()
-            if count >= _UNANSWERED_MIN and first_s + _SILENT_S < reported_s < last_s + RETAINED_S
-        )
+        machines = list[str]()
+        for machine, (count, first_s, last_s) in self.unanswered.items():
+            has_lasted = reported_s > first_s + _SILENT_S
+            is_retained = reported_s < last_s + RETAINED_S
+            if count >= _UNANSWERED_MIN and has_lasted and is_retained:
+                machines.append(machine)
+        return sorted(machines)
 
     def quickest(self) -> int:
         """Return the lowest latency bucket of the latest responses, or -1 if there are too few."""
@@ -176,7 +181,7 @@ class _Attempts(msgspec.Struct, gc=False):
         bucket = BUCKETS
         for period in reversed(self.periods):
             if period.median >= 0:
-                count = count + period.answered
+                count += period.answered
                 bucket = min(bucket, period.quickest)
             if count >= _EVIDENCE:
                 return bucket
@@ -197,39 +202,59 @@ class _Side(msgspec.Struct, gc=False):
 
         for instance_id, attempts in list(self.instances.items()):
             latest[instance_id] = attempts.latest()
-            final = attempts.final_failures(self.total, self.reported_s)
-            needed = _UNANSWERED_MIN if attempts.status in _UNANSWERED else FAILURES_MIN
-            is_recent = now_s - attempts.periods[-1].began_s < _UNCONFIRMED_S
-
-            if final >= needed or attempts.is_failing():
-                faults[instance_id] = InstanceFault("failing", attempts.status)
-            elif machines := attempts.blocked_machines(self.reported_s):
-                faults[instance_id] = InstanceFault("blocked", ", ".join(machines))
-            elif final and is_recent and attempts.status in (CONNECT, TIMEOUT):
-                # After one timeout, a quiet caller may avoid an instance for minutes.
-                faults[instance_id] = InstanceFault("silent", attempts.status)
-            elif is_recent and attempts.often_fail():
-                faults[instance_id] = InstanceFault("flaky", attempts.status)
+            if (fault := self._fault_of(attempts, now_s)) is not None:
+                faults[instance_id] = fault
             else:
                 quickest[instance_id] = attempts.quickest()
             yield
 
         yield from _compare_failures(faults, latest)
 
+        faults |= yield from self._slow_instances(quickest)
+        return faults
+
+    def _fault_of(self, attempts: _Attempts, now_s: float) -> InstanceFault | None:
+        """Return the fault that an instance's failures show, without a comparison."""
+        final = attempts.final_failures(self.total, self.reported_s)
+        needed = _UNANSWERED_MIN if attempts.status in _UNANSWERED else FAILURES_MIN
+        if final >= needed or attempts.is_failing():
+            return InstanceFault("failing", attempts.status)
+        if machines := attempts.blocked_machines(self.reported_s):
+            return InstanceFault("blocked", ", ".join(machines))
+
+        is_recent = now_s - attempts.periods[-1].began_s < _UNCONFIRMED_S
+        if final and is_recent and attempts.status in (CONNECT, TIMEOUT):
+            # After one timeout, a quiet caller may avoid an instance for minutes.
+            return InstanceFault("silent", attempts.status)
+        if is_recent and attempts.often_fail():
+            return InstanceFault("flaky", attempts.status)
+        return None
+
+    def _slow_instances(
+        self, quickest: dict[InstanceId, int]
+    ) -> Steps[dict[InstanceId, InstanceFault]]:
+        """Find the instances whose quickest responses are much slower than the others' usual."""
         best = min((bucket for bucket in quickest.values() if bucket >= 0), default=BUCKETS)
         limit = max(_SLOW_BUCKET, best + _SLOWER_BUCKETS)
-        if slow := {key: bucket for key, bucket in quickest.items() if bucket >= limit}:
-            usual = yield from self._usual_latency(quickest.keys() - slow.keys())
-            for instance_id, bucket in slow.items():
-                if usual is not None and bucket >= usual + _SLOWER_BUCKETS:
-                    latency = f"{upper_bound_s(bucket - 1) * 1000:.0f} ms"
-                    faults[instance_id] = InstanceFault("slow", latency)
+        slow = {key: bucket for key, bucket in quickest.items() if bucket >= limit}
+        if not slow:
+            return {}
+
+        usual = yield from self._usual_latency(quickest.keys() - slow.keys())
+        faults = dict[InstanceId, InstanceFault]()
+        for instance_id, bucket in slow.items():
+            if usual is not None and bucket >= usual + _SLOWER_BUCKETS:
+                latency = f"{upper_bound_s(bucket - 1) * 1000:.0f} ms"
+                faults[instance_id] = InstanceFault("slow", latency)
         return faults
 
     def _usual_latency(self, ids: set[InstanceId]) -> Steps[int | None]:
         """Return a bucket that these instances rarely exceed, or None if they have few calls."""
         responses = Counter[int]()
-        for attempts in filter(None, map(self.instances.get, ids)):
+        for instance_id in ids:
+            attempts = self.instances.get(instance_id)
+            if attempts is None:
+                continue
             for period in attempts.periods:
                 if period.median >= 0:
                     responses[period.median] += period.answered
@@ -245,11 +270,15 @@ def _compare_failures(
     faults: dict[InstanceId, InstanceFault], latest: dict[InstanceId, tuple[int, int]]
 ) -> Steps[None]:
     """Mark the faults whose failures are about as frequent on the other instances."""
+    if not faults:
+        return
+
     total = Counter[str]()
     faultless = Counter[str]()
-    for instance_id, (failed, attempts) in latest.items() if faults else ():
-        for counts in (total,) if instance_id in faults else (total, faultless):
-            counts.update(failed=failed, attempts=attempts)
+    for instance_id, (failed, attempts) in latest.items():
+        total.update(failed=failed, attempts=attempts)
+        if instance_id not in faults:
+            faultless.update(failed=failed, attempts=attempts)
         yield
 
     for instance_id, fault in list(faults.items()):
@@ -264,6 +293,16 @@ def _compare_failures(
             )
             faults[instance_id] = fault._replace(stands_out=is_worse)
         yield
+
+
+def _without_resets(counts: Counts) -> Counts:
+    """Drop the resets, because some servers end every TCP connection with one."""
+    resets = counts.statuses.get(RESET)
+    if not resets:
+        return counts
+
+    statuses = {status: count for status, count in counts.statuses.items() if status != RESET}
+    return replace(counts, errors=max(0, counts.errors - resets), statuses=statuses)
 
 
 class _Service(msgspec.Struct, gc=False):
@@ -299,15 +338,14 @@ class InstanceCalls:
         if is_caller and (len(service.callers) < _CALLERS_MAX or caller in service.callers):
             service.callers[caller] = now_s
 
-        side = service.sides[is_caller]
+        providers, callers = service.sides
+        side = callers if is_caller else providers
         side.reported_s = now_s
         side.total += sum(row.counts.requests for row in rows)
         for row in rows:
             counts = row.counts
-            if reporter.source == "tcp" and (resets := counts.statuses.get(RESET)):
-                # Some servers end every connection with a reset, and the proxy cannot tell why.
-                statuses = {key: count for key, count in counts.statuses.items() if key != RESET}
-                counts = replace(counts, errors=max(0, counts.errors - resets), statuses=statuses)
+            if reporter.source == "tcp":
+                counts = _without_resets(counts)
 
             slowest = max(counts.latency, default=-1)
             if counts.errors or counts.client_errors or counts.overdue or slowest >= _SLOW_BUCKET:
@@ -345,11 +383,8 @@ class InstanceCalls:
         now_s = self._expired_s + RETAINED_S
         served = yield from providers.faults(now_s)
         called = yield from callers.faults(now_s)
-        faults = (
-            served
-            | called
-            | {key: fault for key, fault in served.items() if fault.kind == "failing"}
-        )
+        failing = {key: fault for key, fault in served.items() if fault.kind == "failing"}
+        faults = served | called | failing
         for key in served.keys() & called.keys():  # Only one side may know the other instances.
             stands_out = served[key].stands_out or called[key].stands_out
             faults[key] = faults[key]._replace(stands_out=stands_out)
@@ -366,7 +401,10 @@ class InstanceCalls:
 
     def forget(self, name: ServiceName, instance_id: InstanceId) -> None:
         """Forget the attempts on an instance whose process has ended."""
-        for side in self._services[name].sides if name in self._services else ():
+        if name not in self._services:
+            return
+
+        for side in self._services[name].sides:
             if (attempts := side.instances.pop(instance_id, None)) is not None:
                 self._limit.add(attempts.owner, -1)
 

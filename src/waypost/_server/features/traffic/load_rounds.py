@@ -149,7 +149,10 @@ class LoadRounds:
                 listener(body)
                 frames += 1 + len(body) // _BYTES_PER_FRAME
 
-        (self._uneven.add if weights else self._uneven.discard)(service)
+        if weights:
+            self._uneven.add(service)
+        else:
+            self._uneven.discard(service)
         if not reports:
             del self._services[service]
         return frames

@@ -21,6 +21,7 @@ from waypost._protocol.reports.traffic import (
     BUCKETS,
     REPORT_S,
     ROWS_PER_REPORT_MAX,
+    CallCounts,
     Counts,
     InstanceCounts,
     TrafficReport,
@@ -84,6 +85,13 @@ class _Versions(NamedTuple):
     names: frozenset[str]
 
 
+class _RankedRoute(NamedTuple):
+    place: int
+    """The route's position among those of its service."""
+    rank: float
+    route: FailingRoute
+
+
 class _Relayed(msgspec.Struct, array_like=True, gc=False):
     identity: str
     received_s: float
@@ -122,7 +130,8 @@ class Traffic:
         self.since_ms = wall_ms()
 
         self._slowed_s = self._wait_s = 0.0
-        self._rows, self._paced_s = 0, self._now_s()
+        self._rows = 0
+        self._paced_s = self._now_s()
         self._own_slot = 0
         self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
         self._versions: dict[ServiceName, _Versions] = {}
@@ -144,17 +153,26 @@ class Traffic:
 
     def worst_routes(self, shows: Callable[[str], bool]) -> Steps[list[FailingRoute]]:
         """Return the routes that fail most now, among the services that ``shows`` accepts."""
-        worst = list[tuple[int, float, FailingRoute]]()
+        worst = list[_RankedRoute]()
         for name in filter(shows, list(self._routes.services)):
-            routes = [each for each in self.routes_of(name) if each.route]
-            rejected = [each for each in routes if each.version == self._last_rejected(name)][:1]
-            others = [e for e in routes if e.failures >= FAILURES_MIN and e not in rejected]
-            for place, each in enumerate([*rejected, *others][:_ROUTES_PER_SERVICE]):
-                worst.append((place, -self._routes.rank_of(each, self._now_s()), each))
+            for place, route in enumerate(self._notable_routes(name)):
+                worst.append(_RankedRoute(place, self._routes.rank_of(route, self._now_s()), route))
             # Each service gets its first route before any gets a second one.
-            worst = sorted(worst, key=lambda each: each[:2])[:_WORST_ROUTES]
+            worst.sort(key=lambda ranked: (ranked.place, -ranked.rank))
+            del worst[_WORST_ROUTES:]
             yield
-        return [route for *_, route in sorted(worst, key=lambda each: each[1])]
+
+        worst.sort(key=lambda ranked: -ranked.rank)
+        return [ranked.route for ranked in worst]
+
+    def _notable_routes(self, name: ServiceName) -> list[FailingRoute]:
+        """Return the worst route of the last rejected version, and then those that fail often."""
+        routes = [failing for failing in self.routes_of(name) if failing.route]
+        rejected = self._last_rejected(name)
+        notable = [route for route in routes if route.version == rejected][:1]
+        frequent = [route for route in routes if route.failures >= FAILURES_MIN]
+        notable += [route for route in frequent if route not in notable]
+        return notable[:_ROUTES_PER_SERVICE]
 
     def _last_rejected(self, name: ServiceName) -> str | None:
         rule = self._catalog().routing(name)
@@ -222,7 +240,8 @@ class Traffic:
 
     def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
         if (slot := int(now_s // SLOT_S)) != self._own_slot:
-            self._own_slot, self._own_rows = slot, SharedLimit(ROWS_PER_SLOT_MAX)
+            self._own_slot = slot
+            self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
 
         # A large report can overdraw the limit, which must not silence a quiet tenant.
         rows = self._own_rows
@@ -290,43 +309,63 @@ class Traffic:
         period = (ended_s - max(report.period_ms, 1) / 1000, ended_s)
         size = _ROWS_PER_FRAME
         for name, rows in report.services.items():
-            if not rows:
-                continue
+            if rows:
+                size += self._add_attempts(reporter, name, rows, period)
 
-            attempts = [row for row in rows if row.page_role != "failure"]
-            shown = _without_long_polls(attempts)
-            by_version = _by_version(shown)
-            for row in rows:
-                size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
-            for row in attempts:
-                if row.counts.errors and not row.is_long_poll:
-                    size += _ROWS_PER_ROUTE * len(row.routes)
-                    self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
-
-            if shown:
-                self.store.add(reporter, name, shown, by_version, period)
-                self.instance_calls.add(reporter, name, shown, ended_s)
-            for callback in self.on_counts:
-                callback(reporter.identity, name, rows, reporter.source)
-            size += 2 * len(by_version)
-
-        # A provider cannot know how a call has ended for its consumer.
-        for name, calls in report.calls.items() if reporter.source != "provider" else ():
-            # A tunnel hides its calls, so only those that find no instance are known to fail.
-            seen = replace(calls, failed=calls.no_instance) if reporter.source == "tcp" else calls
-            self.call_health.add(reporter.identity, name, seen, ended_s)
-            if calls.no_instance:
-                self.store.add_unrouted(reporter, name, calls.no_instance, period)
-                if name in self.store.services:  # The store limits the names that clients invent.
-                    self.instance_calls.add(reporter, name, [], ended_s)
-                size += 2
-
-        for name in report.services | report.calls if report.is_partial else ():
-            self.store.note_partial(name, ended_s)
+        if reporter.source != "provider":  # It cannot know how a call has ended for its consumer.
+            for name, calls in report.calls.items():
+                size += self._add_calls(reporter, name, calls, period)
+        if report.is_partial:
+            for name in report.services | report.calls:
+                self.store.note_partial(name, ended_s)
 
         size += len(report.calls)
         self._rows += size
         return size
+
+    def _add_attempts(
+        self,
+        reporter: Reporter,
+        name: ServiceName,
+        rows: list[InstanceCounts],
+        period: tuple[float, float],
+    ) -> int:
+        """Store the attempts on one service, and return their cost in rows."""
+        _, ended_s = period
+        attempts = [row for row in rows if row.page_role != "failure"]
+        shown = _without_long_polls(attempts)
+        by_version = _by_version(shown)
+
+        size = 2 * len(by_version)
+        for row in rows:
+            size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
+        for row in attempts:
+            if row.counts.errors and not row.is_long_poll:
+                size += _ROWS_PER_ROUTE * len(row.routes)
+                self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
+
+        if shown:
+            self.store.add(reporter, name, shown, by_version, period)
+            self.instance_calls.add(reporter, name, shown, ended_s)
+        for callback in self.on_counts:
+            callback(reporter.identity, name, rows, reporter.source)
+        return size
+
+    def _add_calls(
+        self, reporter: Reporter, name: ServiceName, calls: CallCounts, period: tuple[float, float]
+    ) -> int:
+        """Store a consumer's calls to one service, and return their additional cost in rows."""
+        _, ended_s = period
+        # A tunnel hides its calls, so only those that find no instance are known to fail.
+        seen = replace(calls, failed=calls.no_instance) if reporter.source == "tcp" else calls
+        self.call_health.add(reporter.identity, name, seen, ended_s)
+        if not calls.no_instance:
+            return 0
+
+        self.store.add_unrouted(reporter, name, calls.no_instance, period)
+        if name in self.store.services:  # The store limits the names that clients invent.
+            self.instance_calls.add(reporter, name, [], ended_s)
+        return 2
 
     def _relay(self) -> None:
         if self._timer is not None:
@@ -371,11 +410,12 @@ class Traffic:
 
 def _without_long_polls(rows: list[InstanceCounts]) -> list[InstanceCounts]:
     """Keep only the successes of long polls. Only a rollout uses the rest."""
-    return [row for row in rows if not row.is_long_poll] + [
-        replace(row, counts=Counts(answered, latency=row.counts.latency))
-        for row in rows
-        if row.is_long_poll and (answered := row.counts.requests - row.counts.errors)
-    ]
+    kept = [row for row in rows if not row.is_long_poll]
+    for row in rows:
+        answered = row.counts.requests - row.counts.errors
+        if row.is_long_poll and answered:
+            kept.append(replace(row, counts=Counts(answered, latency=row.counts.latency)))
+    return kept
 
 
 def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
@@ -400,12 +440,44 @@ def require_report(
         raise denied(effective_identity(principal), f"report the traffic to {service!r}")
 
 
-def _validate_routes(rows: list[InstanceCounts]) -> None:
-    if sum(len(row.routes) for row in rows) > ROUTES_PER_REPORT_MAX or not all(
+def _has_valid_routes(row: InstanceCounts) -> bool:
+    return all(
         is_route(route) and status in FAILURES and 0 < count <= row.counts.errors
-        for row in rows
         for route, status, count in row.routes
-    ):
+    )
+
+
+def _are_valid_calls(calls: CallCounts) -> bool:
+    is_consistent = calls.answered >= 0 and 0 <= calls.no_instance <= calls.failed
+    return is_consistent and 0 < calls.answered + calls.failed <= _REQUESTS_MAX
+
+
+def _are_valid_counts(counts: Counts) -> bool:
+    timed = 0
+    for bucket, attempts in counts.latency.items():
+        if not 0 <= bucket < BUCKETS or attempts <= 0:
+            return False
+        timed += attempts
+
+    return (
+        min(counts.errors, counts.client_errors, counts.overdue, counts.redirects) >= 0
+        and counts.errors + timed <= counts.requests
+        and counts.errors + counts.client_errors + counts.redirects <= counts.requests
+        and 0 < counts.requests + counts.overdue <= _REQUESTS_MAX
+    )
+
+
+def _are_valid_statuses(counts: Counts) -> bool:
+    return (
+        counts.statuses.keys() <= STATUSES
+        and min(counts.statuses.values()) > 0
+        and sum(counts.statuses.values()) <= counts.errors + counts.client_errors
+    )
+
+
+def _validate_routes(rows: list[InstanceCounts]) -> None:
+    count = sum(len(row.routes) for row in rows)
+    if count > ROUTES_PER_REPORT_MAX or not all(map(_has_valid_routes, rows)):
         raise Invalid(
             f"The routes are invalid. Send at most {ROUTES_PER_REPORT_MAX}, each with up to "
             f"{ROUTE_CHARS_MAX} printable ASCII characters, the status of an error and its count.",
@@ -428,11 +500,8 @@ def validate_report(report: TrafficReport) -> None:
             field="period_ms",
         )
 
-    if len(report.calls) > ROWS_PER_REPORT_MAX or not all(
-        min(each.answered, each.no_instance, each.failed - each.no_instance) >= 0
-        and 0 < each.answered + each.failed <= _REQUESTS_MAX
-        for each in report.calls.values()
-    ):
+    calls = report.calls.values()
+    if len(calls) > ROWS_PER_REPORT_MAX or not all(map(_are_valid_calls, calls)):
         raise Invalid(
             f"The counts of calls are out of range. Report 1 to {_REQUESTS_MAX} calls each for at "
             f"most {ROWS_PER_REPORT_MAX} services per frame.",
@@ -442,25 +511,13 @@ def validate_report(report: TrafficReport) -> None:
     _validate_routes([row for rows in report.services.values() for row in rows if row.routes])
     for rows in report.services.values():
         for row in rows:
-            counts = row.counts
-            left = counts.requests - counts.errors
-            for bucket, attempts in counts.latency.items():
-                left -= attempts if 0 <= bucket < BUCKETS and attempts > 0 else _REQUESTS_MAX + 1
-            if (
-                min(left, counts.errors, counts.client_errors, counts.overdue, counts.redirects) < 0
-                or counts.errors + counts.client_errors + counts.redirects > counts.requests
-                or not 0 < counts.requests + counts.overdue <= _REQUESTS_MAX
-            ):
+            if not _are_valid_counts(row.counts):
                 raise Invalid(
                     f"The counts are inconsistent. Report 1 to {_REQUESTS_MAX} requests, which "
                     f"include the errors and the attempts in the buckets 0 to {BUCKETS - 1}.",
                     field="counts",
                 )
-            if counts.statuses and not (
-                counts.statuses.keys() <= STATUSES
-                and min(counts.statuses.values()) > 0
-                and sum(counts.statuses.values()) <= counts.errors + counts.client_errors
-            ):
+            if row.counts.statuses and not _are_valid_statuses(row.counts):
                 raise Invalid(
                     "The statuses are inconsistent. Count each error and client error at most "
                     'once, under a label such as "503", "UNAVAILABLE" or "timeout".',

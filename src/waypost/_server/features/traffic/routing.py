@@ -45,18 +45,20 @@ class RoutingOperations:
     async def visible_rules(self, service: str = "") -> list[tuple[ServiceName, RoutingRule]]:
         """Return the rule of a service, or all visible rules by name if the name is empty."""
         self._node.admit("list")
-        names = (
-            [service]
-            if service
-            else await sorted_cooperatively(list(self._node.catalog.routing_rules))
-        )
+        names: Iterable[str]
+        if service:
+            names = [service]
+        else:
+            names = await sorted_cooperatively(list(self._node.catalog.routing_rules))
 
         catalog = self._registry.visible().catalog
-        return [
-            (name, rule)
-            async for name in cooperatively(names)
-            if (service or catalog.shows(name)) and (rule := catalog.routing(name))
-        ]
+        rules = list[tuple[ServiceName, RoutingRule]]()
+        async for name in cooperatively(names):
+            if not service and not catalog.shows(name):
+                continue
+            if rule := catalog.routing(name):
+                rules.append((name, rule))
+        return rules
 
     async def set_split(self, service: str, shares: Mapping[str, float]) -> Revision:
         """Set a service's split, or raise ``Rejected`` if its rollout is active."""
@@ -75,7 +77,11 @@ class RoutingOperations:
             Invalid: The rule is malformed.
             Rejected: A condition of ``SetRouting`` does not hold, or a quota is exceeded.
         """
-        command = SetRouting(validate_service(service), rule and validate_rule(rule), cas)
+        service = validate_service(service)
+        if rule is not None:
+            rule = validate_rule(rule)
+
+        command = SetRouting(service, rule, cas)
         done = await self._registry.write_setting([command])
         unwrap(done.outcomes[0])
         return done.revision
@@ -86,7 +92,8 @@ async def take_listed(items: Iterable[_T]) -> tuple[list[_T], bool]:
     listed = list[_T]()
     size = 0
     async for item in cooperatively(items):
-        if (size := size + len(msgspec.json.encode(item))) > LISTED_BYTES_MAX:
+        size += len(msgspec.json.encode(item))
+        if size > LISTED_BYTES_MAX:
             return listed, True
         listed.append(item)
     return listed, False

@@ -84,7 +84,9 @@ class Series:
 
     def counter(self, source: TrafficSource) -> Sums:
         """Return an entry of ``own``."""
-        return self.own.get(source) or self.own.setdefault(source, Sums(is_counter=True))
+        if source not in self.own:
+            self.own[source] = Sums(is_counter=True)
+        return self.own[source]
 
     def append(self, slot: int, sums: Sums) -> None:
         if self._points:
@@ -152,13 +154,15 @@ class Window(NamedTuple):
 class StoredService:
     """The series and the latest slots of one service."""
 
-    __slots__ = ("recent", "summary", "total", "versions")
+    __slots__ = ("recent", "summary", "summary_end", "total", "versions")
 
     def __init__(self, owner: str, slot: int) -> None:
         self.total = Series(owner, slot)
         self.versions: dict[str, Series] = {}
         self.recent: dict[int, ServiceSlot] = {}
-        self.summary: tuple[int, TrafficSummary | None] = (0, None)
+        self.summary: TrafficSummary | None = None
+        self.summary_end = 0
+        """The value of ``TrafficStore.end`` for which ``summary`` was computed."""
 
 
 class _OpenSlot:
@@ -219,20 +223,10 @@ class TrafficStore:
         if service is None:
             return
 
-        stored: dict[str, Counts] = {}
-        for version, counts in by_version.items():
-            is_total = version == NO_VERSION
-            series = (
-                service.total if is_total else self._version(service, version, identity, latest)
-            )
-            if series is None:
-                stored.setdefault(_OTHER_VERSIONS, Counts()).add(counts)
-                continue
-            stored[version] = counts
-            if reporter.is_own and reporter.source != "provider":
-                series.counter(reporter.source).add_counts(counts, reporter.source)
+        stored = self._add_versions(service, reporter, by_version, latest)
 
-        for number in range(max(floor(began_s / SLOT_S), self._first_open), latest + 1):
+        first = max(floor(began_s / SLOT_S), self._first_open)
+        for number in range(first, latest + 1):
             from_s = max(began_s, number * SLOT_S)
             to_s = min(ended_s, (number + 1) * SLOT_S)
             if to_s <= from_s:
@@ -240,12 +234,16 @@ class TrafficStore:
 
             share = (to_s - from_s) / (ended_s - began_s)
             opened = self._open[number]
-            slot = opened.services.get(name) or opened.services.setdefault(name, ServiceSlot(to_s))
+            slot = opened.services.get(name)
+            if slot is None:
+                slot = opened.services[name] = ServiceSlot(to_s)
             slot.began_s = min(slot.began_s, from_s)
             slot.is_partial |= _OTHER_VERSIONS in stored
 
-            add = _add_served if reporter.source == "provider" else _add_totals
-            add(opened, slot, reporter, stored, share)
+            if reporter.source == "provider":
+                _add_served(opened, slot, reporter, stored, share)
+            else:
+                _add_totals(opened, slot, reporter, stored, share)
             if not (slot.versions or slot.served):  # There may be no figures to mark as partial.
                 self.dropped_at = max(self.dropped_at, number)
 
@@ -253,6 +251,24 @@ class TrafficStore:
                 share = (ended_s - from_s) / (ended_s - began_s)
                 _add_instances(opened, slot, reporter, rows, share)
                 rows = []
+
+    def _add_versions(
+        self, service: StoredService, reporter: Reporter, by_version: dict[str, Counts], slot: int
+    ) -> dict[str, Counts]:
+        """Update each version's series. Return the counts, with those that have none merged."""
+        stored: dict[str, Counts] = {}
+        for version, counts in by_version.items():
+            series: Series | None = service.total
+            if version != NO_VERSION:
+                series = self._version(service, version, reporter.identity, slot)
+            if series is None:
+                stored.setdefault(_OTHER_VERSIONS, Counts()).add(counts)
+                continue
+
+            stored[version] = counts
+            if reporter.is_own and reporter.source != "provider":
+                series.counter(reporter.source).add_counts(counts, reporter.source)
+        return stored
 
     def add_unrouted(
         self, reporter: Reporter, name: ServiceName, count: int, period: tuple[float, float]
@@ -303,7 +319,8 @@ class TrafficStore:
         return series.last < self.end - WINDOW_SLOTS
 
     def _take_series(self, identity: str) -> bool:
-        if not (has_room := self._series.take(identity)):
+        has_room = self._series.take(identity)
+        if not has_room:
             self.dropped_at = max(self.dropped_at, self.end)
         return has_room
 
@@ -366,20 +383,20 @@ class TrafficStore:
         if service is None:
             return None
 
-        if service.summary[0] != self.end:
-            summary = None
+        if service.summary_end != self.end:
             window = self.window(name)
-            if window is not None:
-                slots = window.slots
-                total = total_of(window.versions().values())
-                recent = service.total.read(self.end - SPARKLINE_SLOTS, self.end)
-                summary = TrafficSummary(
-                    **msgspec.structs.asdict(total.figures(window.seconds)),
-                    sparkline=recent.rate,
-                    is_partial=any(slot.is_partial for slot in slots),
-                )
-            service.summary = self.end, summary
-        return service.summary[1]
+            service.summary = None if window is None else self._summarize(service, window)
+            service.summary_end = self.end
+        return service.summary
+
+    def _summarize(self, service: StoredService, window: Window) -> TrafficSummary:
+        total = total_of(window.versions().values())
+        recent = service.total.read(self.end - SPARKLINE_SLOTS, self.end)
+        return TrafficSummary(
+            **msgspec.structs.asdict(total.figures(window.seconds)),
+            sparkline=recent.rate,
+            is_partial=any(slot.is_partial for slot in window.slots),
+        )
 
     def own_counts(self) -> Iterator[tuple[ServiceName, str, TrafficSource, Sums]]:
         """Yield the attempts of this node's own clients by service, version and source."""
@@ -429,7 +446,8 @@ def _count_excess(service: StoredService, before: int, end: int) -> None:
             if own and (series := service.versions.get(version)):
                 # Every slot is part of several windows.
                 share = own / (served.requests + served.overdue) / WINDOW_SLOTS
-                series.counter("provider").add(excess(called.get(version) or Sums(), served), share)
+                unaccounted = excess(called.get(version) or Sums(), served)
+                series.counter("provider").add(unaccounted, share)
 
 
 def _create(rows: SharedLimit, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:

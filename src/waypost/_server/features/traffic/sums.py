@@ -130,9 +130,13 @@ class Sums:
     def by_status(self) -> dict[str, float]:
         """Return the errors and then the client errors by status, the most frequent first."""
         statuses = self.statuses.copy()
-        if (unlabeled := self.errors - sum(_part(statuses, are_failures=True).values())) > 1e-6:
+        labeled = sum(_part(statuses, are_failures=True).values())
+        unlabeled = self.errors - labeled
+        if unlabeled > 1e-6:  # Anything less is a rounding error.
             statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + unlabeled
-        return dict(sorted(statuses.items(), key=lambda each: (each[0] not in _FAILURES, -each[1])))
+
+        ordered = sorted(statuses, key=lambda status: (status not in _FAILURES, -statuses[status]))
+        return {status: statuses[status] for status in ordered}
 
     def quantile_bucket(self, quantile: float) -> float | None:
         """Return a quantile of the latency as a fractional bucket, or None if there is no data."""
@@ -201,7 +205,8 @@ def merge(called: Sums | None, served: Sums | None) -> Sums:
         # A load report counts NOT_FOUND as an error. The providers know that it is a client error.
         accounted = part.client_errors * (1 - (part.unaccounted_share or 0))
         unknown = called.statuses.get(UNKNOWN, 0)
-        if (mistaken := min(unknown, accounted, called.errors - served.errors)) > 0:
+        mistaken = min(unknown, accounted, called.errors - served.errors)
+        if mistaken > 0:
             total.errors -= mistaken
             total.statuses[UNKNOWN] -= mistaken
     return total
@@ -210,7 +215,8 @@ def merge(called: Sums | None, served: Sums | None) -> Sums:
 def excess(called: Sums, served: Sums) -> Sums:
     """Return the part of the providers' sums that the consumers' side does not have."""
     unreached = called.statuses.get(CONNECT, 0)
-    part = served.scaled(0, _missing_share(sum(called.latency), sum(served.latency)))
+    untimed_share = _missing_share(sum(called.latency), sum(served.latency))
+    part = served.scaled(factor=0, latency_factor=untimed_share)
     share = _missing_share(called.requests - unreached, served.requests)
     part.served = served.requests
     part.requests = part.unaccounted = served.requests * share
@@ -222,10 +228,10 @@ def excess(called: Sums, served: Sums) -> Sums:
     part.client_errors = max(0, served.client_errors - called.client_errors)
     part.redirects = max(0, served.redirects - called.redirects)
 
-    surplus = {
-        status: count * (share if status == CANCELED else 1) - called.statuses.get(status, 0)
-        for status, count in served.statuses.items()
-    }
+    surplus = dict[str, float]()
+    for status, count in served.statuses.items():
+        unexplained = count * share if status == CANCELED else count
+        surplus[status] = unexplained - called.statuses.get(status, 0)
     part.statuses = {}
     # The sides may label one error differently, such as "500" and "exception".
     for total, are_failures in (part.errors, True), (part.client_errors, False):

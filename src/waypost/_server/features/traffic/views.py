@@ -68,13 +68,12 @@ async def service_traffic(
     summary = store.summary(name)
     window = store.window(name) or Window([], 1.0)
 
-    total = (service.total if service else Series("", end)).read(end - SLOTS, end)
-    series: dict[str, TrafficSeries] = {
-        version: stored.read(end - SLOTS, end)
-        async for version, stored in cooperatively(
-            list(service.versions.items()) if service else ()
-        )
-    }
+    total_series = service.total if service else Series("", end)
+    total = total_series.read(end - SLOTS, end)
+    stored_versions = list(service.versions.items()) if service else []
+    series = dict[str, TrafficSeries]()
+    async for version, stored in cooperatively(stored_versions):
+        series[version] = stored.read(end - SLOTS, end)
 
     by_version = window.versions()
     versions = await _figures(window, by_version.items())
@@ -87,6 +86,11 @@ async def service_traffic(
             total_of(served).figures(window.seconds), unaccounted=summary.unaccounted
         )
 
+    active_versions = [
+        VersionTraffic(version, versions.get(version), points)
+        for version, points in series.items()
+        if any(points.rate) or version in versions
+    ]
     return ServiceTraffic(
         summary.is_partial if summary else _has_dropped(traffic),
         summary,
@@ -94,11 +98,7 @@ async def service_traffic(
         traffic.unix_ms(end - SLOTS),
         SLOT_S * 1000,
         total,
-        [
-            VersionTraffic(version, versions.get(version), points)
-            for version, points in series.items()
-            if any(points.rate) or version in versions
-        ],
+        active_versions,
         instances,
         None if shown_as is None else await consumer_traffic(window, shown_as),
         providers,
@@ -120,11 +120,13 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
 
         own = served.get(key)
         if key in called:
+            scale = called_scale
             factor = served_scale / called_scale
-            sums = merge(called[key], own and own.scaled(factor, factor))
+            sums = merge(called[key], own.scaled(factor, factor) if own else None)
         else:
+            scale = served_scale
             sums = merge(None, own)
-        figures = sums.figures(window.seconds / (called_scale if key in called else served_scale))
+        figures = sums.figures(window.seconds / scale)
 
         if own and ("", version) in called and version in by_version:
             # Some consumers cannot say which instance they call, but account for requests.
@@ -213,11 +215,9 @@ def _histogram(labels: dict[str, str], sums: Sums) -> list[tuple[dict[str, str],
     below = list(accumulate(sums.latency))
     # Reports have no exact sum, so take each attempt to lie in the middle of its bucket.
     sum_s = sum(upper_bound_s(bucket - 0.5) * count for bucket, count in enumerate(sums.latency))
-    return [
-        *(
-            (labels | {"le": f"{upper_bound_s(bucket):g}"}, below[bucket])
-            for bucket in _EXPORTED_BUCKETS
-        ),
-        (labels | {"le": "+Inf"}, below[-1]),
-        (labels, sum_s),
-    ]
+    samples = list[tuple[dict[str, str], float]]()
+    for bucket in _EXPORTED_BUCKETS:
+        samples.append((labels | {"le": f"{upper_bound_s(bucket):g}"}, below[bucket]))
+    samples.append((labels | {"le": "+Inf"}, below[-1]))
+    samples.append((labels, sum_s))
+    return samples

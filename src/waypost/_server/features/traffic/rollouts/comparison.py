@@ -140,20 +140,27 @@ class Comparison:
     def add(self, samples: Iterable[Sample]) -> None:
         """Add the calls of one report."""
         for is_new, path, warmth, counts in samples:
-            (self._new if is_new else self._old).add(counts)
+            totals = self._new if is_new else self._old
+            totals.add(counts)
             self.failures.add(counts, is_new=is_new)
             if is_new and warmth == "ignored":
                 self._new.overdue -= counts.overdue
             elif timings := self._timings(path, is_new):
-                pending = timings.warm if warmth == "warm" else timings.cold
-                (pending if is_new else timings.old).add(counts)
+                if not is_new:
+                    timings.old.add(counts)
+                elif warmth == "warm":
+                    timings.warm.add(counts)
+                else:
+                    timings.cold.add(counts)
 
     def _timings(self, path: Path, is_new: bool) -> _Timings | None:
         if path not in self._paths and len(self._paths) >= _PATHS_MAX:
             if not is_new:
                 return None
             path = "\0", "\0"  # No zone has this name, so the path never has old calls.
-        return self._paths.get(path) or self._paths.setdefault(path, _Timings())
+        if path not in self._paths:
+            self._paths[path] = _Timings()
+        return self._paths[path]
 
     def begin_step(self) -> None:
         """Let the calls of the next step weigh more than those of the earlier ones."""
@@ -168,7 +175,8 @@ class Comparison:
         """
         new = self._new
         old = self._old
-        if not ((new.requests or new.overdue) and old.requests):
+        has_new_calls = new.requests or new.overdue
+        if not has_new_calls or not old.requests:
             return False
 
         if interval != self.compared_in:
@@ -176,7 +184,8 @@ class Comparison:
                 evidence.begin_interval(interval)
         self.compared_in = interval
 
-        self._new, self._old = Counts(), Counts()
+        self._new = Counts()
+        self._old = Counts()
         self._usual.add(old)
         self._compared_new.add(new)
         self._skew = max(1, odds_min * old.requests / max(new.requests, 1))
@@ -241,41 +250,63 @@ class Comparison:
     def _compare_latency(self, timings: _Timings, all_old: Counts, repaired: float) -> None:
         timings.usual.add(timings.old)
         is_near = bool(timings.usual.latency)
-        old, usual = (timings.old, timings.usual) if is_near else (all_old, self._usual)
+        old = timings.old if is_near else all_old
+        usual = timings.usual if is_near else self._usual
         distance_s = 0 if is_near else DISTANCE_S
         timings.old = Counts()
-
-        if not (old_count := _count_above(old, -1)):
+        if not _timed(old):
             return
-        warm, cold, timings.warm, timings.cold = timings.warm, timings.cold, Counts(), Counts()
-        warm_count = _count_above(warm, -1)
-        cold_count = _count_above(cold, -1)
-        self.warm += warm_count
-        self.near += (warm_count + cold_count) * is_near
-        self.distant += (warm_count + cold_count) * (not is_near)
 
-        slowdown = self._plan.max_slowdown
-        for signal, slow_share, factor, slower_s_min in _PERCENTILES if warm_count else ():
-            bucket = usual.quantile_bucket(1 - slow_share) or 0
-            limit = max(
-                bucket + ceil(BUCKETS_PER_DOUBLING * log2(slowdown * factor)),
-                bucket_of(round((upper_bound_s(bucket) + slower_s_min + distance_s) * 1e9)),
-            )
-            slow_old = max(_count_above(old, bucket), slow_share * old_count)
-            self.evidence[signal].add(
-                _count_above(warm, limit),
-                slow_old + repaired * old_count,
-                self._skew * warm_count / old_count,
-            )
+        warm = timings.warm
+        cold = timings.cold
+        timings.warm = Counts()
+        timings.cold = Counts()
 
+        self.warm += _timed(warm)
+        if is_near:
+            self.near += _timed(warm) + _timed(cold)
+        else:
+            self.distant += _timed(warm) + _timed(cold)
+
+        if _timed(warm):
+            self._compare_warm(warm, old, usual, distance_s, repaired)
         # A mean cannot be corrected for the calls that have skipped the canary.
-        if cold_count and repaired <= _REPAIRED_MAX and self._skew <= ERROR_FACTOR:
-            mean = sum(bucket * count for bucket, count in old.latency.items()) / old_count
-            mean_s = upper_bound_s(mean)
-            # The limits for cold instances already include the default slowdown.
-            limit_s = max(mean_s, SLOWER_S_MIN) * max(1, slowdown / ERROR_FACTOR) + distance_s
-            limit_at = mean + BUCKETS_PER_DOUBLING * log2(limit_s / mean_s)
-            self.slowdown.add(cold.latency, limit_at, old_count, self.compared_in)
+        if _timed(cold) and repaired <= _REPAIRED_MAX and self._skew <= ERROR_FACTOR:
+            self._compare_cold(cold, old, distance_s)
+
+    def _compare_warm(
+        self, warm: Counts, old: Counts, usual: Counts, distance_s: float, repaired: float
+    ) -> None:
+        """Count the calls to warm instances that exceed the limit of each percentile."""
+        old_count = _timed(old)
+        odds = self._skew * _timed(warm) / old_count
+        for signal, slow_share, factor, slower_s_min in _PERCENTILES:
+            bucket = usual.quantile_bucket(1 - slow_share) or 0
+            allowed_buckets = ceil(BUCKETS_PER_DOUBLING * log2(self._plan.max_slowdown * factor))
+            noticeable_s = upper_bound_s(bucket) + slower_s_min + distance_s
+            limit = max(bucket + allowed_buckets, bucket_of(round(noticeable_s * 1e9)))
+
+            slow_new = _count_above(warm, limit)
+            slow_old = max(_count_above(old, bucket), slow_share * old_count)
+            self.evidence[signal].add(slow_new, slow_old + repaired * old_count, odds)
+
+    def _compare_cold(self, cold: Counts, old: Counts, distance_s: float) -> None:
+        """Measure the calls to cold instances against the old version's mean latency."""
+        old_count = _timed(old)
+        mean_bucket = sum(bucket * count for bucket, count in old.latency.items()) / old_count
+        mean_s = upper_bound_s(mean_bucket)
+
+        # The limits for cold instances already include the default slowdown.
+        slowdown = max(1, self._plan.max_slowdown / ERROR_FACTOR)
+        limit_s = max(mean_s, SLOWER_S_MIN) * slowdown + distance_s
+        limit_bucket = mean_bucket + BUCKETS_PER_DOUBLING * log2(limit_s / mean_s)
+        self.slowdown.add(cold.latency, limit_bucket, old_count, self.compared_in)
+
+    def suspects(self, signal: Signal) -> bool:
+        """Return True if a signal has any evidence of a fault."""
+        if signal == "cold":
+            return self.slowdown.factor > 1
+        return max(self.evidence[signal].logs) > 0
 
 
 def suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
@@ -283,19 +314,15 @@ def suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
     return [
         signal
         for signal in SIGNALS
-        if any(
-            each.slowdown.factor > 1 if signal == "cold" else max(each.evidence[signal].logs) > 0
-            for each in comparisons
-        )
+        if any(comparison.suspects(signal) for comparison in comparisons)
     ]
 
 
 def strength(signal: Signal, tenants: Sequence[Sequence[Comparison]]) -> float:
     """Return the strength of the joint evidence of some tenants, given their comparisons."""
     if signal != "cold":
-        return strength_of(
-            [[comparison.evidence[signal] for comparison in subjects] for subjects in tenants]
-        )
+        evidence = [[subject.evidence[signal] for subject in subjects] for subjects in tenants]
+        return strength_of(evidence)
     comparisons = [comparison for subjects in tenants for comparison in subjects]
     intervals_min = max((comparison.intervals_min for comparison in comparisons), default=0)
     return cold_strength_of([comparison.slowdown for comparison in comparisons], intervals_min)
@@ -316,6 +343,10 @@ def _mostly_redirects(counts: Counts) -> bool:
 
 def _no_route(counts: Counts) -> int:
     return sum(counts.statuses.get(status, 0) for status in NO_ROUTE_STATUSES)
+
+
+def _timed(counts: Counts) -> int:
+    return sum(counts.latency.values())
 
 
 def _count_above(counts: Counts, bucket: int) -> int:

@@ -96,9 +96,10 @@ class RolloutController:
         """Return a service's instances. The object stays the same while they do not change."""
         catalog = self._node.catalog
         revision = catalog.service_revision(service)
-        cached = self._fleets.get(service)
-        if cached is not None and cached[0] == revision:
-            return cached[1]
+        if service in self._fleets:
+            cached_revision, cached = self._fleets[service]
+            if cached_revision == revision:
+                return cached
 
         fleet = Fleet()
         for batch in batches(catalog.rows(service)):
@@ -199,7 +200,8 @@ class RolloutController:
             if service not in catalog.routing_rules:
                 self._fleets.pop(service, None)
             if self._progress_of(service) is not None:
-                services[tenant_of(catalog.owners.owner_of((ROUTING, service)))].append(service)
+                owner = catalog.owners.owner_of((ROUTING, service))
+                services[tenant_of(owner)].append(service)
 
         for tenant in services.keys() - self._deciding:
             self._deciding.add(tenant)
@@ -232,7 +234,8 @@ class RolloutController:
 
     def _write(self, service: ServiceName, rule: RoutingRule | None) -> None:
         node = self._node
-        if rule and node.is_coordinator and not node.is_stopping and service not in self._writing:
+        may_write = node.is_coordinator and not node.is_stopping
+        if rule and may_write and service not in self._writing:
             # The empty context has no principal, so the node itself is the author.
             self._writing[service] = asyncio.create_task(
                 self._store(service, rule), context=Context()

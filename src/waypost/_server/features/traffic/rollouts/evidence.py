@@ -70,7 +70,8 @@ class Evidence:
         self.begin_interval(0)
 
     def begin_interval(self, interval: int) -> None:
-        self._interval, self._starts = interval, self.logs.copy()
+        self._interval = interval
+        self._starts = self.logs.copy()
 
     def begin_step(self) -> None:
         self.logs = [max(value, _STEP_FLOOR) for value in self.logs]
@@ -81,9 +82,14 @@ class Evidence:
         chance = allowed_odds / (1 + allowed_odds)
         for at, times in enumerate(_TIMES_WORSE):
             gain = bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
-            start, (peak, peak_in) = self._starts[at], self.peaks[at]
-            total = self.logs[at] = min(max(self.logs[at] + gain, _FLOOR), start + self.gain_max)
-            if (added := total - max(start, 0)) > peak:
+            start = self._starts[at]
+            total = max(self.logs[at] + gain, _FLOOR)
+            total = min(total, start + self.gain_max)
+            self.logs[at] = total
+
+            peak, peak_in = self.peaks[at]
+            added = total - max(start, 0)
+            if added > peak:
                 self.peaks[at] = added, self._interval
             elif peak and total < peak:
                 self.peaks[at] = max(total, 0), peak_in
@@ -91,10 +97,7 @@ class Evidence:
 
 def strength_of(tenants: Sequence[Sequence[Evidence]]) -> float:
     """Return the strength of the joint evidence of some tenants, given that of their subjects."""
-    logs = [
-        [max(sum(some), _FLOOR) for some in zip(*(each.logs for each in subjects), strict=True)]
-        for subjects in tenants
-    ]
+    logs = [_tenant_logs(subjects) for subjects in tenants]
     if not logs:
         return 0.0
 
@@ -103,9 +106,15 @@ def strength_of(tenants: Sequence[Sequence[Evidence]]) -> float:
     for at, total in enumerate(joint):
         if total > gain_max:
             # All reporters see the same pause or reset, which must count only once.
-            burst = _burst(tenants, [each[at] for each in logs], at)
+            burst = _burst(tenants, [of_tenant[at] for of_tenant in logs], at)
             joint[at] = max(gain_max, total - max(0, burst - gain_max))
     return _mixed(joint)
+
+
+def _tenant_logs(subjects: Sequence[Evidence]) -> list[float]:
+    """Add up the logarithms of a tenant's subjects for each alternative."""
+    by_alternative = zip(*(evidence.logs for evidence in subjects), strict=True)
+    return [max(sum(logs), _FLOOR) for logs in by_alternative]
 
 
 def _burst(tenants: Sequence[Sequence[Evidence]], logs: Sequence[float], at: int) -> float:
@@ -113,7 +122,8 @@ def _burst(tenants: Sequence[Sequence[Evidence]], logs: Sequence[float], at: int
     bursts = defaultdict[int, float](float)
     for subjects, total in zip(tenants, logs, strict=True):
         own = defaultdict[int, float](float)
-        for peak, interval in (evidence.peaks[at] for evidence in subjects):
+        for evidence in subjects:
+            peak, interval = evidence.peaks[at]
             # The reports of one event arrive in two adjacent intervals.
             own[interval] += peak
             own[interval + 1] += peak
@@ -172,10 +182,11 @@ def cold_strength_of(slowdowns: Sequence[Slowdown], intervals_min: int) -> float
 
     mean = sum(slowdown.total for slowdown in slowdowns) / calls
     variance = max(0.0, sum(slowdown.squares for slowdown in slowdowns) / calls - mean**2)
-    error = sqrt(variance * (1 / calls + 1 / sum(slowdown.old_calls for slowdown in slowdowns)))
-    if (
-        mean > max(log(_COLD_PROOF), log(COLD_SLOWDOWN) + _COLD_STANDARD_ERRORS * error)
-        and len({at for each in slowdowns for at in each.intervals}) >= intervals_min
-    ):
+    old_calls = sum(slowdown.old_calls for slowdown in slowdowns)
+    standard_error = sqrt(variance * (1 / calls + 1 / old_calls))
+
+    significant = log(COLD_SLOWDOWN) + _COLD_STANDARD_ERRORS * standard_error
+    slow_intervals = {interval for slowdown in slowdowns for interval in slowdown.intervals}
+    if mean > max(log(_COLD_PROOF), significant) and len(slow_intervals) >= intervals_min:
         return inf
     return DOUBT if mean > log(_COLD_DOUBT) else 0.0

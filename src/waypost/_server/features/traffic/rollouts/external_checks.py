@@ -80,7 +80,8 @@ class ExternalChecks:
     async def _call(self, service: ServiceName, progress: Progress, stage: _Stage) -> None:
         node = self._node
         rollout = progress.rollout
-        ACCOUNT.set(account := node.catalog.owners.owner_of((ROUTING, service)))
+        account = node.catalog.owners.owner_of((ROUTING, service))
+        ACCOUNT.set(account)
         async with self._slots.hold(account):
             status = progress.status(service)
             body = msgspec.json.encode(status.anonymous())

@@ -66,8 +66,8 @@ class Fleet:
             )
 
             if record.health != "draining":
-                self.running[version] += is_usable
-                self.healthy[version] += is_usable and not record.suspect
+                self.running[version] += 1 if is_usable else 0
+                self.healthy[version] += 1 if is_usable and not record.suspect else 0
                 first = self._arrivals.get(version, instance.incarnation)
                 self._arrivals[version] = min(first, instance.incarnation)
             if is_usable:
@@ -119,7 +119,8 @@ class Restarts:
         if self._includes(last.instance.version):
             process = primary_id(last.instance.id), last.instance.incarnation
             # An instance that has failed its checks is already counted.
-            self.count += last.health != "critical" or process in self._healthy
+            if last.health != "critical" or process in self._healthy:
+                self.count += 1
             self._healthy.discard(process)
             self._missing.pop(process, None)
             self._crashed.add(process)
@@ -136,14 +137,19 @@ class Restarts:
 
         missing = {process: at_ms for process, at_ms in self._missing.items() if at_ms > now_ms}
         for process in self._healthy - healthy:
-            member = fleet.members.get(secondary_id(*process)) or fleet.members.get(process[0])
+            name, incarnation = process
+            member = fleet.members.get(secondary_id(name, incarnation)) or fleet.members.get(name)
             if member is not None and member.is_critical:
                 self.count += 1
             else:
                 is_silent = member is not None and member.is_suspect
                 missing[process] = now_ms + (RESTARTED_MS if is_silent else REPLACED_MS)
 
-        started = [each for each in healthy - self._healthy if missing.pop(each, None) is None]
+        started = list[_Process]()
+        for process in healthy - self._healthy:
+            has_returned = missing.pop(process, None) is not None
+            if not has_returned:
+                started.append(process)
         for replaced in list(missing)[: len(started)]:
             del missing[replaced]
             self.count += 1
@@ -163,12 +169,14 @@ class Sampler:
         self._is_old = rule.accepts
         self._first_ms: dict[InstanceId, int] = {}
         """The time of each new instance's first report. The id "" stands for unnamed instances."""
-        self._called, self._served = Counter[InstanceId](), Counter[InstanceId]()
-        """The calls to each new instance that consumers and providers have reported."""
+        self._called = Counter[InstanceId]()
+        self._served = Counter[InstanceId]()
+        """The calls to each new instance that providers report. ``_called`` has the consumers'."""
 
     def retain(self, fleet: Fleet, started: Collection[InstanceId]) -> None:
         """Forget the instances that have left or restarted."""
-        for name in (self._first_ms.keys() - fleet.members.keys() - {""}).union(started):
+        departed = self._first_ms.keys() - fleet.members.keys() - {""}
+        for name in departed.union(started):
             self._first_ms.pop(name, None)
             del self._called[name], self._served[name]
 
@@ -188,20 +196,18 @@ class Sampler:
         if origin is None:
             origin = fleet.only_zone(filter(self._is_old, fleet.running))
 
-        samples = [
-            Sample(
-                row.version == version,
-                ("" if is_provider else origin, zone),
-                self._warmth(row.id, fleet, now_ms) if row.version == version else "warm",
-                row.counts,
-            )
-            for row, zone in zip(rows, zones, strict=True)
-        ]
+        samples = list[Sample]()
+        for row, zone in zip(rows, zones, strict=True):
+            is_new = row.version == version
+            path = ("" if is_provider else origin, zone)
+            warmth = self._warmth(row.id, fleet, now_ms) if is_new else "warm"
+            samples.append(Sample(is_new, path, warmth, row.counts))
 
+        calls = self._served if is_provider else self._called
         for row in rows:
             if row.version == version:
                 self._first_ms.setdefault(row.id, now_ms)
-                (self._served if is_provider else self._called)[row.id] += row.counts.requests
+                calls[row.id] += row.counts.requests
         return samples
 
     def _warmth(self, name: InstanceId, fleet: Fleet, now_ms: int) -> Warmth:

@@ -117,11 +117,13 @@ class Notifications:
         for service in services:
             rule = catalog.routing_rules.get(service)
             before = self._latest.pop(service, None)
-            if rule is None or (rollout := rule.rollout) is None or not rollout.plan.notify_url:
+            if rule is None or rule.rollout is None or not rule.rollout.plan.notify_url:
                 continue
 
+            rollout = rule.rollout
             self._latest[service] = rollout
-            if (event := _transition(before, rollout)) and not self._is_expired(rollout.since_ms):
+            event = _transition(before, rollout)
+            if event and not self._is_expired(rollout.since_ms):
                 account = catalog.owners.owner_of((ROUTING, service))
                 is_inherited = is_starting or not self._is_sender
                 self._add(service, _Notification(event, rule, rollout, account, is_inherited))
@@ -156,7 +158,8 @@ class Notifications:
     def _review(self) -> None:
         if not self._outboxes or self._node.clock() < self._review_ns:
             return
-        self._review_ns, now_ms = self._node.clock() + _REVIEW_NS, self._now_ms
+        self._review_ns = self._node.clock() + _REVIEW_NS
+        now_ms = self._now_ms
         for service, outbox in list(self._outboxes.items()):
             if outbox.queue:
                 self._start(service, outbox)
@@ -179,7 +182,8 @@ class Notifications:
                 # This node may have been away while another one reported its deliveries.
                 with contextlib.suppress(WaypostError):
                     for response in await self._channel.call_all(_encode((service, 0))):
-                        self._finish(outbox, _decode_finished(response)[1])
+                        _, revision = _decode_finished(response)
+                        self._finish(outbox, revision)
 
             while outbox.queue and self._is_sender:
                 notification = outbox.queue[0]
@@ -195,7 +199,8 @@ class Notifications:
     ) -> str | None:
         """Return "" after a delivery, the last failure, or None if this node must not send it."""
         ACCOUNT.set(notification.account)
-        body = _body_of(service, notification, await in_slices(self._controller.fleet_of(service)))
+        fleet = await in_slices(self._controller.fleet_of(service))
+        body = _body_of(service, notification, fleet)
         rollout = notification.rollout
 
         failure = ""
@@ -227,7 +232,8 @@ class Notifications:
     async def _exchange_finished(self, body: bytes) -> bytes:
         """Take another node's finished revision for a service, and return this node's."""
         service, revision = _decode_finished(body)
-        self._finish(outbox := self._outbox_of(service), revision)
+        outbox = self._outbox_of(service)
+        self._finish(outbox, revision)
         return _encode((service, outbox.finished))
 
 

@@ -76,17 +76,20 @@ class RolloutOperations:
         elif request.action != "status":
             await self._update(service, lambda rule, _: self._act(request, rule))
 
-        if self._routing.get(service) is None or (status := await self._status(service)) is None:
+        if self._routing.get(service) is None:
+            raise _unknown(service)
+        status = await self._status(service)
+        if status is None:
             raise _unknown(service)
         return await self._with_warning(status) if request.action == "start" else status
 
     async def listed(self) -> RolloutList:
         """Return the latest rollout of each service that the principal may resolve."""
         await self._node.barrier()
-        rules = await self._routing.visible_rules()
+        rules = dict(await self._routing.visible_rules())
         # If the list is too long, the rollouts that have ended are left out first.
-        rules.sort(key=lambda each: each[1].active_rollout is None)
-        statuses = [await self._status(service) async for service, _ in cooperatively(rules)]
+        services = sorted(rules, key=lambda service: rules[service].active_rollout is None)
+        statuses = [await self._status(service) async for service in cooperatively(services)]
         return RolloutList(*await take_listed(filter(None, statuses)))
 
     async def _status(self, service: ServiceName) -> RolloutStatus | None:
@@ -129,9 +132,8 @@ class RolloutOperations:
             active = rule.active_rollout
             if active is not None and (active.version, active.plan) == (version, plan):
                 return rule
-            rule = started(
-                replace(end_other(rule, running), shares={}), version, plan, origin, now_ms
-            )
+            without_split = replace(end_other(rule, running), shares={})
+            rule = started(without_split, version, plan, origin, now_ms)
 
             if version not in running:
                 return rule
@@ -144,11 +146,8 @@ class RolloutOperations:
         canary = self._node.catalog.rule_of(service).canary
         fleet = await in_slices(self._controller.fleet_of(service))
         # Overtaking accepts the canary, which a typo or an attempt to go back must not do.
-        if (
-            canary
-            and canary in fleet.running.keys() - {version}
-            and not fleet.is_newer(version, canary)
-        ):
+        is_other_running = canary != version and canary in fleet.running
+        if canary and is_other_running and not fleet.is_newer(version, canary):
             raise Rejected(
                 f"Version {canary} is being rolled out, and version {version} has not started "
                 f"since. First run 'waypost rollout abort {command_argument(service)}', "
@@ -174,7 +173,8 @@ class RolloutOperations:
         omitted = {
             name: value for name, value in asdict(declared).items() if name in request.omitted
         }
-        validate_plan(plan := replace(request.plan, **omitted))
+        plan = replace(request.plan, **omitted)
+        validate_plan(plan)
         return replace(request, plan=plan)
 
     async def _admit_webhooks(
@@ -201,7 +201,8 @@ class RolloutOperations:
     def _act(self, request: RolloutRequest, rule: RoutingRule) -> RoutingRule:
         now_ms = self._controller.now_ms
         latest = rule.rollout
-        if request.action == "promote" and request.version not in ("", latest and latest.version):
+        is_other_version = request.version and (latest is None or request.version != latest.version)
+        if request.action == "promote" and is_other_version:
             if latest is not None and latest.is_active:
                 raise Rejected(
                     f"Version {latest.version} is being rolled out. Abort or promote it first."
@@ -281,7 +282,10 @@ class RolloutOperations:
 def _only_host(url: str) -> str:
     """Return a URL without its user, password, path and query."""
     parts = re.match(r"(\w+://)(?:[^/?#]*@)?([^/?#]*)", url)
-    return f"{parts[1]}{parts[2]}/..." if parts else url and "..."
+    if parts is None:
+        return "..." if url else ""
+    scheme, host = parts.groups()
+    return f"{scheme}{host}/..."
 
 
 def _unknown(service: str) -> UnknownRollout:

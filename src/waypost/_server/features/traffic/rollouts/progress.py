@@ -59,7 +59,8 @@ class _Calls:
         self.served = Sums(is_counter=True)
 
     def add(self, counts: Counts, source: TrafficSource) -> None:
-        (self.served if source == "provider" else self.called).add_counts(counts, source)
+        side = self.served if source == "provider" else self.called
+        side.add_counts(counts, source)
 
     def merged(self) -> Sums:
         return merge(self.called, self.served)
@@ -88,10 +89,8 @@ class Progress:
         self._witnesses = Witnesses(rollout.plan)
         self._has_ignored_reports = False
         self._page_loads = PageLoads(rollout.version)
-        self._restarts = (
-            Restarts(lambda version: version == rollout.version),
-            Restarts(rule.accepts),
-        )
+        self._new_restarts = Restarts(lambda version: version == rollout.version)
+        self._old_restarts = Restarts(rule.accepts)
         self._new = _Calls()
         self._old = _Calls()
 
@@ -108,8 +107,10 @@ class Progress:
 
         self._old_instances_max = rollout.old_instances
         """The most healthy old instances so far. An autoscaler may add some beside the canary."""
-        self._share, self._rising_until_ms = 0.0, 0
-        """The canary's share in percent, and the time until which reports can span a rise."""
+        self._share = 0.0
+        """The canary's share in percent."""
+        self._rising_until_ms = 0
+        """The time until which reports can include calls from before a rise of that share."""
 
         self._check_failures = 0
         self._check_failure = ""
@@ -128,7 +129,8 @@ class Progress:
             self._witnesses.begin_step()
             self._step_ms = 0
             self._is_checked = False
-        self._rule, self.rollout = rule, rule.rollout
+        self._rule = rule
+        self.rollout = rule.rollout
 
     def add(self, identity: str, rows: Sequence[InstanceCounts], source: TrafficSource) -> None:
         """Add a report."""
@@ -145,7 +147,8 @@ class Progress:
         rows = self._page_loads.as_calls(identity, rows)
         samples = self._sampler.take(rows, self._fleet, self._decided_ms, is_provider=is_provider)
         for sample in samples:
-            (self._new if sample.is_new else self._old).add(sample.counts, source)
+            calls = self._new if sample.is_new else self._old
+            calls.add(sample.counts, source)
         self._witnesses.add(PROVIDERS if is_provider else identity, samples)
 
     def _is_witness(self, identity: str) -> bool:
@@ -158,23 +161,27 @@ class Progress:
     def note_check(self, failure: str) -> None:
         """Add a result of the external check: the reason why it failed, or "" if it passed."""
         self._check_failures = self._check_failures + 1 if failure else 0
-        self._check_failure, self._is_checked = failure, not failure
+        self._check_failure = failure
+        self._is_checked = not failure
 
     def note_crash(self, last: Record) -> None:
         """Count a crash that an instance's provider has reported."""
-        for restarts in self._restarts:
-            restarts.note_crash(last)
+        self._new_restarts.note_crash(last)
+        self._old_restarts.note_crash(last)
 
     def see(self, fleet: Fleet) -> None:
         """Take note of the service's current instances."""
-        if fleet is not self._fleet:
-            version = self.rollout.version
-            if self._healthy_ms and version in fleet.running and version not in self._fleet.running:
-                self._unhealthy_ms = 0  # The version was deployed again, and needs time to start.
+        if fleet is self._fleet:
+            return
 
-            self._fleet, (new, old) = fleet, self._restarts
-            self._sampler.retain(fleet, new.observe(fleet, self._decided_ms))
-            old.observe(fleet, self._decided_ms)
+        version = self.rollout.version
+        if self._healthy_ms and version in fleet.running and version not in self._fleet.running:
+            self._unhealthy_ms = 0  # The version was deployed again, and needs time to start.
+
+        self._fleet = fleet
+        started = self._new_restarts.observe(fleet, self._decided_ms)
+        self._sampler.retain(fleet, started)
+        self._old_restarts.observe(fleet, self._decided_ms)
 
     def decide(self, now_ms: int, fleet: Fleet) -> RoutingRule | None:
         """Return the rule that should replace the current one, or None to keep it.
@@ -186,12 +193,16 @@ class Progress:
         rule = self._rule
         rollout = self.rollout
         plan = self.rollout.plan
-        if not rollout.has_failed and (ended := self._after_fault() or self._after_absence()):
-            return ended
+        if not rollout.has_failed:
+            ended = self._after_fault() or self._after_absence()
+            if ended:
+                return ended
 
-        if (limit := self._limit()) != rollout.limit:
+        limit = self._limit()
+        if limit != rollout.limit:
             return rule.with_rollout(limit=limit)
-        if (is_failing := self._witnesses.failing() is not None) != rollout.is_failing:
+        is_failing = self._witnesses.failing() is not None
+        if is_failing != rollout.is_failing:
             return rule.with_rollout(is_failing=is_failing)
 
         if rollout.state == "paused":
@@ -231,7 +242,8 @@ class Progress:
         if self.is_healthy:
             self._healthy_ms += elapsed_ms
             self._step_ms += elapsed_ms
-            self._unhealthy_ms, self._earlier_restarts = 0, self._restarts[0].count
+            self._unhealthy_ms = 0
+            self._earlier_restarts = self._new_restarts.count
         elif not fleet.running[self.rollout.version]:  # A suspect may only have lost the registry.
             self._unhealthy_ms += elapsed_ms
 
@@ -240,11 +252,9 @@ class Progress:
             self._rising_until_ms = now_ms + _HEARD_ALL_MS
         self._share = share
 
-        self._witnesses.update(
-            (now_ms - self._began_ms) / 1000,
-            share / (100 - share) if share < 100 else 0,
-            has_risen=now_ms <= self._rising_until_ms,
-        )
+        elapsed_s = (now_ms - self._began_ms) / 1000
+        odds = share / (100 - share) if share < 100 else 0
+        self._witnesses.update(elapsed_s, odds, has_risen=now_ms <= self._rising_until_ms)
 
     def _count_old(self, counts: Mapping[str, int]) -> int:
         return sum(count for version, count in counts.items() if self._rule.accepts(version))
@@ -260,7 +270,8 @@ class Progress:
 
     def _excess_restarts(self) -> float:
         """Return the restarts that the old version's do not explain, relative to their limit."""
-        new, old = self._restarts
+        new = self._new_restarts
+        old = self._old_restarts
         # Twice the old version's rate is allowed, because the counts are small and noisy.
         excess = new.count - 2 * old.count * new.instances / old.instances
         return excess / max(RESTARTS_MAX, RESTARTED_SHARE_MAX * new.instances)
@@ -371,14 +382,14 @@ class Progress:
         version = self.rollout.version
         if (finding := self._witnesses.finding) is not None:
             is_served = finding.witnesses[0] == PROVIDERS
-            new, old = (
-                each.served if is_served else each.called for each in (self._new, self._old)
-            )
+            new = self._new.served if is_served else self._new.called
+            old = self._old.served if is_served else self._old.called
             why = verdicts.describe(finding.signal, version, new, old)
             return self._failed(f"{why} {self._coverage()}", finding.witnesses)
 
         if self._excess_restarts() >= 1:
-            new_count, old_count = (each.count for each in self._restarts)
+            new_count = self._new_restarts.count
+            old_count = self._old_restarts.count
             return self._failed(
                 f"The instances of version {version} restarted or failed their health checks "
                 f"{new_count} times, against {old_count} for the old version. Check their logs."
@@ -395,7 +406,8 @@ class Progress:
         if self._unhealthy_ms < timeout_ms:
             return None
 
-        if version not in self._fleet.running and self._restarts[0].count == self._earlier_restarts:
+        has_restarted = self._new_restarts.count != self._earlier_restarts
+        if version not in self._fleet.running and not has_restarted:
             why = f"Version {version} was stopped before its verdict."
             return in_state(self._rule, "canceled", why, self._decided_ms)
         return self._failed(

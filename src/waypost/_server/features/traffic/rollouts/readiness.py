@@ -71,7 +71,8 @@ def _explained(
     if state == "canary":
         why += f" For an urgent fix, run 'waypost rollout promote {command_argument(service)}'."
     if state == "rejected":
-        why += f" {after_rejection(service, min(versions.intersection(rule.rejected)))}"
+        rejected = versions.intersection(rule.rejected)
+        why += f" {after_rejection(service, min(rejected))}"
     return ReadyStatus(state, why, warning)
 
 
@@ -85,12 +86,19 @@ async def _state_of(
     is_healthy = False
     is_circular = False
 
-    async for record in cooperatively([named] if named else catalog.records(service)):
-        if _matches(record, request) and (named or record.health != "draining"):
-            versions.add(record.instance.version)
-            is_healthy |= record.health in ("passing", "warning") and not record.suspect
-            checks = catalog.checks.own((service, record.instance.id))
-            is_circular |= any(is_readiness_url(state.check.target) for state in checks)
+    records = [named] if named else catalog.records(service)
+    async for record in cooperatively(records):
+        if not _matches(record, request):
+            continue
+        if record.health == "draining" and not named:
+            continue
+
+        versions.add(record.instance.version)
+        if record.health in ("passing", "warning") and not record.suspect:
+            is_healthy = True
+        checks = catalog.checks.own((service, record.instance.id))
+        if any(is_readiness_url(state.check.target) for state in checks):
+            is_circular = True
 
     # A version that was rejected for its crashes may have no instance left.
     judged = versions or {request.version}

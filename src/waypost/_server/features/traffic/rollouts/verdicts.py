@@ -106,17 +106,24 @@ def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     compared = ["errors"]
     unseen = list[str]()
     # Load reports and TCP connections have no statuses.
-    (compared if sources - {"grpc", "tcp"} else unseen).append("client errors")
+    if sources - {"grpc", "tcp"}:
+        compared.append("client errors")
+    else:
+        unseen.append("client errors")
 
-    if not near + distant:
+    if not near and not distant:
         unseen.append("latency")
     else:
         compared.append("latency")
         if distant > near:
             unseen.append("latency within one zone")
-        has_tail = any(comparison.warm for comparison in comparisons)
-        (compared if has_tail else unseen).append("slowest calls")
-    compared += ["restarts", *["external check"] * bool(plan.check_url)]
+        if any(comparison.warm for comparison in comparisons):
+            compared.append("slowest calls")
+        else:
+            unseen.append("slowest calls")
+    compared.append("restarts")
+    if plan.check_url:
+        compared.append("external check")
 
     if "provider" not in sources:
         unseen.append("callers that do not report")
@@ -137,7 +144,8 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
     waiting = warning = ""
     if rollout.state == "running" and not rollout.has_begun:
         waiting = f"Version {version} has not registered. Start it, or check its spelling."
-    if shares.setdefault(version, 0) and version in rule.rejected:
+    shares.setdefault(version, 0)
+    if shares[version] and version in rule.rejected:
         why = _why_share(version, shares[version], rule, fleet)
         warning = (
             f"Version {version} was rejected, but gets calls. {why} Deploy another version, or "
@@ -202,7 +210,8 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
         return "A rejected version gets calls only if no other version has a usable instance."
 
     if rule.rollout and version == rule.canary:
-        if share > round(step := rule.rollout.plan.steps[rule.rollout.step], 2):
+        step = rule.rollout.plan.steps[rule.rollout.step]
+        if share > round(step, 2):
             return f"It gets more than its step of {step:g}%, because old instances have gone."
         if share < round(step, 2):
             return "A canary never gets more than its share by instances."
@@ -210,11 +219,9 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
 
     if not share:
         return "Its instances are suspect, and another version has healthy ones."
-    return (
-        "The accepted versions share the remaining calls."
-        if rule.canary
-        else "Calls follow the instances."
-    )
+    if rule.canary:
+        return "The accepted versions share the remaining calls."
+    return "Calls follow the instances."
 
 
 def figures_of(sums: Sums) -> VersionFigures:
@@ -231,8 +238,8 @@ def figures_of(sums: Sums) -> VersionFigures:
 
 def _quantile_ms(sums: Sums, quantile: float) -> float | None:
     bucket = sums.quantile_bucket(quantile)
-    return (
-        None
-        if bucket is None or sums.hides_calls
-        else float(f"{upper_bound_s(ceil(bucket)) * 1000:.2g}")
-    )
+    if bucket is None or sums.hides_calls:
+        return None
+
+    latency_ms = upper_bound_s(ceil(bucket)) * 1000
+    return float(f"{latency_ms:.2g}")  # Two significant digits.

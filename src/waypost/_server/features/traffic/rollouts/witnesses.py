@@ -78,7 +78,9 @@ class Witnesses:
 
         tenant = tenant_of(name)
         if name not in self._callers and len(self._callers) >= IDENTITIES_MAX:
-            name = tenant = _OTHERS if tenant == name else tenant
+            if tenant == name:  # A static identity is its own tenant.
+                tenant = _OTHERS
+            name = tenant
         if name not in self._callers:
             self._callers[name] = Comparison(self._plan, intervals_min=2)
             self._tenants.setdefault(tenant, []).append(self._callers[name])
@@ -168,8 +170,13 @@ class Witnesses:
         by_tenant = defaultdict[str, list[str]](list)
         for name in by_name:
             by_tenant[tenant_of(name)].append(name)
-        for names in [*([name] for name in by_name), *by_tenant.values(), list(by_name)]:
-            if (total := sum((by_name[name] for name in names), Failures())).is_fault:
+        # Try each identity alone, then each tenant, and then all callers together.
+        groups = [[name] for name in by_name]
+        groups += by_tenant.values()
+        groups.append(list(by_name))
+        for names in groups:
+            total = sum((by_name[name] for name in names), Failures())
+            if total.is_fault:
                 return total, _ranked({name: by_name[name].errors for name in names})
 
         served = self._served_failures()
@@ -242,9 +249,8 @@ def _own_strength(signal: Signal, subjects: Sequence[Comparison]) -> float:
     joint = strength(signal, [subjects])
     if len(subjects) == 1:
         return joint
-    return max(
-        joint, max(strength(signal, [[subject]]) for subject in subjects) - log(len(subjects))
-    )
+    strongest = max(strength(signal, [[subject]]) for subject in subjects)
+    return max(joint, strongest - log(len(subjects)))
 
 
 def _ranked(scores: Mapping[str, float]) -> tuple[str, ...]:
