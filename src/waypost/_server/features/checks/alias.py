@@ -12,7 +12,8 @@ from waypost._server.features.checks.probe_result import ProbeResult
 
 def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     """Return the result of an alias check, based on the health of its target instance."""
-    target, (service, instance_id) = state.check.target, alias_target(state.check)
+    target = state.check.target
+    service, instance_id = alias_target(state.check)
     record = catalog.find(service, instance_id)
     if record is None:
         return ProbeResult("critical", f"Instance {target} is not registered.")
@@ -26,8 +27,9 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
         health, _ = worst(checked.declared, "", counted)
         is_suspect = len(counted) < len(checked.checks) or has_silent_session(record)
 
+    is_usable = health in ("passing", "warning")
     status: CheckStatus = "critical"
-    if health in ("passing", "warning") and not is_suspect:
+    if is_usable and not is_suspect:
         status = "passing" if health == "passing" else "warning"
     output = f"Instance {target} is {'suspect' if is_suspect else health}."
-    return ProbeResult(status, output, is_silent=is_suspect and health in ("passing", "warning"))
+    return ProbeResult(status, output, is_silent=is_suspect and is_usable)

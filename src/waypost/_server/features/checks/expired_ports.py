@@ -60,13 +60,20 @@ class ExpiredPorts:
             while True:
                 await wakeups().sleep(_ROUND_S)
                 leads = node.writes.leads and not node.is_cut_off
-                keys = cooperatively(list(node.catalog.services.silent) if leads else [])
-                self._ports = {key: port async for key in keys if (port := self._port_of(key))}
+                keys = list(node.catalog.services.silent) if leads else []
+                self._ports = await self._ports_of(keys)
 
                 ports = sorted(self._ports.values(), key=lambda port: port.tested_ns)
                 for port in in_turns(ports, lambda port: port.owner)[:PORTS_PER_S]:
                     port.tested_ns = node.clock()
                     group.create_task(self._test(port))
+
+    async def _ports_of(self, keys: list[InstanceKey]) -> dict[InstanceKey, _Port]:
+        ports = dict[InstanceKey, _Port]()
+        async for key in cooperatively(keys):
+            if (port := self._port_of(key)) is not None:
+                ports[key] = port
+        return ports
 
     def _port_of(self, key: InstanceKey) -> _Port | None:
         catalog = self._node.catalog
@@ -78,13 +85,15 @@ class ExpiredPorts:
 
         states = *checks.own(key), *checks.of_node(checks.instances[key].node)
         ttls = [state for state in states if state.check.kind == "ttl"]
-        if not (expired := [state for state in ttls if state.is_silent]):
+        expired = [state for state in ttls if state.is_silent]
+        if not expired:
             return None
 
         # A machine's check may come from another identity, so its origin allows no connection.
         origin = next((state.check.registered_from for state in ttls if state.service), "")
         owner = catalog.owners.owner_of(key)
-        return _Port(key, silence, owner, origin, PortEvidence(any(map(is_agent_session, expired))))
+        has_silent_agent = any(map(is_agent_session, expired))
+        return _Port(key, silence, owner, origin, PortEvidence(has_silent_agent))
 
     async def _test(self, port: _Port) -> None:
         if self._port_of(port.key) is not port:
@@ -98,5 +107,7 @@ class ExpiredPorts:
 
         state = await self._reachability.port_state(host, number, port.origin, port.owner)
         if port.evidence.shows_death(host, state, self._node.clock()):
+            service, instance_id = port.key
+            removal = (service, instance_id, record.revision, "")
             with suppress(WaypostError):  # The next round tries again.
-                await self._registry.write([Sweep(((*port.key, record.revision, ""),))])
+                await self._registry.write([Sweep((removal,))])

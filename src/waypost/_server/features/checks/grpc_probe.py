@@ -29,14 +29,26 @@ sending frames.
 """
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
+_FRAME_HEAD_BYTES: Final = 9
+"""The length (3 bytes), the type, the flags and the stream (4 bytes) of an HTTP/2 frame."""
+_MESSAGE_HEAD_BYTES: Final = 5
+"""The compression flag and the length (4 bytes) of a gRPC message."""
+_STATUS_FIELD: Final = 0x08
+"""The protobuf tag of the status in a response. It is omitted for the status 0."""
+
+# Frame types
 _DATA = 0
 _HEADERS = 1
 _RST_STREAM = 3
 _SETTINGS = 4
 _GOAWAY = 7
+
+# Frame flags
 _END_STREAM = 1
 _END_HEADERS = 4
 _PADDED = 8
+
 _STREAM: Final = 1
 _SERVING: Final = 1
 _STATUS_NAMES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
@@ -83,21 +95,23 @@ class GrpcResponseReader:
     def feed(self, data: bytes) -> ProbeResult | None:
         """Parse more response bytes. Return the probe result, or None if more data is needed."""
         self._buffer += data
-        if not self._frames and len(self._buffer) >= 9 and self._buffer[3] != _SETTINGS:
+        is_first_head = not self._frames and len(self._buffer) >= _FRAME_HEAD_BYTES
+        if is_first_head and self._buffer[3] != _SETTINGS:
             return self._failure("The response is not HTTP/2.")
 
-        while len(self._buffer) >= 9:
+        while len(self._buffer) >= _FRAME_HEAD_BYTES:
             size = int.from_bytes(self._buffer[:3], "big")
             if size > FRAME_BYTES_MAX or self._frames >= FRAMES_MAX:
                 return self._failure("The response has too many frames or an oversized frame.")
-            if len(self._buffer) < 9 + size:
+            end = _FRAME_HEAD_BYTES + size
+            if len(self._buffer) < end:
                 return None
 
             kind = self._buffer[3]
             flags = self._buffer[4]
             stream = int.from_bytes(self._buffer[5:9], "big") & 0x7FFF_FFFF
-            payload = self._buffer[9 : 9 + size]
-            self._buffer = self._buffer[9 + size :]
+            payload = self._buffer[_FRAME_HEAD_BYTES:end]
+            self._buffer = self._buffer[end:]
             self._frames += 1
 
             result = self._take(kind, flags, stream, payload)
@@ -110,26 +124,21 @@ class GrpcResponseReader:
 
     def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> ProbeResult | None:
         if kind == _GOAWAY:
-            return self._failure(
-                f"The server sent GOAWAY with error {int.from_bytes(payload[4:8], 'big')}."
-            )
+            code = int.from_bytes(payload[4:8], "big")
+            return self._failure(f"The server sent GOAWAY with error {code}.")
         if stream != _STREAM:
             return None
         if kind == _RST_STREAM:
-            return self._failure(
-                f"The server sent RST_STREAM with error {int.from_bytes(payload[:4], 'big')}."
-            )
+            code = int.from_bytes(payload[:4], "big")
+            return self._failure(f"The server sent RST_STREAM with error {code}.")
 
         if kind == _DATA:
             if flags & _PADDED and payload:
-                payload = payload[1 : len(payload) - payload[0]]
-            self._message += payload
-            if len(self._message) >= 5:
-                size = int.from_bytes(self._message[1:5], "big")
-                if self._message[0] or size > FRAME_BYTES_MAX:
-                    return self._failure("The response message is compressed or too long.")
-                if len(self._message) >= 5 + size:
-                    return self._read(self._message[5 : 5 + size])
+                padding = payload[0]
+                payload = payload[1 : len(payload) - padding]
+
+            if (result := self._add_to_message(payload)) is not None:
+                return result
 
         if kind in (_DATA, _HEADERS) and flags & _END_STREAM:
             return self._failure(
@@ -138,8 +147,23 @@ class GrpcResponseReader:
             )
         return None
 
+    def _add_to_message(self, data: bytes) -> ProbeResult | None:
+        """Collect the response message, and return the result once it is complete."""
+        self._message += data
+        if len(self._message) < _MESSAGE_HEAD_BYTES:
+            return None
+
+        is_compressed = self._message[0] != 0
+        size = int.from_bytes(self._message[1:_MESSAGE_HEAD_BYTES], "big")
+        if is_compressed or size > FRAME_BYTES_MAX:
+            return self._failure("The response message is compressed or too long.")
+
+        body = self._message[_MESSAGE_HEAD_BYTES:]
+        return self._read(body[:size]) if len(body) >= size else None
+
     def _read(self, message: bytes) -> ProbeResult:
-        number = message[1] if len(message) >= 2 and message[0] == 0x08 else 0
+        has_status = len(message) >= 2 and message[0] == _STATUS_FIELD
+        number = message[1] if has_status else 0
         status_name = _STATUS_NAMES.get(number, str(number))
         status: CheckStatus = "passing" if number == _SERVING else "critical"
         return ProbeResult(

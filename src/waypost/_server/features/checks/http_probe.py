@@ -74,10 +74,8 @@ def request_of(check: Check) -> bytes:
     if body or check.method in ("POST", "PUT", "PATCH"):
         headers["content-length"] = str(len(body))
 
-    lines = [
-        f"{check.method} {path} HTTP/1.1",
-        *(f"{name}: {value}" for name, value in headers.items()),
-    ]
+    lines = [f"{check.method} {path} HTTP/1.1"]
+    lines += [f"{name}: {value}" for name, value in headers.items()]
     return "\r\n".join([*lines, "", ""]).encode("ascii", "replace") + body
 
 
@@ -129,7 +127,8 @@ class HttpResponseReader:
     def feed(self, data: bytes) -> ProbeResult | None:
         """Parse more response bytes. Return the probe result, or None if more data is needed."""
         while data:
-            room = (HEAD_BYTES_MAX if self._head is None else _RESPONSE_BYTES_MAX) - self._received
+            limit = HEAD_BYTES_MAX if self._head is None else _RESPONSE_BYTES_MAX
+            room = limit - self._received
             chunk = data[:room]
             data = data[room:]
             self._received += len(chunk)
@@ -142,7 +141,7 @@ class HttpResponseReader:
             if self._head is not None:
                 # The status decides, even if a header or the body is malformed.
                 if is_complete or self._reader.error or self._has_enough_body():
-                    return self._found(self._head)
+                    return self._result_of(self._head)
             elif self._reader.error:
                 return self._failure("The response is not HTTP/1.")
             elif self._received >= HEAD_BYTES_MAX:
@@ -157,7 +156,7 @@ class HttpResponseReader:
             return self._failure("The connection was closed without a response.")
         if self._head is None:
             return self._failure("The connection was closed before the end of the headers.")
-        return self._found(self._head)
+        return self._result_of(self._head)
 
     def _read(self, data: bytes) -> bool:
         """Collect the head and the start of the body. Return True if the response has ended."""
@@ -173,7 +172,7 @@ class HttpResponseReader:
     def _has_enough_body(self) -> bool:
         return len(self._body) >= OUTPUT_BYTES_MAX or self._received >= _RESPONSE_BYTES_MAX
 
-    def _found(self, head: Response) -> ProbeResult:
+    def _result_of(self, head: Response) -> ProbeResult:
         check = self._check
         code = head.status
         text = f"{shown(check)}: {code} {head.reason[:200].decode('latin-1').strip()}"
@@ -250,7 +249,8 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
     """Return a check for the redirect's target URL (RFC 9110, 15.4), or None if it is invalid."""
     try:
         target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
-        before, after = urlsplit(check.target), urlsplit(target)
+        before = urlsplit(check.target)
+        after = urlsplit(target)
         is_absolute = bool(urlsplit(location).netloc)
         # A server builds redirects from ``Host``, which may be a name that DNS does not know.
         host = next((value for name, value in check.headers.items() if name.lower() == "host"), "")
@@ -262,12 +262,12 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
     except ValueError:
         return None
 
-    headers = {
-        name: value
-        for name, value in check.headers.items()
-        if (is_trusted or name.lower() in _PUBLIC_HEADERS)
-        and not (is_absolute and name.lower() == "host")
-    }
+    headers = dict[str, str]()
+    for name, value in check.headers.items():
+        may_send = is_trusted or name.lower() in _PUBLIC_HEADERS
+        is_old_host = is_absolute and name.lower() == "host"
+        if may_send and not is_old_host:
+            headers[name] = value
 
     body = check.body if is_trusted else ""  # A body may hold credentials too.
     redirected = structs.replace(check, target=target, headers=headers, body=body)

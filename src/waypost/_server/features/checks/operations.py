@@ -95,13 +95,13 @@ class CheckOperations:
         If no status is given, an existing check keeps its status and a new check starts as
         critical.
         """
-        return await self._one(
+        return await self._write(
             PutCheck(service, instance_id, node, check, status, cut_output(output))
         )
 
     async def drop(self, service: ServiceName, instance_id: InstanceId, check_id: str) -> Revision:
         """Remove a check from an instance."""
-        return await self._one(DropCheck(service, instance_id, "", check_id))
+        return await self._write(DropCheck(service, instance_id, "", check_id))
 
     async def report(
         self,
@@ -134,17 +134,17 @@ class CheckOperations:
             and await self._runner.renew_ttl(state)
         ):
             return self._node.revision
-        return await self._one(command)
+        return await self._write(command)
 
     async def put_node(self, entry: NodeEntry) -> Revision:
         """Add a node to the catalog, or replace the node's existing catalog entry."""
-        return await self._one(PutNode(entry))
+        return await self._write(PutNode(entry))
 
     async def drop_node(self, node: NodeName) -> Revision:
         """Remove a node and its checks. The node's instances stay registered."""
-        return await self._one(DropNode(node))
+        return await self._write(DropNode(node))
 
-    async def _one(self, command: CheckCommand) -> Revision:
+    async def _write(self, command: CheckCommand) -> Revision:
         validate_check_command(command)
         done = await self._registry.write([command])
         unwrap(done.outcomes[0])

@@ -42,7 +42,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def member_after(member: NodeName, members: Sequence[NodeName]) -> NodeName:
     """Return the member after ``member``, wrapping around, or "" if ``member`` is not listed."""
-    return members[(members.index(member) + 1) % len(members)] if member in members else ""
+    if member not in members:
+        return ""
+    return members[(members.index(member) + 1) % len(members)]
 
 
 class PeerProbes:
@@ -86,11 +88,12 @@ class PeerProbes:
         if not (self._free and self._shares.room(account)):
             raise Unavailable("This node is running too many probes. Try again in a moment.")
 
+        shares = 1 if account else 0  # A check without an owner counts only toward the total.
         self._free -= 1
-        self._shares.add(account, bool(account))
+        self._shares.add(account, shares)
         ACCOUNT.set(account)
         try:
             return _encode(await self._probes.probe(check))
         finally:
             self._free += 1
-            self._shares.add(account, -bool(account))
+            self._shares.add(account, -shares)

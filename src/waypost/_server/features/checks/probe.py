@@ -91,8 +91,10 @@ class Probes:
                 "critical", output, is_slow=True, is_unreachable=True, is_silent=is_silent
             )
         except NotDialled as error:
-            output, is_busy = f"{_head(check)}: {error}", error.is_busy
-            return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
+            output = f"{_head(check)}: {error}"
+            return ProbeResult(
+                "critical", output, is_forbidden=not error.is_busy, is_busy=error.is_busy
+            )
         # ValueError is raised if the host name cannot be encoded with IDNA.
         except (OSError, ValueError) as error:
             return ProbeResult(
@@ -133,7 +135,8 @@ class Probes:
                 return result
             next_check = result.elsewhere
             # Omit the path and the query, which may differ in every redirect.
-            responder.redirect = f" (redirected to {join_host_port(*where(next_check)[:2])})"
+            next_host, next_port, _ = where(next_check)
+            responder.redirect = f" (redirected to {join_host_port(next_host, next_port)})"
 
         return ProbeResult(
             "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
@@ -190,7 +193,7 @@ class _ProbeConnection(asyncio.Protocol):
         self._request = request
         self._responder = responder
         self._reader = responder.reader
-        self.found: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
+        self.result: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._responder.stage = "waiting for a response"
@@ -198,21 +201,21 @@ class _ProbeConnection(asyncio.Protocol):
             transport.write(self._request)  # type: ignore[attr-defined]
 
     def data_received(self, data: bytes) -> None:
-        if self._reader is not None and not self.found.done():
+        if self._reader is not None and not self.result.done():
             self._responder.stage = "reading the response"
             result = self._reader.feed(data)
             if result is not None:
-                self.found.set_result(result)
+                self.result.set_result(result)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self.found.done():
+        if self.result.done():
             return
         if isinstance(exc, OSError):
-            self.found.set_exception(exc)
+            self.result.set_exception(exc)
         elif self._reader is not None:
-            self.found.set_result(self._reader.end())
+            self.result.set_result(self._reader.end())
         else:
-            self.found.cancel()
+            self.result.cancel()
 
 
 async def _exchange(
@@ -253,13 +256,13 @@ async def _exchange(
         )
         if reader is None:
             return ProbeResult("passing", f"TCP connect {check.target}: Success")
-        return await connection.found
+        return await connection.result
     finally:
         if transport is not None:
             transport.abort()
-        if connection.found.done():
+        if connection.result.done():
             with contextlib.suppress(BaseException):
-                connection.found.exception()
+                connection.result.exception()
 
 
 async def _connect(address: str, port: int) -> socket.socket:

@@ -81,8 +81,12 @@ class Reachability:
 
     def has_failed(self, instance: Instance) -> bool:
         """Return True if a retained failure is about an instance's current address."""
-        test = self._failed.get((instance.service, instance.id), ())
-        return test[:2] == (instance.host, instance.port)
+        test = self._failed.get((instance.service, instance.id))
+        if test is None:
+            return False
+
+        host, port, _, _ = test
+        return (host, port) == (instance.host, instance.port)
 
     def forget(self, key: InstanceKey) -> None:
         """Discard an instance's failure, if it has one."""
@@ -146,7 +150,8 @@ class Reachability:
     def has_room(self, account: str) -> bool:
         """Return True unless an account has used up its tests for this second."""
         if (now_s := time.monotonic()) >= self._second_ends_s:
-            self._second_ends_s, self._this_second = now_s + 1, SharedLimit(TESTS_PER_S_MAX)
+            self._second_ends_s = now_s + 1
+            self._this_second = SharedLimit(TESTS_PER_S_MAX)
         return self._this_second.has_room(account)
 
     def require_room(self, account: str) -> None:
@@ -194,7 +199,10 @@ class BackgroundTests:
         key = instance.service, instance.id
         test = self._latest.pop(key, None)
         if test is not None and test.is_queued and test.account == account:
-            test.host, test.port, test.seen_as = instance.host, instance.port, seen_as()
+            client = seen_as()
+            test.host = instance.host
+            test.port = instance.port
+            test.seen_as = client
             self._latest[key] = test
             return
 

@@ -64,12 +64,11 @@ class Reaper:
         if not self._can_hear(state) or self._is_kept(state):
             self.restart(entry, after_outage=True)
         elif self._loop.time() >= entry.reap_from_s:
-            self._proposals.offer(
-                entry,
-                ReapCheck(state.service, state.id, state.check.id, state.since_ms)
-                if state.service
-                else RemoveMachine(state.node, state.revision),
-            )
+            if state.service:
+                reap = ReapCheck(state.service, state.id, state.check.id, state.since_ms)
+                self._proposals.offer(entry, reap)
+            else:
+                self._proposals.offer(entry, RemoveMachine(state.node, state.revision))
 
     def _can_hear(self, state: CheckState) -> bool:
         """Return False if an agent or a node that may deliver the check's results is down."""

@@ -14,6 +14,7 @@ from waypost._server.features.checks.assignment import seed_of
 from waypost.model import ServiceName
 
 _Owner = tuple[str, str, str]
+"""The service and the id of an instance, or the name of a node. The other parts are empty."""
 
 
 class RosterEntry:
@@ -106,7 +107,7 @@ class Roster:
         changed = list(checks.changed or ())
         # Compare all checks if this is the first scan or if the catalog was replaced.
         if checks is not self._table:
-            known = (node or (service, id_) for service, id_, node in self._of)
+            known = [node or (service, instance_id) for service, instance_id, node in self._of]
             changed = [*checks.instances, *checks.nodes, *known]
 
         self._table = checks
@@ -136,7 +137,10 @@ class Roster:
             elif entry.state is not state:
                 is_redefined = entry.state.check != state.check
                 entry.state = state
-                (changes.redefined if is_redefined else changes.updated).append(entry)
+                if is_redefined:
+                    changes.redefined.append(entry)
+                else:
+                    changes.updated.append(entry)
 
         if known:
             self._of[owner] = known

@@ -170,8 +170,10 @@ class CheckRunner:
 
         self._members: tuple[NodeName, ...] = (node.name,)
         self._living: tuple[NodeName, ...] = (node.name,)
-        first, second = (max(1, min(most, files // 8)) for most in slots)
-        self._lanes = (_Lane(first), _Lane(second))
+        regular_slots, slow_slots = slots
+        sockets_max = files // 8
+        self._lane = _Lane(max(1, min(regular_slots, sockets_max)))
+        self._slow_lane = _Lane(max(1, min(slow_slots, sockets_max)))
         # This set holds all running probe tasks, including the tasks of removed checks.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -212,8 +214,8 @@ class CheckRunner:
             self._scan_timer.cancel()
         for entry in self._roster.entries.values():
             self._stop_check(entry)
-        for lane in self._lanes:
-            lane.waiting.clear()
+        self._lane.waiting.clear()
+        self._slow_lane.waiting.clear()
         await cancel_all(self._tasks)
 
     # Check assignment
@@ -251,7 +253,8 @@ class CheckRunner:
         """
         node = self._node
         status = self._node.engine.status
-        self._members, now = status.members, node.clock()
+        now = node.clock()
+        self._members = status.members
         return tuple(
             name
             for name in status.members
@@ -281,30 +284,34 @@ class CheckRunner:
     def _assign(self, entry: RosterEntry) -> None:
         # Other nodes cannot take over a node-level check, because it has no address that they could
         # probe. Leave such a check assigned to its node, even while that node is down.
-        nodes = self._members if entry.key[2] else self._living
+        _, _, checked_node, _ = entry.key
+        nodes = self._members if checked_node else self._living
         owner = self._best_node(entry, nodes) or owner_of(entry.seed, self._living)
         is_mine = owner == self._node.name
 
         if is_mine and not entry.is_mine:
-            entry.is_mine = True
-            self.mine += 1
-            entry.streak = 0
-            entry.prober = self._node.name
-
-            check = entry.state.check
-            if check.kind == "ttl":
-                self._ttls.start(entry)
-            elif check.kind != "manual":
-                if check.kind == "alias":
-                    entry.follows, _ = alias_target(check)
-                    self._aliases.setdefault(entry.follows, {})[entry] = None
-                spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
-                self._probe_in(entry, self._random.random() * spread_s)
-
-            self._reaper.restart(entry)  # This node does not know how much time has counted.
-            self._reaper.arm(entry)
+            self._start_check(entry)
         elif entry.is_mine and not is_mine:
             self._stop_check(entry)
+
+    def _start_check(self, entry: RosterEntry) -> None:
+        entry.is_mine = True
+        self.mine += 1
+        entry.streak = 0
+        entry.prober = self._node.name
+
+        check = entry.state.check
+        if check.kind == "ttl":
+            self._ttls.start(entry)
+        elif check.kind != "manual":
+            if check.kind == "alias":
+                entry.follows, _ = alias_target(check)
+                self._aliases.setdefault(entry.follows, {})[entry] = None
+            spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
+            self._probe_in(entry, self._random.random() * spread_s)
+
+        self._reaper.restart(entry)  # This node does not know how much time has counted.
+        self._reaper.arm(entry)
 
     def _best_node(self, entry: RosterEntry, nodes: Sequence[NodeName]) -> NodeName:
         """Return the node that must run the check, or "" if any of ``nodes`` may run it."""
@@ -315,7 +322,8 @@ class CheckRunner:
     def _stop_check(self, entry: RosterEntry) -> None:
         discard_from(self._aliases, entry.follows, entry)
         entry.follows = ""
-        self.mine -= entry.is_mine
+        if entry.is_mine:
+            self.mine -= 1
         entry.is_mine = False
         for timer in (entry.timer, entry.second, entry.reap):
             if timer is not None:
@@ -332,8 +340,10 @@ class CheckRunner:
         doubted only for an instance with a session, which would end if the provider had crashed.
         The doubt ends if the session is still heard a lease later.
         """
-        if not is_remote(check) or not result.is_refused:
-            return is_remote(check)
+        if not is_remote(check):
+            return False
+        if not result.is_refused:
+            return True
 
         catalog = self._node.catalog
         state = entry.state
@@ -370,7 +380,8 @@ class CheckRunner:
             self._take_result(entry, result_of_alias(self._node.catalog, entry.state), is_sure=True)
             return
 
-        lane = self._lanes[entry.is_slow and entry.state.status == "critical"]
+        times_out = entry.is_slow and entry.state.status == "critical"
+        lane = self._slow_lane if times_out else self._lane
         entry.account = self._node.catalog.owners.owner_of_check(entry.key)
         if lane.has_room(entry.account):
             self._begin(entry, lane)
@@ -432,15 +443,10 @@ class CheckRunner:
 
     async def _run(self, entry: RosterEntry, member: NodeName) -> None:
         ACCOUNT.set(entry.account)
-        check = requested = entry.state.check
+        check = entry.state.check
         best = self._best_node(entry, self._members)
-        catalog = self._node.catalog
         is_stand_in = best not in ("", self._node.name)
-        if is_stand_in:
-            requested = from_outside(catalog, entry.key, check)
-        elif not best and (host := machine_host(catalog, entry.key, check)):
-            is_here = host == self._node.settings.public_host or self._probes.is_this_machine(host)
-            requested = check if is_here else at_host(check, host)
+        requested = self._as_seen_from_here(entry, best)
 
         try:
             result = await self._probe_from(member, entry, requested)
@@ -478,6 +484,21 @@ class CheckRunner:
                 entry.cancel_probes()
             self._take_result(entry, result, is_sure=False)
 
+    def _as_seen_from_here(self, entry: RosterEntry, best: NodeName) -> Check:
+        """Return the check to probe, in which a loopback address names the intended machine."""
+        check = entry.state.check
+        catalog = self._node.catalog
+        if best == self._node.name:
+            return check
+        if best:  # This node stands in for the one on the target's machine.
+            return from_outside(catalog, entry.key, check)
+
+        host = machine_host(catalog, entry.key, check)
+        if not host:
+            return check
+        is_here = host == self._node.settings.public_host or self._probes.is_this_machine(host)
+        return check if is_here else at_host(check, host)
+
     def _keep_status(self, entry: RosterEntry, result: ProbeResult) -> None:
         level = logging.DEBUG if self._has_warned else logging.WARNING
         log.log(
@@ -505,14 +526,16 @@ class CheckRunner:
             return
 
         entry.appears_by_s = 0.0
-        is_other, entry.streak = judge(check, state.status, result.status, entry.streak)
+        must_change, entry.streak = judge(check, state.status, result.status, entry.streak)
         if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
-            is_first = is_other = False  # Only one member has failed to reach the target so far.
-        is_other |= _has_new_cause(state, result)
+            is_first = must_change = False  # Only one member has failed to reach the target so far.
+        if _has_new_cause(state, result):
+            must_change = True
 
         if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
             self._probe_in(entry, recheck_s(check))
-        if is_first or is_other or (is_sure and result.status != state.status):
+
+        if is_first or must_change or (is_sure and result.status != state.status):
             self._proposals.report(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
             # The result differs from the current status. Probe again soon to confirm the result,
@@ -524,7 +547,8 @@ class CheckRunner:
         """Return True if a failing check belongs to the only instance, and the failure is new."""
         node = self._node
         state = entry.state
-        is_alone = len(node.catalog.services.by_name.get(entry.key[0], ())) == 1
+        service, _, _, _ = entry.key
+        is_alone = len(node.catalog.services.by_name.get(service, ())) == 1
         age_ms = node.writes.cluster_ms(node.clock()) - state.since_ms
         if state.status == "critical":
             is_new = age_ms < RECHECKS_LAST_MS
@@ -604,12 +628,14 @@ class CheckRunner:
 
 def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:
     """Return True if a check stays critical, but its stored state no longer says why."""
-    if not state.status == result.status == "critical":
+    if state.status != "critical" or result.status != "critical":
         return False
 
     if state.has_timed_out:
         has_ended = not result.is_slow
     else:
         has_ended = state.is_silent and not result.is_silent
-    has_ended |= result.is_answered and not state.has_failed
-    return has_ended or is_other_failure(state.check, state.output, result.output)
+    has_begun_to_answer = result.is_answered and not state.has_failed
+    if has_ended or has_begun_to_answer:
+        return True
+    return is_other_failure(state.check, state.output, result.output)

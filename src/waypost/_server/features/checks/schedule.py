@@ -108,8 +108,9 @@ def is_other_failure(check: Check, known: str, found: str) -> bool:
 
     The outputs of a script are never compared, because they may differ in every run.
     """
-    known, found = (_QUOTED.sub("", cut_output(output)) for output in (known, found))
-    return check.kind in DIALLED_KINDS and known != found
+    known_cause = _QUOTED.sub("", cut_output(known))
+    found_cause = _QUOTED.sub("", cut_output(found))
+    return check.kind in DIALLED_KINDS and known_cause != found_cause
 
 
 def judge(check: Check, known: CheckStatus, found: CheckStatus, streak: int) -> tuple[bool, int]:

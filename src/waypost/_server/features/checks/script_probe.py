@@ -96,7 +96,7 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
 
     if code is None:
         text = f"{name} timed out after {timeout_s:g} s.\n{output.text}"
-        return ProbeResult("critical", text, True)
+        return ProbeResult("critical", text, is_slow=True)
     if code < 0:
         return ProbeResult("critical", f"{name} was killed by signal {-code}.\n{output.text}")
     return ProbeResult(

@@ -35,7 +35,8 @@ class SilentPorts:
 
     def _add(self, held: OwnedSession) -> None:
         is_in_grace = held.silent is not None and self._node.clock() < held.silent.grace_until_ns
-        (self._lost if is_in_grace else self._others).push(self._owner_of(held), held)
+        queue = self._lost if is_in_grace else self._others
+        queue.push(self._owner_of(held), held)
         if self._task is None or self._task.done():
             # The task outlives the connection, so it must not retain the connection's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -50,12 +51,16 @@ class SilentPorts:
         tests: set[asyncio.Task[None]] = set()
         async with asyncio.TaskGroup() as group:
             # Keep polling while tests are running, so that a slow test delays no other.
-            while (queue := self._lost or self._others) or tests:
-                if (held := queue.pop()) is not None:
-                    if (instance := self._instance_of(held)) is None:
+            while self._lost or self._others or tests:
+                queue = self._lost or self._others
+                session = queue.pop()
+                if session is not None:
+                    instance = self._instance_of(session)
+                    if instance is None:
                         await asyncio.sleep(0)
                         continue
-                    tests.add(test := group.create_task(self._test(held, instance)))
+                    test = group.create_task(self._test(session, instance))
+                    tests.add(test)
                     test.add_done_callback(tests.discard)
                 await asyncio.sleep(1 / PORTS_PER_S)
 
@@ -70,7 +75,7 @@ class SilentPorts:
             return None
 
         records = sorted(catalog.held(session), key=lambda record: not is_resolvable(record))
-        return next((record.instance for record in records), None)
+        return records[0].instance if records else None
 
     async def _test(self, held: OwnedSession, instance: Instance) -> None:
         state = await self._reachability.port_state(

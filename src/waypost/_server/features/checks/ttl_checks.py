@@ -20,6 +20,8 @@ AGENT_FAILOVER_S: Final = 6.0
 
 An agent that takes longer loses its session anyway.
 """
+_POLL_S: Final = RETRY_S / 20
+"""The shortest pause before an overdue check is examined again."""
 _AGENT_DEAD: Final = "Agent not live or unreachable"
 """The output of an agent's session that has expired. The text is Consul's."""
 
@@ -67,11 +69,11 @@ class TtlChecks:
             # be waiting to be read, so postpone the expiry.
             entry.due_s = now_s + min(late_s, RETRY_S)
         elif late_s >= 0 and is_pending and self._may_be_held_by_agent(entry):
-            entry.due_s = now_s + RETRY_S / 20
+            entry.due_s = now_s + _POLL_S
         elif late_s >= 0:
             if state and is_pending and not entry.is_proposing:
                 self._expire(entry, state)
-            entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, ttl_ms / 1000))
+            entry.due_s = now_s + max(_POLL_S, min(RETRY_S, ttl_ms / 1000))
         self._arm_ttl(entry)
 
     def _expire(self, entry: RosterEntry, state: CheckState) -> None:
@@ -89,7 +91,8 @@ class TtlChecks:
 
         That is possible if a node fell silent shortly before the check's deadline.
         """
-        node, (service, instance_id, machine, _) = self._node, entry.key
+        node = self._node
+        service, instance_id, machine, _ = entry.key
         if is_agent_session(entry.state):
             return False
 
@@ -98,11 +101,13 @@ class TtlChecks:
             return False
 
         overdue_s = self._loop.time() - entry.renewed_s - entry.state.check.ttl_ms / 1000
-        return any(
-            overdue_s < (node.clock() - node.peers.last_contact_ns(name)) / 1e9 < AGENT_FAILOVER_S
-            for name in node.peers.serving
-            if name != node.name
-        )
+        for name in node.peers.serving:
+            if name == node.name:
+                continue
+            silent_s = (node.clock() - node.peers.last_contact_ns(name)) / 1e9
+            if overdue_s < silent_s < AGENT_FAILOVER_S:
+                return True
+        return False
 
     def _arm_ttl(self, entry: RosterEntry) -> None:
         at_s = max(entry.due_s, self._loop.time() + 0.001)

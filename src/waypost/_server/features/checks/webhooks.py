@@ -35,7 +35,8 @@ class Webhooks:
             Unavailable: The node has too many pending lookups.
         """
         try:
-            validate_check(check := _request(url, origin, ""))
+            check = _request(url, origin, "")
+            validate_check(check)
             host, _, _ = where(check)
         except (Invalid, ValueError):
             raise Invalid(
