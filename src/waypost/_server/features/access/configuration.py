@@ -92,13 +92,13 @@ class ConfigurationOperations:
         if is_review:
             applicant = Applicant(applicant.identity, Grants(admin=True))
         command = await self._validated(request.configuration, applicant)
-        if isinstance(changes := plan(self._node.catalog, command, applicant), Refused):
+        changes = plan(self._node.catalog, command, applicant)
+        if isinstance(changes, Refused):
             raise error_of(changes)
         self._refuse_silent_replacement(command, changes)
 
-        warnings = self._evidence_warnings(command) + self._unpruned(
-            request.configuration, applicant
-        )
+        warnings = self._evidence_warnings(command)
+        warnings += self._unpruned(request.configuration, applicant)
         result = replace(self._result(command, changes), warnings=warnings)
 
         writes = [change for change in changes if change.action in ("add", "change", "take")]
@@ -114,14 +114,18 @@ class ConfigurationOperations:
             return result
 
         result = replace(result, enforced=self._newly_enforced(command))
-        unwrap((await self._registry.write_setting([command])).outcomes[0])
+        done = await self._registry.write_setting([command])
+        unwrap(done.outcomes[0])
         if "trust" in kinds:
             await self._identities.purge_revoked()
         return replace(result, warnings=result.warnings + await self._warnings(command, writes))
 
     def _refuse_silent_replacement(self, command: Apply, changes: list[EntryChange]) -> None:
         """Protect an identity from 'waypost allow', whose name a program may have by accident."""
-        for change in () if command.takes_over else changes:
+        if command.takes_over:
+            return
+
+        for change in changes:
             is_replaced = (change.kind, change.action) == ("identities", "change")
             has_source = change.key in self._node.catalog.declarations.sources
             if is_replaced and not has_source and change.name not in WITHOUT_TOKEN:
@@ -133,14 +137,15 @@ class ConfigurationOperations:
     def _unpruned(self, configuration: Apply, applicant: Applicant) -> list[str]:
         """Return a warning if a pipeline's prune leaves identities behind."""
         sources = self._node.catalog.declarations.sources
-        is_left = (
-            name not in configuration.identities and source.name == configuration.source
-            for (kind, name), source in sources.items()
-            if kind == "identities"
-        )
-        if applicant.grants.admin or not configuration.prunes or not any(is_left):
+        if applicant.grants.admin or not configuration.prunes:
             return []
-        return ["An identity that is no longer in the files keeps its grants. Let an admin prune."]
+
+        warning = "An identity that is no longer in the files keeps its grants. Let an admin prune."
+        for (kind, name), source in sources.items():
+            is_own_identity = kind == "identities" and source.name == configuration.source
+            if is_own_identity and name not in configuration.identities:
+                return [warning]
+        return []
 
     async def _refusal_of(self, command: Apply, changes: list[EntryChange]) -> str:
         """Return the message that lists the clients or callers that would be cut off, or ""."""
@@ -157,17 +162,19 @@ class ConfigurationOperations:
         validate_header(configuration)
         entries = dict[EntryKey, Entry]()
         async for key, written in cooperatively(configuration.entries().items()):
+            kind, written_name = key
             with _about(key):
-                name, entry = validate_entry(key[1], written)
-                if (key[0], name) in entries:
+                name, entry = validate_entry(written_name, written)
+                if (kind, name) in entries:
                     raise Invalid("The entry appears twice. Remove one.", field="name")
-                if isinstance(entry, DeclaredService) and applicant.may_read((key[0], name)):
+                if isinstance(entry, DeclaredService) and applicant.may_read((kind, name)):
                     entry = self._with_stored_urls(name, entry)
 
             # A file's programs bring their identities along, which must not stop a pipeline.
-            is_unchanged = key[0] == "identities" and entry == self._shown((key[0], name), None)
-            if applicant.grants.admin or not (is_unchanged and applicant.grants.operate):
-                entries[key[0], name] = entry
+            is_unchanged = kind == "identities" and entry == self._shown((kind, name), None)
+            is_skipped = is_unchanged and applicant.grants.operate and not applicant.grants.admin
+            if not is_skipped:
+                entries[kind, name] = entry
         return configuration.with_entries(entries)
 
     def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:
@@ -184,36 +191,43 @@ class ConfigurationOperations:
 
     async def _admit(self, command: Apply, writes: list[EntryChange], *, is_diff: bool) -> Apply:
         """Check the changed trust rules and webhooks, and add the origins of the webhooks."""
-        services = dict(command.services)
-        stored = self._node.catalog.declarations.services
-        # The client's address allows nothing, as a CI runner's soon belongs to another machine.
-        origin = origin_of("", PRINCIPAL.get())
-        admitted = {""}
-
-        for name in self._newly_enforced(command)[:1]:
-            with _about(("services", name)):
+        if newly_enforced := self._newly_enforced(command):
+            with _about(("services", newly_enforced[0])):
                 require_secured(self._node)
 
+        services = dict(command.services)
+        stored = self._node.catalog.declarations.services
+        admitted_urls = {""}
         for change in writes:
             with _about(change.key):
                 if change.kind == "trust" and change.action != "take":
                     self._identities.admit_rule(command.trust[change.name])
-                if change.kind != "services":
-                    continue
-
-                service, before = services[change.name], stored.get(change.name)
-                urls = _urls(service)
-                if not is_diff:
-                    _require_variables(service)
-                if before is not None and _urls(before) == urls:
-                    services[change.name] = replace(service, origin=before.origin)
-                elif any(urls):
-                    services[change.name] = replace(service, origin=origin)
-                    for field, url in zip(WEBHOOKS, urls, strict=True):
-                        if url not in admitted:
-                            await self._webhooks.validate(url, origin, field)
-                            admitted.add(url)
+                elif change.kind == "services":
+                    service = services[change.name]
+                    if not is_diff:
+                        _require_variables(service)
+                    services[change.name] = await self._with_origin(
+                        service, stored.get(change.name), admitted_urls
+                    )
         return replace(command, services=services)
+
+    async def _with_origin(
+        self, service: DeclaredService, before: DeclaredService | None, admitted_urls: set[str]
+    ) -> DeclaredService:
+        """Set the origin of a service's webhooks. Validate new URLs, and add them to the set."""
+        urls = _urls(service)
+        if before is not None and _urls(before) == urls:
+            return replace(service, origin=before.origin)
+        if not any(urls):
+            return service
+
+        # The client's address allows nothing, as a CI runner's soon belongs to another machine.
+        origin = origin_of("", PRINCIPAL.get())
+        for field, url in zip(WEBHOOKS, urls, strict=True):
+            if url not in admitted_urls:
+                await self._webhooks.validate(url, origin, field)
+                admitted_urls.add(url)
+        return replace(service, origin=origin)
 
     def _evidence_warnings(self, command: Apply) -> list[str]:
         return [
@@ -226,33 +240,41 @@ class ConfigurationOperations:
     async def _warnings(self, command: Apply, writes: list[EntryChange]) -> list[str]:
         rules = [command.trust[change.name] for change in writes if change.kind == "trust"]
         failures = await asyncio.gather(*map(self._issuers.load, rules))
-        return [
+        warnings = [
             f"The trust rule {rule.name!r} was saved, but the node cannot load its keys "
             f"({failure}). Repair the issuer, or correct the rule."
             for rule, failure in zip(rules, failures, strict=True)
             if failure
-        ] + [
-            f"The identity {change.name!r} has no token yet. Run 'waypost rotate {change.name}'."
-            for change in writes
-            if (change.kind, change.action) == ("identities", "add")
-            and change.name not in WITHOUT_TOKEN
         ]
+
+        for change in writes:
+            is_new_identity = change.kind == "identities" and change.action == "add"
+            if is_new_identity and change.name not in WITHOUT_TOKEN:
+                name = change.name
+                warnings.append(
+                    f"The identity {name!r} has no token yet. Run 'waypost rotate {name}'."
+                )
+        return warnings
 
     async def _export(self, applicant: Applicant, namespace: str) -> ConfigurationResult:
         catalog = self._node.catalog
         changes = list[EntryChange]()
         entries = dict[EntryKey, Entry]()
         async for key in cooperatively(stored_keys(catalog)):
+            kind, name = key
             source = catalog.declarations.sources.get(key)
             is_selected = (
                 not namespace
-                or (key[0] in NAMED_KINDS and namespace_of(key[1]) == namespace)
+                or (kind in NAMED_KINDS and namespace_of(name) == namespace)
                 # Applying the export with --prune would otherwise remove the entry.
                 or (source is not None and source.namespace == namespace)
             )
-            like = DeclaredService(mtls="enforced") if key[1] in catalog.enforced else None
-            if is_selected and applicant.may_read(key) and (entry := self._shown(key, like)):
-                changes.append(EntryChange(*key, "keep", source))
+            if not is_selected or not applicant.may_read(key):
+                continue
+
+            like = DeclaredService(mtls="enforced") if name in catalog.enforced else None
+            if entry := self._shown(key, like):
+                changes.append(EntryChange(kind, name, "keep", source))
                 entries[key] = entry
 
         warnings = [

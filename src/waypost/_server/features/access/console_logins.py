@@ -23,7 +23,9 @@ from waypost.model import Revision
 SESSION_S: Final = 12 * 3600
 """The lifetime of a session, which covers a working day."""
 _FORM: Final = re.compile(
-    r"(([\w.-]{1,64})\.([0-9]{1,15})\.([0-9]{1,19}))\.([0-9a-f]{64})", re.ASCII
+    r"(?P<payload>(?P<name>[\w.-]{1,64})\.(?P<ends_ms>[0-9]{1,15})\.(?P<nonce>[0-9]{1,19}))"
+    r"\.(?P<signature>[0-9a-f]{64})",
+    re.ASCII,
 )
 
 
@@ -74,10 +76,10 @@ class Logins:
 
         node = self._node
         table = self._node.catalog.identities
-        payload = match[1]
-        name = match[2]
-        ends_ms = int(match[3])
-        nonce = int(match[4])
+        payload = match["payload"]
+        name = match["name"]
+        ends_ms = int(match["ends_ms"])
+        nonce = int(match["nonce"])
 
         identity = table.by_name.get(name)
         if (
@@ -88,7 +90,7 @@ class Logins:
             return None
 
         for key, credential in product(node.operator_keys, identity.credentials + identity.expired):
-            if hmac.compare_digest(match[5], _signature(key, credential.sha256, payload)):
+            if hmac.compare_digest(match["signature"], _signature(key, credential.sha256, payload)):
                 return Login(name, credential.sha256, ends_ms, nonce)
         return None
 

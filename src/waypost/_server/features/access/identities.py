@@ -176,7 +176,10 @@ class IdentityOperations:
         )
 
     def _addresses(self) -> tuple[str, ...]:
-        return self._node.native_addresses or tuple(filter(None, [self._node.settings.address]))
+        if self._node.native_addresses:
+            return self._node.native_addresses
+        address = self._node.settings.address
+        return (address,) if address else ()
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
         """Return the audit log lines of the last ``ago_ms`` milliseconds.
@@ -196,7 +199,8 @@ class IdentityOperations:
     async def purge_revoked(self) -> None:
         """Remove the resources of the identities that have lost their trust rule."""
         while self._node.catalog.identities.revoked:
-            unwrap((await self._registry.write_as_node([PurgeRevoked()])).outcomes[0])
+            done = await self._registry.write_as_node([PurgeRevoked()])
+            unwrap(done.outcomes[0])
 
     def admit_rule(self, rule: TrustRule | None) -> TrustRule:
         """Return a trust rule if it is valid, and if an admin may add it to this registry."""
@@ -263,25 +267,26 @@ class IdentityOperations:
     async def _change_rule(self, rule: str, command: Command) -> tuple[int, Ended]:
         """Commit a command, and remove the resources of the identities that it revokes."""
         node = self._node
-        before = dict[str, tuple[Identity, int, int]]()
+        before = dict[str, Ended]()
+        token_hashes = list[bytes]()
         async for identity in cooperatively(list(node.catalog.identities.by_name.values())):
             if rule_name_of(identity.name) == rule:
                 owners = node.catalog.owners
                 name = identity.name
                 locks = sum(kind == LOCK_SESSION for kind, _ in owners.resources_of(name))
-                before[name] = identity, owners.total_of(name).instances, locks
+                before[name] = Ended(instances=owners.total_of(name).instances, lock_sessions=locks)
+                token_hashes += [credential.sha256 for credential in identity.credentials]
 
         outcome = await self._commit(command)
         await self.purge_revoked()
 
         table = node.catalog.identities
         gone = [counts for name, counts in before.items() if name not in table.by_name]
-        tokens = (token for identity, _, _ in before.values() for token in identity.credentials)
         return outcome, Ended(
             identities=len(gone),
-            tokens=sum(token.sha256 not in table.by_token_hash for token in tokens),
-            instances=sum(instances for _, instances, _ in gone),
-            lock_sessions=sum(locks for _, _, locks in gone),
+            tokens=sum(token_hash not in table.by_token_hash for token_hash in token_hashes),
+            instances=sum(counts.instances for counts in gone),
+            lock_sessions=sum(counts.lock_sessions for counts in gone),
         )
 
     # Changing the security mode

@@ -120,11 +120,9 @@ class InUseCheck:
 
         lines = [line for finding in findings for line in finding.lines]
         connected = {client for finding in findings for client in finding.connected}
-        moved = [
-            finding.departed[key]
-            for finding in findings
-            for key in finding.departed.keys() & connected
-        ]
+        moved = list[str]()
+        for finding in findings:
+            moved += [finding.departed[client] for client in finding.departed.keys() & connected]
 
         owned = list[str]()
         async for name in cooperatively(loss.grants):
@@ -152,7 +150,10 @@ class InUseCheck:
         return encode(await self._here(msgspec.msgpack.decode(body, type=Loss), None))
 
     def _wait_s(self, since_ns: int) -> float:
-        return since_ns and max(0, RECONNECT_S - (self._node.clock() - since_ns) / 1e9)
+        if not since_ns:
+            return 0
+        elapsed_s = (self._node.clock() - since_ns) / 1e9
+        return max(0, RECONNECT_S - elapsed_s)
 
     async def _here(self, loss: Loss, author: Principal | None) -> Findings:
         sessions = set[str]()
@@ -163,19 +164,17 @@ class InUseCheck:
 
         lines = list[str]()
         is_lost = cache(partial(self._is_lost, loss))
-        async for client in cooperatively(
-            [*self._clients.select(is_other), *self._clients.of_dns()]
-        ):
+        clients = [*self._clients.select(is_other), *self._clients.of_dns()]
+        async for client in cooperatively(clients):
             if effect := self._effect_on(client, loss, is_lost):
                 lines.append(f"{self._clients.describe(client)} and {effect}")
         lines += await self._disconnected(loss, self._node.name, sessions)
 
         left = [item for tenant in self._clients.departed.values() for item in tenant.items()]
-        departed = {
-            key: f"{client.identity} at {client.address} {effect}"
-            async for key, client in cooperatively(left)
-            if (effect := self._effect_on(client, loss, is_lost))
-        }
+        departed = dict[str, str]()
+        async for key, client in cooperatively(left):
+            if effect := self._effect_on(client, loss, is_lost):
+                departed[key] = f"{client.identity} at {client.address} {effect}"
 
         connected = self._clients.connected_ids(loss.grants)
         return Findings(first_lines(lines), self._wait_s(self._restarted_ns), departed, connected)
@@ -183,9 +182,9 @@ class InUseCheck:
     def _effect_on(
         self, client: SeenClient, loss: Loss, is_lost: Callable[[str, Need], bool]
     ) -> str:
-        if (loss.new_mode == "enforced" and self._clients.is_unsecured(client)) or (
-            loss.new_mode and client.insecure_reason == NO_TLS
-        ):
+        is_unsecured = loss.new_mode == "enforced" and self._clients.is_unsecured(client)
+        lacks_tls = loss.new_mode and client.insecure_reason == NO_TLS
+        if is_unsecured or lacks_tls:
             # Before enforcement, a client without a token has no principal to record its needs.
             if client.identity == ANYONE and ANYONE in self._node.catalog.identities.by_name:
                 return f"would be refused, unless it has TLS and the grants of {ANYONE!r} suffice"
@@ -206,15 +205,17 @@ class InUseCheck:
         if client.identity not in loss.grants or client.needs is None:
             return ""
         used = client.needs.all()
-        return _effect(client.identity, used, loss, is_lost) or self._lost_call(
-            used, *loss.grants[client.identity]
-        )
+        if effect := _effect(client.identity, used, loss, is_lost):
+            return effect
+        before, after = loss.grants[client.identity]
+        return self._lost_call(used, before, after or Grants())
 
-    def _lost_call(self, used: list[Need], before: Grants, after: Grants | None) -> str:
+    def _lost_call(self, used: list[Need], before: Grants, after: Grants) -> str:
         """Describe an enforced service that a client looks up, and could no longer call."""
-        for service in (name for action, name in used if action == needs.RESOLVE):
-            had, has = (covers_service(each.calls, service) for each in (before, after or Grants()))
-            if had and not has and service in self._node.catalog.enforced:
+        for action, service in used:
+            if action != needs.RESOLVE or service not in self._node.catalog.enforced:
+                continue
+            if covers_service(before.calls, service) and not covers_service(after.calls, service):
                 return f"could no longer call {service!r}"
         return ""
 
@@ -224,30 +225,38 @@ class InUseCheck:
         lines = list[str]()
         names = set(catalog.identities.by_name if loss.fingerprint else loss.tokens.values())
         async for name in cooperatively(names):
-            prefix = session_of(name, "")
-            sessions = (
-                catalog.sessions.find(each)
-                for kind, each in catalog.owners.resources_of(name)
-                if kind == SESSION and each.startswith(prefix) and each not in connected
-            )
-            if any(each and each.node == node and each.held for each in sessions):
+            if self._has_lost_session(name, node, connected):
                 lines.append(
                     f"{name} has lost its connection to {node}, and may be unable to return"
                 )
         return lines
 
+    def _has_lost_session(self, identity: str, node: str, connected: set[str]) -> bool:
+        """Return True if an identity has instances in a session that is waiting on a node."""
+        catalog = self._node.catalog
+        prefix = session_of(identity, "")
+        for kind, name in catalog.owners.resources_of(identity):
+            if kind != SESSION or not name.startswith(prefix) or name in connected:
+                continue
+            session = catalog.sessions.find(name)
+            if session and session.node == node and session.held:
+                return True
+        return False
+
     def _owned_by(self, name: str, loss: Loss) -> Iterator[str]:
         catalog = self._node.catalog
-        held: set[Need] = {
-            (needs.LOCK, name_in_kind) if kind == LOCK_SESSION else (needs.REGISTER, kind)
-            for kind, name_in_kind in catalog.owners.resources_of(name)
-            if kind == LOCK_SESSION or kind in catalog.services.by_name
-        }
+        held = set[Need]()
+        for kind, resource in catalog.owners.resources_of(name):
+            if kind == LOCK_SESSION:
+                held.add((needs.LOCK, resource))
+            elif kind in catalog.services.by_name:  # The kind of an instance is its service.
+                held.add((needs.REGISTER, kind))
         if held and (effect := _effect(name, sorted(held), loss, partial(self._is_lost, loss))):
             yield f"{name} has instances or locks and {effect}"
 
     def _is_lost(self, loss: Loss, identity: str, need: Need) -> bool:
-        (action, name), across = need, self._registry.unfiltered.across_sites()
+        action, name = need
+        across = self._registry.unfiltered.across_sites()
         parts: list[Need] = [need]
         if action == needs.LIST:
             parts = [(needs.RESOLVE, service) for service in across.catalog.service_names()]
@@ -255,10 +264,9 @@ class InUseCheck:
             keys = [name, *(pair.key for pair in self._node.catalog.keys.under(name))]
             parts = [(needs.READ_KEY, key) for key in keys]
 
-        before, after = (
-            FilteredCatalog(across, Identity(identity, grants or Grants(), 0))
-            for grants in loss.grants[identity]
-        )
+        had, has = loss.grants[identity]
+        before = FilteredCatalog(across, Identity(identity, had, 0))
+        after = FilteredCatalog(across, Identity(identity, has or Grants(), 0))
         return any(not _allows(after, part) and _allows(before, part) for part in parts)
 
 
@@ -279,14 +287,16 @@ def _effect(
 
     for action, name in used:
         if is_lost(identity, (action, name)):
-            is_key = action in (needs.READ_KEY, needs.READ_KEYS, needs.WRITE_KEY)
-            shown = quoted_key(name) if is_key else name and repr(name)
-            return f"could no longer {action[1]} {shown}".rstrip()
+            _, verb = action
+            if action in (needs.READ_KEY, needs.READ_KEYS, needs.WRITE_KEY):
+                return f"could no longer {verb} {quoted_key(name)}".rstrip()
+            return f"could no longer {verb} {name!r}" if name else f"could no longer {verb}"
     return ""
 
 
 def _allows(catalog: FilteredCatalog, need: Need) -> bool:
-    identity, (action, name) = catalog.identity, need
+    identity = catalog.identity
+    action, name = need
     match action:
         case needs.RESOLVE:
             return catalog.allows(name)
@@ -299,22 +309,16 @@ def _allows(catalog: FilteredCatalog, need: Need) -> bool:
         case needs.LOCK:
             return may(identity, CloseLockSession(name))
         case _:
-            return may_request(identity, action[0], name)
+            request_kind, _ = action
+            return may_request(identity, request_kind, name)
 
 
 def loss_of(before: Catalog, command: Command) -> Loss:
     """Return the access that an admin's command would take away, without changing the catalog."""
-    after = Catalog(version=before.version)
-    after.now_ms, after.serial, after.trust = before.now_ms, before.serial, before.trust
-    after.identities = before.identities.copy()
-    after.declarations.sources = dict(before.declarations.sources)
-    after.declarations.services = dict(before.declarations.services)
-    after.declarations.workers = dict(before.declarations.workers)
-    after.declarations.jobs = dict(before.declarations.jobs)
-    after.enforced = dict(before.enforced)
+    after = _copy_access(before)
     after.services.author = Author("", OPERATOR, "")
-
-    if isinstance(COMMANDS[type(command)](after, command), Refused):
+    apply = COMMANDS[type(command)]
+    if isinstance(apply(after, command), Refused):
         return Loss()  # The write will report the reason.
 
     old = before.identities
@@ -328,17 +332,33 @@ def loss_of(before: Catalog, command: Command) -> Loss:
             if had is not None and (has is None or not _includes(has, had)):
                 grants[name] = had, has
 
+    ended_tokens = {
+        sha256: name
+        for sha256, name in old.by_token_hash.items()
+        if sha256 not in new.by_token_hash
+    }
     return Loss(
         grants,
-        {
-            token_hash: name
-            for token_hash, name in old.by_token_hash.items()
-            if token_hash not in new.by_token_hash
-        },
+        ended_tokens,
         fingerprint="" if after.trust.previous else before.trust.previous,
         ends_secret=bool(after.trust.previous and not before.trust.previous),
         new_mode=new_mode,
     )
+
+
+def _copy_access(catalog: Catalog) -> Catalog:
+    """Return a catalog that has only copies of the tables that decide on access."""
+    copy = Catalog(version=catalog.version)
+    copy.now_ms = catalog.now_ms
+    copy.serial = catalog.serial
+    copy.trust = catalog.trust
+    copy.identities = catalog.identities.copy()
+    copy.declarations.sources = dict(catalog.declarations.sources)
+    copy.declarations.services = dict(catalog.declarations.services)
+    copy.declarations.workers = dict(catalog.declarations.workers)
+    copy.declarations.jobs = dict(catalog.declarations.jobs)
+    copy.enforced = dict(catalog.enforced)
+    return copy
 
 
 def _grants_in(catalog: Catalog, name: str) -> Grants | None:
@@ -353,7 +373,12 @@ def _grants_in(catalog: Catalog, name: str) -> Grants | None:
 
 def _includes(new: Grants, old: Grants) -> bool:
     """Return True if the new grants have the namespace, patterns and roles of the old ones."""
-    return new.namespace == old.namespace and all(
-        has >= had if isinstance(had, bool | str) else set(has) >= set(had)
-        for has, had in zip(astuple(new), astuple(old), strict=True)
-    )
+    if new.namespace != old.namespace:
+        return False
+
+    for has, had in zip(astuple(new), astuple(old), strict=True):
+        is_single_value = isinstance(had, bool | str)
+        is_included = has >= had if is_single_value else set(has) >= set(had)
+        if not is_included:
+            return False
+    return True

@@ -93,7 +93,8 @@ class InboundReports:
         catalog = self._node.catalog
         reports = dict(self._reports.get(service, {}))
         addresses = set[tuple[str, int]]()
-        for instance in (record.instance for record in catalog.records(service)):
+        for record in catalog.records(service):
+            instance = record.instance
             addresses.add((instance.host, instance.port))
             received = reports.pop((service, instance.id), None)
             is_own = received and received.report.incarnation == instance.incarnation
@@ -107,7 +108,12 @@ class InboundReports:
         """Forget a service's former instances, in steps."""
         lost = self._lost.get(service, {})
         for key in {*self._reports.get(service, ()), *lost}:
-            if key not in lost or self._node.clock() - lost[key][1] >= LOST_NS:
+            is_due = True
+            if key in lost:
+                _, lost_ns = lost[key]
+                is_due = self._node.clock() - lost_ns >= LOST_NS
+
+            if is_due:
                 if self._node.catalog.find(*key) is None:
                     self._forget(key)
                 else:
@@ -115,7 +121,8 @@ class InboundReports:
             yield
 
     def _find(self, key: InstanceKey) -> Received | None:
-        return self._reports.get(key[0], {}).get(key)
+        service, _ = key
+        return self._reports.get(service, {}).get(key)
 
     def _store(self, report: InboundReport) -> bool:
         """Store a report and return True, if it is from the current process of its instance."""
@@ -126,9 +133,11 @@ class InboundReports:
             return False
 
         self._forget(key)
-        tenant = tenant_of(owner := catalog.owners.owner_of(key))
+        owner = catalog.owners.owner_of(key)
+        tenant = tenant_of(owner)
         has_room = self._callers_by_tenant[tenant] + len(report.callers) <= _TENANT_CALLERS_MAX
-        report = report if has_room else replace(report, callers=())
+        if not has_room:
+            report = replace(report, callers=())
         add_count(self._callers_by_tenant, tenant, len(report.callers))
 
         received = Received(report, self._node.clock(), owner, has_room)
@@ -136,7 +145,7 @@ class InboundReports:
         return True
 
     def _forget(self, key: InstanceKey) -> None:
-        service = key[0]
+        service, _ = key
         discard_from(self._lost, service, key)
         if known := self._find(key):
             discard_from(self._reports, service, key)

@@ -65,7 +65,8 @@ def unverified_claims(text: str) -> dict[str, Any]:
         payload = jwt.decode(text, options={"verify_signature": False})
     except (jwt.PyJWTError, ValueError, RecursionError):
         raise Unauthenticated("The JWT is malformed. Check the path of its file.") from None
-    if not (isinstance(subject := payload.get("sub"), str) and subject and subject.isprintable()):
+    subject = payload.get("sub")
+    if not (isinstance(subject, str) and subject and subject.isprintable()):
         raise Unauthenticated(f"The JWT's claim 'sub' is {quoted(subject)}. Use printable text.")
     return payload
 
@@ -135,7 +136,9 @@ class Issuer:
                 "The keys of the JWT's issuer cannot be loaded. Ask an admin to check 'waypost "
                 "status'."
             )
-        if self._keys is tried or not (signer := await in_turn(check)):
+        has_new_keys = self._keys is not tried
+        signer = await in_turn(check) if has_new_keys else ""
+        if not signer:
             raise Unauthenticated(
                 "The JWT is not signed with a key of its issuer. Request a new JWT from the issuer."
             )
@@ -157,21 +160,7 @@ class Issuer:
     def _signer(self, text: str, rule: TrustRule) -> str:
         """Return the signing key's fingerprint or "". Raise ``Unauthenticated`` for a bad claim."""
         try:
-            key_id = jwt.get_unverified_header(text).get("kid")
-            keys = [key for key in self._keys if key_id is None or key.jwk.key_id in (key_id, None)]
-            for key in keys[:_KEYS_MAX]:
-                with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
-                    payload = jwt.decode(
-                        text,
-                        key.jwk.key,
-                        algorithms=key.algorithms,
-                        audience=rule.audience,
-                        leeway=rule.leeway_ms / 1000,
-                        options={"require": ["exp", "aud", "sub"]},
-                    )
-                    if claimed_issuer(payload) != rule.issuer:
-                        raise jwt.InvalidIssuerError("Invalid issuer")
-                    return key.fingerprint
+            return self._try_keys(text, rule)
         except jwt.ExpiredSignatureError:
             raise TokenExpired(
                 "The JWT has expired. Check that its issuer is running and replaces the JWT, and "
@@ -195,12 +184,31 @@ class Issuer:
             raise Unauthenticated(
                 f"The JWT is invalid ({quoted(str(error))}). Request a new JWT from the issuer."
             ) from None
+
+    def _try_keys(self, text: str, rule: TrustRule) -> str:
+        """Like ``_signer``, but raise the errors of the JWT library."""
+        key_id = jwt.get_unverified_header(text).get("kid")
+        keys = [key for key in self._keys if key_id is None or key.jwk.key_id in (key_id, None)]
+        for key in keys[:_KEYS_MAX]:
+            with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+                payload = jwt.decode(
+                    text,
+                    key.jwk.key,
+                    algorithms=key.algorithms,
+                    audience=rule.audience,
+                    leeway=rule.leeway_ms / 1000,
+                    options={"require": ["exp", "aud", "sub"]},
+                )
+                if claimed_issuer(payload) != rule.issuer:
+                    raise jwt.InvalidIssuerError("Invalid issuer")
+                return key.fingerprint
         return ""
 
     def fetch(self) -> "asyncio.Future[list[_Key]]":
         """Start to load the keys unless a fetch is in progress, and return the fetch."""
         if self._fetching is None:
-            self.attempted_ns, result = self._clock(), Future[list[_Key]]()
+            self.attempted_ns = self._clock()
+            result = Future[list[_Key]]()
             # A few slow issuers would occupy all threads of a pool, and delay the node's exit.
             args = self._rule, result
             threading.Thread(target=_load_keys, args=args, name="waypost-keys", daemon=True).start()
@@ -209,9 +217,11 @@ class Issuer:
         return self._fetching
 
     def _fetched(self, fetch: "asyncio.Future[list[_Key]]") -> None:
-        self._fetching, self.attempted_ns = None, self._clock()
+        self._fetching = None
+        self.attempted_ns = self._clock()
         if (error := fetch.exception()) is None:
-            self._keys, self._fetched_ns = fetch.result(), self._clock()
+            self._keys = fetch.result()
+            self._fetched_ns = self._clock()
             self._failure = "" if self._keys else "the key set has no supported signing key"
         else:  # The repr of a decoding error would contain the whole file.
             why = f"{type(error).__name__}: {error}".splitlines()[0][:_FAILURE_CHARS_MAX]
@@ -235,7 +245,8 @@ def _key_of(entry: Any) -> _Key | None:
 
     if jwk.algorithm_name not in ALGORITHMS or jwk.public_key_use not in _KEY_USES:
         return None
-    if isinstance(key := jwk.key, RSAPublicKey) and (
+    key = jwk.key
+    if isinstance(key, RSAPublicKey) and (
         key.key_size > _RSA_BITS_MAX or key.public_numbers().e > _RSA_EXPONENT_MAX
     ):
         return None

@@ -62,10 +62,13 @@ def _tls_context(rule: TrustRule) -> ssl.SSLContext:
 
 
 def _headers(rule: TrustRule) -> dict[str, str]:
-    token = rule.token_file and Path(rule.token_file).read_text().strip()
+    token = Path(rule.token_file).read_text().strip() if rule.token_file else ""
     if not (token.isascii() and token.isprintable()):  # The HTTP library's error would quote it.
         raise ValueError(f"{rule.token_file} does not contain a bearer token")
-    return {"Accept-Encoding": "identity"} | ({"Authorization": f"Bearer {token}"} if token else {})
+    headers = {"Accept-Encoding": "identity"}
+    if token:
+        headers["Authorization"] = f"Bearer {token}"
+    return headers
 
 
 def _discover(rule: TrustRule, context: ssl.SSLContext, headers: dict[str, str]) -> str:
@@ -74,7 +77,8 @@ def _discover(rule: TrustRule, context: ssl.SSLContext, headers: dict[str, str])
         case {"issuer": str(issuer), "jwks_uri": str(url)}:
             if issuer != rule.issuer:
                 raise ValueError(f"the issuer calls itself {issuer!r}, not {rule.issuer!r}")
-            if not is_safe_url(url) or (issuer.startswith("https") and url[:6] != "https:"):
+            is_downgrade = issuer.startswith("https") and not url.startswith("https:")
+            if not is_safe_url(url) or is_downgrade:
                 raise ValueError("the jwks_uri is not an https:// URL")
             return url
         case _:

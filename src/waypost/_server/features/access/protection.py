@@ -5,7 +5,7 @@ reports the callers that it has seen. A service counts as enforced only once all
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from waypost._protocol.access.call_grants import caller_text
@@ -122,12 +122,14 @@ class ServiceProtection:
         await self._node.barrier()
 
         if request.is_enforced is not None:
-            require(command := SetMutualTls(service, request.is_enforced))
+            command = SetMutualTls(service, request.is_enforced)
+            require(command)
             if request.is_enforced and service not in self._node.catalog.enforced:
                 require_secured(self._node)
                 if not request.anyway and (refusal := await self.refusal_of(service, {})):
                     raise Rejected(refusal)
-            unwrap((await self._registry.write_setting([command])).outcomes[0])
+            done = await self._registry.write_setting([command])
+            unwrap(done.outcomes[0])
         return await self.state_of(service)
 
     async def refusal_of(self, service: ServiceName, new_grants: Mapping[str, Grants]) -> str:
@@ -135,18 +137,8 @@ class ServiceProtection:
 
         ``new_grants`` has the grants that the same change gives to identities.
         """
+        instances, unknown = await self._await_reports(service)
         lines = list[str]()
-        ends_ns = self._node.clock() + _REPORT_WAIT_NS
-        while True:
-            instances = await list_cooperatively(self._reports.instances_of(service))
-            unknown = {
-                reported.instance.id
-                async for reported in cooperatively(instances)
-                if self._lacks_callers(reported)
-            }
-            if not unknown or self._node.clock() >= ends_ns:
-                break
-            await asyncio.sleep(_LOOK_S)
 
         async for instance, _, is_lost in cooperatively(instances):
             if not has_mutual_tls(instance):
@@ -159,20 +151,38 @@ class ServiceProtection:
             name for name, grants in new_grants.items() if covers_service(grants.calls, service)
         }
         for caller in await self._callers(instances, await self._admission(service)):
-            if caller.verdict != "verified" and (
-                caller.verdict != "no grant" or caller.name not in granted
-            ):
+            is_granted_now = caller.verdict == "no grant" and caller.name in granted
+            if caller.verdict != "verified" and not is_granted_now:
                 lines.append(caller_text(caller, service))
 
+        if not lines:
+            return ""
         listed = "; ".join(first_lines(lines))
         fix = "Fix them first, or pass --anyway."
-        return listed and f"Enforcing {service} would cut off callers: {listed}. {fix}"
+        return f"Enforcing {service} would cut off callers: {listed}. {fix}"
 
-    def _lacks_callers(self, each: Reported) -> bool:
+    async def _await_reports(self, service: ServiceName) -> tuple[list[Reported], set[str]]:
+        """Return a service's instances, and the ids of those that report no callers in time."""
+        ends_ns = self._node.clock() + _REPORT_WAIT_NS
+        while True:
+            instances = await list_cooperatively(self._reports.instances_of(service))
+            unknown = set(await self._unreported(instances))
+            if not unknown or self._node.clock() >= ends_ns:
+                return instances, unknown
+            await asyncio.sleep(_LOOK_S)
+
+    async def _unreported(self, instances: list[Reported]) -> list[str]:
+        return [
+            reported.instance.id
+            async for reported in cooperatively(instances)
+            if self._lacks_callers(reported)
+        ]
+
+    def _lacks_callers(self, reported: Reported) -> bool:
         """Return True if the current callers of a registered inbound proxy are unknown."""
-        if each.is_lost or not has_mutual_tls(each.instance):
+        if reported.is_lost or not has_mutual_tls(reported.instance):
             return False
-        received = each.received
+        received = reported.received
         now_ns = self._node.clock()
         return not (received and received.has_callers and now_ns - received.at_ns < _RECENT_NS)
 
@@ -194,16 +204,14 @@ class ServiceProtection:
                 unconfirmed.append(instance.id)
             elif admission.is_enforced and received.report.known != digest:
                 outdated.append(instance.id)
-            total += not is_lost
-            if received and not is_lost:
-                reports.append(received.report)
+            if not is_lost:
+                total += 1
+                if received:
+                    reports.append(received.report)
 
         is_shown = may_inspect(effective_identity(PRINCIPAL.get()), service)
-        unreported = [
-            reported.instance.id
-            async for reported in cooperatively(instances)
-            if self._lacks_callers(reported)
-        ]
+        unreported = await self._unreported(instances)
+        bypasses = {port for report in reports for port in report.bypasses}
         return Protection(
             service,
             setting="enforced" if admission.is_enforced else "optional",
@@ -214,7 +222,7 @@ class ServiceProtection:
             outdated=outdated[:_IDS_MAX],
             unreported=unreported[:_IDS_MAX],
             is_expected=any(report.expects_enforcement for report in reports),
-            bypasses=sorted({port for e in reports for port in e.bypasses}) if is_shown else None,
+            bypasses=sorted(bypasses) if is_shown else None,
             callers=await self._callers(instances, admission) if is_shown else None,
         )
 
@@ -226,21 +234,17 @@ class ServiceProtection:
         """Merge the reports. The current grants decide, so that a new grant counts at once."""
         verified = dict[tuple[str, Verdict], int]()
         others = dict[tuple[str, Verdict], int]()
-        now_ns = self._node.clock()
+        async for caller, ago_s in cooperatively(_reported_callers(instances, self._node.clock())):
+            verdict = self._verdict_on(caller, admission)
+            if verdict is None:
+                continue
+            latest = verified if verdict == "verified" else others
+            key = (caller.name, verdict)
+            if key in latest or len(latest) < _LISTED_MAX:
+                latest[key] = min(ago_s, latest.get(key, ago_s))
 
-        seen = (
-            (caller, max(0, now_ns - each.received.at_ns - _RECENT_NS) // 10**9)
-            for each in instances
-            if each.received
-            for caller in each.received.report.callers
-        )
-        async for caller, late_s in cooperatively(seen):
-            if verdict := self._verdict_on(caller, admission):
-                latest = verified if verdict == "verified" else others
-                ago_s = caller.ago_s + late_s
-                if (key := (caller.name, verdict)) in latest or len(latest) < _LISTED_MAX:
-                    latest[key] = min(ago_s, latest.get(key, ago_s))
-        return [SeenCaller(*key, some[key]) for some in (others, verified) for key in sorted(some)]
+        listed = sorted(others.items()) + sorted(verified.items())
+        return [SeenCaller(name, verdict, ago_s) for (name, verdict), ago_s in listed]
 
     def _verdict_on(self, caller: ReportedCaller, admission: Admission) -> Verdict | None:
         """Return None for a certificate that has not been used since its revocation."""
@@ -252,3 +256,14 @@ class ServiceProtection:
         if caller.stamp == NO_STAMP or (identity and identity.stamp == caller.stamp):
             return "no grant"
         return None if caller.was_verified else "revoked"
+
+
+def _reported_callers(
+    instances: list[Reported], now_ns: int
+) -> Iterator[tuple[ReportedCaller, int]]:
+    """Yield each caller with the seconds since its last call, including a late report's delay."""
+    for _, received, _ in instances:
+        if received is not None:
+            late_s = max(0, now_ns - received.at_ns - _RECENT_NS) // 10**9
+            for caller in received.report.callers:
+                yield caller, caller.ago_s + late_s

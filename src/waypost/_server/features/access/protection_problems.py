@@ -80,13 +80,15 @@ class ProtectionProblems:
 
         async for service in cooperatively(services):
             await in_slices(self._reports.expire(service))
-            if not (instances := await list_cooperatively(self._reports.instances_of(service))):
+            instances = await list_cooperatively(self._reports.instances_of(service))
+            if not instances:
                 continue
 
-            reports = [e.received.report for e in instances if e.received and not e.is_lost]
-            if (
-                age_s := max((report.certificate_age_s for report in reports), default=0)
-            ) >= OVERDUE_S:
+            reports = [
+                received.report for _, received, is_lost in instances if received and not is_lost
+            ]
+            age_s = max((report.certificate_age_s for report in reports), default=0)
+            if age_s >= OVERDUE_S:
                 overdue[service] = f"expires in {max(0, LIFETIME_S - age_s) / 86_400:.1f} days"
 
             admission = await self._admission_of(service)
@@ -97,11 +99,8 @@ class ProtectionProblems:
             is_due = all(
                 reported.is_lost or has_mutual_tls(reported.instance) for reported in instances
             )
-            if (
-                is_due
-                and not admission.is_enforced
-                and any(report.expects_enforcement for report in reports)
-            ):
+            is_expected = any(report.expects_enforcement for report in reports)
+            if is_due and is_expected and not admission.is_enforced:
                 expected_ns[service] = self._expected_ns.get(service, self._reviewed_ns)
 
         self._overdue = overdue
@@ -132,7 +131,7 @@ class ProtectionProblems:
         before_ns = self._node.clock() - GRACE_NS
         notes = dict[str, str]()
         for service, behind in self._behind.items():
-            ids = sorted(key[0] for key, since_ns in behind.items() if since_ns <= before_ns)
+            ids = sorted(name for (name, _), since_ns in behind.items() if since_ns <= before_ns)
             if ids and shows(service):
                 notes[service] = f"at {listed(ids)}"
         yield from per_service("MtlsUnconfirmed", "error", "", _UNCONFIRMED, notes)

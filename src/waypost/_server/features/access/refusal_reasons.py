@@ -6,8 +6,6 @@ a wrong claim only if the issuer has signed its JWT, so a forger cannot guess on
 
 import logging
 from collections.abc import Callable
-from itertools import takewhile
-from operator import eq
 from typing import Final, NamedTuple, cast
 
 from waypost._os.log_limit import LogLimit
@@ -33,8 +31,11 @@ class InvalidClaim(Unauthenticated):
 
 def quoted(value: object) -> str:
     """Return a claim's value as one short line of ASCII."""
-    text = ascii(list(cast("tuple[str, ...]", value)) if isinstance(value, tuple) else value)
-    return "missing" if value is None else shortened(text, _QUOTED_CHARS_MAX)
+    if value is None:
+        return "missing"
+    if isinstance(value, tuple):  # Show it as the list that it is in the JWT.
+        value = list(cast("tuple[str, ...]", value))
+    return shortened(ascii(value), _QUOTED_CHARS_MAX)
 
 
 class NearMiss(NamedTuple):
@@ -47,8 +48,13 @@ class NearMiss(NamedTuple):
     def distance(self) -> tuple[int, int]:
         """Return a key that is smallest for the rule that the client probably meant."""
         claim, glob = self.unmet[0]
-        same = map(eq, glob, str(self.claims.get(claim, "")))
-        return len(self.unmet), -sum(takewhile(bool, same))
+        value = str(self.claims.get(claim, ""))
+        common_prefix = 0
+        for expected, actual in zip(glob, value, strict=False):
+            if expected != actual:
+                break
+            common_prefix += 1
+        return len(self.unmet), -common_prefix
 
     def for_client(self) -> str:
         claim, _ = self.unmet[0]
@@ -62,7 +68,7 @@ class NearMiss(NamedTuple):
             f"its claim {claim!r} is {quoted(self.claims.get(claim))} instead of {glob!r}"
             for claim, glob in self.unmet
         )
-        hint = " See 'Match claims' in docs/integrations/login.md." * (NAME in reasons)
+        hint = " See 'Match claims' in docs/integrations/login.md." if NAME in reasons else ""
         return f"The closest trust rule is {self.rule.name!r}, but {reasons}.{hint}"
 
 

@@ -80,24 +80,25 @@ class RefusedLogins:
         """Return the cluster time at which an identity's last token expires, or 0 if it has."""
         identity = self._node.catalog.identities.by_name.get(name)
         ends = [credential.until_ms for credential in identity.credentials] if identity else []
-        if not all(ends):
+        if not all(ends):  # A token without an end never expires.
             return inf
         return max(ends) if ends and not has_passed(self._node, max(ends)) else 0
 
     def _review(self) -> None:
-        if (now_s := self._now_s()) - self._reviewed_s < _REVIEW_S:
+        now_s = self._now_s()
+        if now_s - self._reviewed_s < _REVIEW_S:
             return
 
-        self._reviewed_s, table = now_s, self._node.catalog.identities
+        self._reviewed_s = now_s
+        table = self._node.catalog.identities
         locked_out = list[str]()
         refused = list[str]()
         for name, refusal in list(self._refusals.items()):
             until_ms = self._valid_until_ms(name)
-            if (
-                until_ms > refusal.valid_until_ms
-                or now_s - refusal.last_s > (RECENT_S if until_ms else LOCKED_OUT_S)
-                or not (name in table.by_name or rule_name_of(name) in table.rules)
-            ):
+            has_new_token = until_ms > refusal.valid_until_ms
+            retained_s = RECENT_S if until_ms else LOCKED_OUT_S
+            exists = name in table.by_name or rule_name_of(name) in table.rules
+            if has_new_token or now_s - refusal.last_s > retained_s or not exists:
                 del self._refusals[name]
                 self._shares.add(name, -1)
             elif not until_ms:

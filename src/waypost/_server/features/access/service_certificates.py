@@ -43,7 +43,7 @@ async def sign(node: Node, request: SignRequest) -> Signed:
     """
     principal = PRINCIPAL.get()
     keys = node.keys
-    service = request.service and validate_service(request.service)
+    service = validate_service(request.service) if request.service else ""
     # Running programs must survive 'waypost secure --back'. The mixed mode also checks grants.
     if keys.present is None or (service and node.catalog.mode == "open"):
         require_secured(node)
@@ -61,7 +61,7 @@ async def sign(node: Node, request: SignRequest) -> Signed:
         service_certificate(
             mutual_tls.spiffe_id_of(node.cluster, identity.name),
             stamp,
-            service and mutual_tls.server_name_of(service),
+            mutual_tls.server_name_of(service) if service else "",
             requested_key(request.request, mutual_tls.PURPOSE),
             signer,
             now - datetime.timedelta(seconds=mutual_tls.BACKDATED_S),
@@ -74,7 +74,6 @@ async def sign(node: Node, request: SignRequest) -> Signed:
         chain.append(registry_certificate(signer, keys.previous.services_key))
         roots.append(registry_certificate(keys.previous.services_key))
 
-    chain_pem, roots_pem = (
-        b"".join(e.public_bytes(Encoding.PEM) for e in each) for each in (chain, roots)
-    )
+    chain_pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain)
+    roots_pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in roots)
     return Signed(chain_pem, roots_pem, identity.name, stamp)

@@ -48,9 +48,14 @@ def _has_audience(claims: dict[str, Any], audience: str) -> bool:
 
 def _one_per_source(claims: dict[str, Any], candidates: list[Candidate]) -> list[Candidate]:
     """Keep the first candidate for each source of keys, preferring those with a JWT's audience."""
+
+    def lacks_audience(candidate: Candidate) -> bool:
+        rule, _ = candidate
+        return not _has_audience(claims, rule.audience)
+
     first: dict[tuple[str, ...], Candidate] = {}
-    for each in sorted(candidates, key=lambda each: not _has_audience(claims, each[0].audience)):
-        first.setdefault(each[0].key_source, each)
+    for rule, match in sorted(candidates, key=lacks_audience):
+        first.setdefault(rule.key_source, (rule, match))
     return list(first.values())
 
 
@@ -61,10 +66,20 @@ class _Login(NamedTuple):
     in_turn: InTurn
 
 
-def _weight(login: _Login, rule: TrustRule, error: WaypostError) -> tuple[bool, ...]:
+class _Refusal(NamedTuple):
+    rule: TrustRule
+    match: Match
+    error: WaypostError
+
+
+def _weight(login: _Login, refusal: _Refusal) -> tuple[bool, ...]:
     """Return a key that is largest for the refusal of the rule that the client probably meant."""
-    kinds = TokenExpired, InvalidClaim, Unavailable
-    return _has_audience(login.payload, rule.audience), *(isinstance(error, each) for each in kinds)
+    return (
+        _has_audience(login.payload, refusal.rule.audience),
+        isinstance(refusal.error, TokenExpired),
+        isinstance(refusal.error, InvalidClaim),
+        isinstance(refusal.error, Unavailable),
+    )
 
 
 class TrustedIssuers:
@@ -104,19 +119,21 @@ class TrustedIssuers:
                     continue
                 await pause()
                 claims = select_claims(login.payload, ["sub", *dict(rule.globs)])
-                if isinstance(match := match_claims(rule, claims), Match):
+                match = match_claims(rule, claims)
+                if isinstance(match, Match):
                     candidates.append((rule, match))
                 else:
                     misses.append(NearMiss(rule, claims, match.unmet))
 
             if not candidates:
-                raise await self._no_rule(login, min(misses, key=NearMiss.distance, default=None))
+                closest = min(misses, key=NearMiss.distance, default=None)
+                raise await self._no_rule(login, closest)
             return await self._choose(login, _one_per_source(login.payload, candidates))
 
     async def identity_of(self, text: str) -> str:
         """Return the identity that a JWT would log in as, or "" if no cached key accepts it."""
         accepted = await self._accepted_at_once(text)
-        return f"{accepted[1].name}@{accepted[0].name}" if accepted else ""
+        return f"{accepted.match.name}@{accepted.rule.name}" if accepted else ""
 
     async def _accepted_at_once(self, text: str) -> Choice | None:
         """Verify a JWT without the queue, with at most one check for each source of keys.
@@ -134,9 +151,9 @@ class TrustedIssuers:
 
             candidates = list[Candidate]()
             for rule in oldest_first(self._node.catalog.identities.rules.values()):
-                if claimed_issuer(payload) != rule.issuer or not _has_audience(
-                    payload, rule.audience
-                ):
+                if claimed_issuer(payload) != rule.issuer:
+                    continue
+                if not _has_audience(payload, rule.audience):
                     continue
                 await pause(Priority.INPUT)
                 match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
@@ -189,21 +206,25 @@ class TrustedIssuers:
 
     async def _choose(self, login: _Login, candidates: list[Candidate]) -> Choice:
         """Try all sources of keys at once, and wait only for those that can change the choice."""
-        rivals = [each for each in candidates if _has_audience(login.payload, each[0].audience)]
+        rivals = [
+            (rule, match)
+            for rule, match in candidates
+            if _has_audience(login.payload, rule.audience)
+        ]
         signers = dict[str, str]()
         lacking = set[str]()
-        refusals: list[tuple[Candidate, Unauthenticated | Unavailable]] = []
+        refusals = list[_Refusal]()
 
         async def attempt(rule: TrustRule, match: Match) -> None:
             issuer = self._issuer_of(rule)
             try:
                 signers[rule.name] = await issuer.verify(login.text, rule, login.in_turn)
             except (Unauthenticated, Unavailable) as error:
-                refusals.append(((rule, match), error))
+                refusals.append(_Refusal(rule, match, error))
                 if issuer.is_current and not isinstance(error, TokenExpired | InvalidClaim):
                     lacking.add(rule.name)
 
-        attempts = {asyncio.create_task(attempt(*each)) for each in candidates}
+        attempts = {asyncio.create_task(attempt(rule, match)) for rule, match in candidates}
         try:
             while attempts:
                 done, attempts = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
@@ -215,7 +236,7 @@ class TrustedIssuers:
             for task in attempts:
                 task.cancel()
 
-        if signers and not any(isinstance(error, TokenExpired) for _, error in refusals):
+        if signers and not any(isinstance(refusal.error, TokenExpired) for refusal in refusals):
             names = ", ".join(repr(rule.name) for rule, _ in rivals if rule.name not in lacking)
             reason = f"Its key may belong to any of the trust rules {names}."
             fix = "Repair their keys, or give each rule its own audience."
@@ -224,9 +245,9 @@ class TrustedIssuers:
                 "Another trust rule may own the JWT's key. Ask an admin to check the node's log."
             )
 
-        candidate, error = max(refusals, key=lambda each: _weight(login, each[0][0], each[1]))
-        self._report(login, *candidate, error)
-        raise error
+        likeliest = max(refusals, key=partial(_weight, login))
+        self._report(login, likeliest.rule, likeliest.match, likeliest.error)
+        raise likeliest.error
 
     def _report(self, login: _Login, rule: TrustRule, match: Match, error: WaypostError) -> None:
         reason = f"Its subject {quoted(match.claims['sub'])} matches the trust rule {rule.name!r}"
@@ -277,8 +298,11 @@ class TrustedIssuers:
             min(due, key=lambda issuer: issuer.attempted_ns).fetch()
 
     def _problems(self) -> list[NodeProblem]:
+        if self._node.is_cut_off:
+            return []
+
         problems: list[NodeProblem] = []
-        for rule in () if self._node.is_cut_off else self._node.catalog.identities.rules.values():
+        for rule in self._node.catalog.identities.rules.values():
             issuer = self._issuers.get(rule.key_source)
             if issuer is not None and issuer.failure:
                 effect = "use cached keys for now" if issuer.has_keys else "fail"

@@ -85,7 +85,8 @@ class WorkloadLogins:
 
         # A renewal counts toward its identity, so a forger at the same address cannot delay it.
         sender = identity_name(client.principal) or account_at(network_of(client.address))
-        rule, (name, claims), precedents = await self.issuers.verify(text, sender)
+        rule, match, precedents = await self.issuers.verify(text, sender)
+        name, claims = match
         issue = partial(self._issue, rule.as_issued, precedents, name, str(claims["sub"]), client)
         if len(encode(claims)) > RECORDED_BYTES_MAX:
             claims = {}
@@ -95,10 +96,10 @@ class WorkloadLogins:
                 return await issue(claims, is_shared=False)
 
         stored = self._node.catalog.identities.by_name.get(f"{name}@{rule.name}")
-        if (
-            not stored
-            or sum(credential.is_shared for credential in stored.credentials) < SEPARATE_TOKENS_MAX
-        ):
+        shared_tokens = (
+            sum(credential.is_shared for credential in stored.credentials) if stored else 0
+        )
+        if shared_tokens < SEPARATE_TOKENS_MAX:
             with suppress(Rejected):
                 return await issue(claims, is_shared=True)
         return await issue({}, is_shared=True)
@@ -144,7 +145,8 @@ class WorkloadLogins:
                 is_shared,
                 precedents,
             )
-            unwrap((await self._registry.write_as_node([command])).outcomes[0])
+            done = await self._registry.write_as_node([command])
+            unwrap(done.outcomes[0])
 
         client.note("jwt-log-in", subject, by=identity)
         return LoginToken(token, left_ms(node, until_ms), identity)
@@ -172,12 +174,17 @@ class WorkloadLogins:
         return True
 
     def _problems(self) -> list[NodeProblem]:
+        if self._node.is_cut_off:
+            return []
+
         table = self._node.catalog.identities
-        return [
-            NodeProblem("LoginFailing", "warning", why, f"limit of {rule}", scope="clients")
-            for rule in (() if self._node.is_cut_off else table.rules)
-            if (why := identity_shortage(table, rule) or token_shortage(table, rule))
-        ]
+        problems = list[NodeProblem]()
+        for rule in table.rules:
+            if why := identity_shortage(table, rule) or token_shortage(table, rule):
+                problems.append(
+                    NodeProblem("LoginFailing", "warning", why, f"limit of {rule}", scope="clients")
+                )
+        return problems
 
     def _latest_token(self, rule: TrustRule, name: str, claims: Claims) -> str:
         """Return the newest shared token of a subject in the catalog, or "" if it has none."""
