@@ -125,9 +125,11 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
     loop = asyncio.get_running_loop()
     port.enter(lambda: StartupConnection(search.respond))
     search.bootstrap_if_complete()  # An initial cluster of one node waits for no response.
-    others = [at for name, at in node.members.items() if name != node.name]
-    pollers = [loop.create_task(search.poll(at)) for at in (*others, *node.seeds)]
+
+    others = [address for name, address in node.members.items() if name != node.name]
+    pollers = [loop.create_task(search.poll(address)) for address in (*others, *node.seeds)]
     reporter = loop.create_task(search.keep_logging())
+
     try:
         return await search.found
     finally:
@@ -203,6 +205,7 @@ class _ClusterSearch:
     def _take_response(self, response: BootstrapResponse, key: bytes, address: str) -> None:
         if self.found.done():
             return
+
         if response.cluster:
             self._join(response)
         elif self.node.members:
@@ -224,6 +227,7 @@ class _ClusterSearch:
         )
         if not is_initial_member:
             log.info("Found the existing cluster %s. Following it as a learner.", response.cluster)
+
         self._settle(
             BootstrapResult(
                 cluster=response.cluster,
@@ -239,6 +243,7 @@ class _ClusterSearch:
         node = self.node
         if self._known_names != set(node.members) or node.name != min(node.members):
             return
+
         cluster = secrets.token_hex(8)
         known = {**self._without_cluster, node.name: (node.nid, self.keys.key_hash)}
         members = {
@@ -249,12 +254,14 @@ class _ClusterSearch:
                 "Two nodes have the same id. Check whether a data directory was copied."
             )
             return
+
         epoch = Epoch(int(cluster, 16), 1, node.engine, members, 1, node.nid)
         log.info(
             "All nodes have responded (%s). Bootstrapping cluster %s.",
             ", ".join(sorted(known)),
             cluster,
         )
+
         self._settle(
             BootstrapResult(
                 cluster=cluster,
@@ -299,6 +306,7 @@ class _ClusterSearch:
                 f"{', '.join(sorted(node.members)) or '--join'}, and node {request.name} with "
                 f"{', '.join(request.names)}. Start all nodes with the same --cluster."
             )
+
         if self.found.done() and not self.found.cancelled() and self.found.exception() is None:
             return response_for(node.nid, node.name, self.found.result())
         return BootstrapResponse(

@@ -69,7 +69,9 @@ class ClientRebalance:
 
     def retain(self, addresses: Container[str]) -> None:
         """Forget the reports of all other nodes, so that no client is sent to a lost node."""
-        self._reports = {at: report for at, report in self._reports.items() if at in addresses}
+        self._reports = {
+            address: report for address, report in self._reports.items() if address in addresses
+        }
 
     def due(self, own: int, now_ns: int) -> list[str]:
         """Return a target address for each client that should be moved now.
@@ -78,12 +80,13 @@ class ClientRebalance:
         """
         peers = {
             address: count
-            for address, (count, ns) in self._reports.items()
-            if now_ns - ns < REPORT_NS
+            for address, (count, reported_ns) in self._reports.items()
+            if now_ns - reported_ns < REPORT_NS
         }
         if self._peers != peers.keys():
             self._peers = frozenset(peers)
             self._quiet_since_ns = now_ns
+
         share = (own + sum(peers.values())) / (len(peers) + 1)
         surplus = int(own - share)
         # In a large cluster, a new node leaves each of the others only slightly above its share.
@@ -93,11 +96,13 @@ class ClientRebalance:
         if not is_quiet or surplus <= 0 or not (self._pace or is_uneven):
             self._pace = 0
             return []
+
         if not self._pace:
             self._pace = -(-surplus // STEPS)
             log.info(
                 "This node has %d clients and is moving %d of them to other nodes.", own, surplus
             )
+
         addresses: list[str] = []
         senders = 1 + sum(count > share for count in peers.values())
         for _ in range(min(surplus, self._pace, max(1, MOVES_PER_S_MAX // senders))):

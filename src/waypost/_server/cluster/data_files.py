@@ -43,14 +43,17 @@ def check_data_files(data_dir: str) -> None:
         check_not_nested(root)
     if not root.is_dir():
         return
+
     _check(root, root, is_folder=True)
     for path in _matching(root, _FILES):
         _check(root, path, is_folder=False)
+
     for folder, patterns in _FOLDER_FILES.items():
         if os.path.lexists(root / folder):
             _check(root, root / folder, is_folder=True)
             for path in _matching(root / folder, patterns):
                 _check(root, path, is_folder=False)
+
     if any(_matching(root, _DATA)) and not (root / IDENTITY).exists():
         raise unreadable_identity(data_dir, "it is missing")
 
@@ -104,19 +107,23 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
         mode = 0
     except OSError:
         mode = 0
+
     if not (stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)):
         raise CorruptData(
             f"{path} is not a {'directory' if is_folder else 'regular file'}. Move it away, and "
             "restore the original from a backup if you have one."
         )
+
     if sys.platform == "win32":  # There, os.access ignores the permissions.
         return
+
     needs = os.R_OK | os.X_OK if is_folder else os.R_OK
     # A node can serve reads from a read-only file system, which no permission would make writable.
     if is_folder and not os.statvfs(path).f_flag & os.ST_RDONLY:
         needs |= os.W_OK
     if os.access(path, needs):
         return
+
     owner = _user_name(path.stat().st_uid)
     user = _user_name(os.geteuid())
     if owner != user:

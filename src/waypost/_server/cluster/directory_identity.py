@@ -64,6 +64,7 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
     """Read the identity file. Return None if it does not exist."""
     if IDENTITY not in disk.names():
         return None
+
     file = disk.open(IDENTITY)
     try:
         content = disk.read(file, 0, 1 << 20)
@@ -76,6 +77,7 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
         raise unreadable_identity(directory, str(error)) from None
     finally:
         disk.close(file)
+
     if identity.format != FORMAT:
         raise unsupported_format(f"The data directory {directory}", identity.format, FORMAT)
     return identity
@@ -104,6 +106,7 @@ def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:
     temporary = f"{IDENTITY}.tmp"
     if temporary in disk.names():
         disk.unlink(temporary)  # Remove the temporary file left over from an interrupted write.
+
     file = disk.create(temporary, 0)
     fields = msgspec.json.encode(identity).removesuffix(b"}")
     try:
@@ -111,5 +114,6 @@ def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:
         disk.sync(file)
     finally:
         disk.close(file)
+
     disk.rename(temporary, IDENTITY)
     disk.sync_names()

@@ -68,54 +68,64 @@ class Recovery(msgspec.Struct, frozen=True):
     @property
     def members(self) -> list[str]:
         """The names of the nodes that form the new cluster."""
-        return [each.name for each in self.survivors if each.is_taken]
+        return [survivor.name for survivor in self.survivors if survivor.is_taken]
 
 
 def plan(paths: Sequence[Path]) -> Recovery:
     """Inspect the data directories without modifying them, and return a recovery plan."""
-    found = [inspect_directory(path) for path in paths]
-    _require_same_cluster(found)
-    best = max(found, key=_log_position)
+    inspections = [inspect_directory(path) for path in paths]
+    _require_same_cluster(inspections)
+    best = max(inspections, key=_log_position)
     if best.directory.unreadable or best.directory.is_suspect or best.directory.contents is None:
         raise CorruptData(
             f"{best.directory.path} has the newest log, but part of it cannot be read "
             f"({'; '.join(best.directory.damage) or 'promises may be missing'}). Omit this "
             "directory to recover from an older log, or restore a backup."
         )
-    now = best.boot.epoch
-    if now is None:
+
+    current = best.boot.epoch
+    if current is None:
         raise Invalid(
             f"The node in {best.directory.path} never started an epoch. Restore a backup instead.",
             field="data directory",
         )
+
     last = _last_retained(best)
     tail = _entry_at(best, last)
-    survivors = [_survivor(each, best, last) for each in found]
-    taken = {each.findings.node for each in survivors if each.is_taken}
+    survivors = [_survivor(inspection, best, last) for inspection in inspections]
+    taken = {survivor.findings.node for survivor in survivors if survivor.is_taken}
+
     epoch = Epoch(
         secrets.randbits(63) | 1,
-        max(_newest_number(each) for each in found) + 1,
-        REPLACES_ETCD if now.engine == "etcd" else now.engine,
-        {nid: peer for nid, peer in now.members.items() if nid in taken},
+        max(_newest_number(inspection) for inspection in inspections) + 1,
+        REPLACES_ETCD if current.engine == "etcd" else current.engine,
+        {nid: peer for nid, peer in current.members.items() if nid in taken},
         last + 1,
         0,
         best.boot.snap.ballot if tail is None else tail.ballot,
         {},
         {},
     )
-    alive = sum(each.node in now.members for each in found)
-    commits = [each.boot.hard.commit for each in found]
-    surely = last if is_alone(now) else min(max(commits), last)
+
+    alive = sum(inspection.node in current.members for inspection in inspections)
+    commits = [inspection.boot.hard.commit for inspection in inspections]
+    surely = last if is_alone(current) else min(max(commits), last)
+
     failure: list[str] = []
     if best.directory.failed_entry == last + 1:
-        lost = (each for each in best.boot.entries if each.index > last and each.kind == KIND_BATCH)
-        failure = best.directory.damage + describe_loss(e.payload for e in lost if e.payload)
+        lost = (
+            entry for entry in best.boot.entries if entry.index > last and entry.kind == KIND_BATCH
+        )
+        failure = best.directory.damage + describe_loss(
+            entry.payload for entry in lost if entry.payload
+        )
+
     return Recovery(
         survivors=survivors,
         epoch=epoch,
         last=last,
         surely=surely,
-        is_needed=2 * alive <= len(now.members) or now.engine == "etcd" or bool(failure),
+        is_needed=2 * alive <= len(current.members) or current.engine == "etcd" or bool(failure),
         failure=failure,
     )
 
@@ -128,21 +138,24 @@ def force(recovery: Recovery) -> None:
     epoch = recovery.epoch
     number = epoch.number
     hard = HardState(Ballot(number, 0, 0), Ballot(number, 0, 0), recovery.last)
+
     for survivor in recovery.survivors:
         if not survivor.is_taken:
             continue
-        found = survivor.findings
+
+        inspection = survivor.findings
         disk = RealDisk(survivor.path)
         try:
-            newest = SnapshotStore(disk, cluster=found.cluster, node=found.node).newest()
+            newest = SnapshotStore(disk, cluster=inspection.cluster, node=inspection.node).newest()
             wal, boot = Wal.open(
                 disk,
-                cluster=found.cluster,
-                node=found.node,
+                cluster=inspection.cluster,
+                node=inspection.node,
                 snap=None if newest is None else newest.snap,
                 snap_epoch=None if newest is None else newest.epoch,
                 has_peers=True,
             )
+
             _, last = end_of_log(boot)
             cut = recovery.last + 1 if last > recovery.last else None
             wal.write([Write(1, hard=hard, truncate=cut, epoch=epoch)])
@@ -152,23 +165,25 @@ def force(recovery: Recovery) -> None:
 
 
 def _require_same_cluster(found: Sequence[Inspection]) -> None:
-    clusters = {each.directory.cluster for each in found}
+    clusters = {inspection.directory.cluster for inspection in found}
     if len(clusters) > 1:
         raise Invalid(
             f"The data directories belong to {len(clusters)} different clusters "
             f"({', '.join(clusters)}). Pass only the directories of one cluster.",
             field="data directory",
         )
-    if len({each.node for each in found}) < len(found):
+
+    if len({inspection.node for inspection in found}) < len(found):
         raise Invalid(
             "Two data directories belong to the same node, so one of them is a copy. Omit the "
             "copy.",
             field="data directory",
         )
-    for each in found:
-        if each.directory.in_use_by:
+
+    for inspection in found:
+        if inspection.directory.in_use_by:
             raise Invalid(
-                f"{each.directory.path} is in use by process {each.directory.in_use_by}. Stop "
+                f"{inspection.directory.path} is in use by process {inspection.directory.in_use_by}. Stop "
                 "every node first.",
                 field="data directory",
             )
@@ -220,6 +235,7 @@ def _survivor(found: Inspection, best: Inspection, last: Index) -> Survivor:
     peer = epoch.members.get(found.node)
     name = f"{found.node:08x}" if peer is None else peer.name
     dropped = max(found.directory.last - _shared(found, best, last), 0)
+
     why = ""
     if peer is None:
         why = "This node was not a voting member."
@@ -229,6 +245,7 @@ def _survivor(found: Inspection, best: Inspection, last: Index) -> Survivor:
         why = f"This node does not have the log up to entry {last}."
     if why:
         why += " Empty the directory and start the node with --join."
+
     return Survivor(Path(found.directory.path), found, name, not why, why, dropped)
 
 

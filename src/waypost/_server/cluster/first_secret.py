@@ -39,32 +39,36 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
     data_dir = config.data_dir
     if data_dir:
         check_data_files(data_dir)
+
     identity = member_identity(data_dir)
     # The other members accept only the key that they know, so a new key would not help.
     had_secret = identity is not None and (identity.fingerprint or secret_path(data_dir).exists())
     if identity and identity.has_peers and had_secret and not key_path(data_dir).exists():
         raise lost_key(key_path(data_dir), "is missing")
+
     keys = NodeKeys(data_dir, config.name)
     is_new = identity is None
-    given = read_cluster_secret(config.secret_file) if config.secret_file else None
+    from_file = read_cluster_secret(config.secret_file) if config.secret_file else None
     if identity is not None and identity.fingerprint:
-        _verify_secret(keys, identity, given, data_dir)
+        _verify_secret(keys, identity, from_file, data_dir)
+
     if keys.present is not None:
-        if given is not None:
-            _require_same(keys, given.fingerprint, config.data_dir, "--secret-file")
+        if from_file is not None:
+            _require_same(keys, from_file.fingerprint, config.data_dir, "--secret-file")
         if config.invite is not None:
             _require_same(keys, config.invite.fingerprint, config.data_dir, "--join")
-    elif given is not None and is_new:
-        keys.use(given)
+    elif from_file is not None and is_new:
+        keys.use(from_file)
     # The other nodes of this existing cluster may not have the secret yet. Store the secret now,
     # but don't use it until an operator runs 'waypost secure'.
-    elif given is not None:
-        await keys.stage(given)
-        keys.given = given
+    elif from_file is not None:
+        await keys.stage(from_file)
+        keys.given = from_file
     elif config.invite is not None:
         await _spend(config.invite, config.name, keys)
     elif config.must_be_secured and is_new:
         keys.use(ClusterSecret(generate_cluster_secret()))
+
     return keys
 
 
@@ -82,9 +86,11 @@ def _verify_secret(
         keys.was_used(identity.fingerprint) or is_current(keys.fingerprint)
     ):
         return
+
     if given is None or not is_current(given.fingerprint):
         what = "is missing" if keys.present is None else "is not the secret of this cluster"
         raise lost_secret(secret_path(data_dir), what)
+
     log.warning("Restoring %s from --secret-file.", secret_path(data_dir))
     keys.present = None
     keys.use(given, keys.previous)

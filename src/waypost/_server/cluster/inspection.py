@@ -117,8 +117,8 @@ class Inspection(msgspec.Struct, frozen=True):
 def inspect_snapshot(path: Path) -> tuple[SnapshotFile, Contents | None]:
     """Return a snapshot file's metadata and contents. The contents are None if it is damaged."""
     disk = ReadOnlyDisk(path.parent)
-    report, whole = _examined(disk, path.name)
-    if whole is None:
+    report, info = _examined(disk, path.name)
+    if info is None:
         return report, None
     return report, contents_of(load(chunks_of(disk, path.name)))
 
@@ -133,16 +133,19 @@ def inspect_directory(path: Path) -> Inspection:
             f"{path} contains neither a log nor a snapshot. Pass the --data-dir of a node.",
             field="data directory",
         )
+
     head = _newest_head(disk, logs)
     examined = [_examined(disk, name) for name in sorted(snaps, reverse=True)]
-    reports = [each for each, _ in examined]
+    reports = [report for report, _ in examined]
     file, newest = next(
-        ((each.file, found) for each, found in examined if found is not None), ("", None)
+        ((report.file, info) for report, info in examined if info is not None), ("", None)
     )
+
     cluster, node = _whose(head, newest)
-    damage = [each.damage for each in reports if each.damage]
+    damage = [report.damage for report in reports if report.damage]
     boot, notes = _boot(disk, cluster, node, newest)
     log_bytes = sum(map(disk.bytes_of, logs))
+
     contents = whole = None
     failed_entry = 0
     try:
@@ -153,6 +156,7 @@ def inspect_directory(path: Path) -> Inspection:
         contents = contents_of(catalog_at(disk, file, boot, failed_entry - 1))
     except WaypostError as error:
         notes.append(error.message)
+
     last_ballot, last = end_of_log(boot)
     directory = DirectoryContents(
         path=str(path),
@@ -199,6 +203,7 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
     unreadable = next((index for index in boot.faulty if index <= upto), None)
     if unreadable is not None:
         raise CorruptData(f"Entry {unreadable} cannot be read, so the state after it is unknown.")
+
     catalog = load(chunks_of(disk, file)) if file else Catalog(version=V1)
     for entry in boot.entries:
         if entry.index > upto:
@@ -225,7 +230,7 @@ def _boot(
 ) -> tuple[Boot, list[str]]:
     snap, epoch = (NO_SNAPSHOT, None) if newest is None else (newest.snap, newest.epoch)
     try:
-        found = recover_directory(
+        recovered = recover_directory(
             disk,
             cluster=cluster,
             node=node,
@@ -236,7 +241,7 @@ def _boot(
         )
     except CorruptData as error:
         return Boot(snap=snap, left=epoch), [error.message]
-    return found.boot, list(found.notes)
+    return recovered.boot, list(recovered.notes)
 
 
 def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
@@ -261,7 +266,7 @@ def _whose(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, 
 def _examined(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo | None]:
     size = disk.bytes_of(name)
     try:
-        found = read_snapshot_info(disk, name)
+        info = read_snapshot_info(disk, name)
     except CorruptData as error:
         damaged = SnapshotFile(
             file=name,
@@ -273,16 +278,17 @@ def _examined(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo
             damage=error.message,
         )
         return damaged, None
+
     report = SnapshotFile(
         file=name,
         bytes=size,
-        cluster=f"{found.cluster:016x}",
-        index=found.snap.index,
-        epoch=_epoch_report(found.epoch),
-        sha256=found.sha256,
+        cluster=f"{info.cluster:016x}",
+        index=info.snap.index,
+        epoch=_epoch_report(info.epoch),
+        sha256=info.sha256,
         damage="",
     )
-    return report, found
+    return report, info
 
 
 def contents_of(catalog: Catalog) -> Contents:

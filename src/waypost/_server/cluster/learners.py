@@ -37,7 +37,11 @@ class Learners:
 
     def ready(self, name: str, now_ns: int) -> None:
         """Record that a learner accepts clients."""
-        self._ready_ns = {n: ns for n, ns in self._ready_ns.items() if now_ns - ns < MISSING_NS}
+        self._ready_ns = {
+            learner: at_ns
+            for learner, at_ns in self._ready_ns.items()
+            if now_ns - at_ns < MISSING_NS
+        }
         self._ready_ns[name] = now_ns
 
     def stopped(self, name: str) -> None:
@@ -46,9 +50,11 @@ class Learners:
 
     def serving(self, now_ns: int) -> set[str]:
         """Return the names of the learners that may have clients."""
-        return {name for name, ns in self._ready_ns.items() if now_ns - ns < MISSING_NS}
+        return {name for name, at_ns in self._ready_ns.items() if now_ns - at_ns < MISSING_NS}
 
     def offered(self, near: Iterable[PeerHello], now_ns: int) -> tuple[str, ...]:
         """Return the addresses of those learners in ``near`` that accept clients."""
-        ready = {name for name, ns in self._ready_ns.items() if now_ns - ns < REPORT_NS}
-        return tuple(sorted(each.address for each in near if each.name in ready and each.address))
+        ready = {name for name, at_ns in self._ready_ns.items() if now_ns - at_ns < REPORT_NS}
+        return tuple(
+            sorted(hello.address for hello in near if hello.name in ready and hello.address)
+        )

@@ -93,6 +93,7 @@ class MemberSearch:
         members = self._engine.member_status.epoch.members
         is_due = all(peer.address != address for peer in members.values())
         was_foreign = False
+
         while True:
             if is_due:
                 is_foreign = await self._ask(address)
@@ -104,6 +105,7 @@ class MemberSearch:
                         address,
                     )
                 was_foreign = is_foreign
+
             await wakeups().sleep(POLL_EVERY_S)
             is_connected = any(hello.address == address for hello in self._peers.present)
             is_due = bool(self._missing()) and not is_connected
@@ -113,13 +115,16 @@ class MemberSearch:
         me = self._peers.me
         request = BootstrapRequest(PEER_VERSION, me.nid, me.name, me.address, [], has_cluster=True)
         frame = encode_frame(BOOTSTRAP, 1, peer_frames.encode(request))
+
         try:
             response, key = await send_request(address, frame, self._peers.keys)
         except (OSError, ValueError, WaypostError) as error:
             is_secret = isinstance(error, Invalid) and error.field == "secret"
             return is_secret or isinstance(error, ssl.SSLCertVerificationError)
+
         if response.cluster != me.cluster:
             return bool(response.cluster)
+
         member = self._missing().get(response.nid)
         if member is not None and member.key in (b"", key):
             self._found[response.nid] = (

@@ -137,6 +137,7 @@ class Membership:
         if request.operation != "status":
             self._require_disk()
             await self._until(lambda: self._engine.member_status.leader != 0, LEADERLESS_S)
+
         leader = self._engine.member_status.leader
         if leader == self._me.nid:
             return await self._perform(request)
@@ -147,6 +148,7 @@ class Membership:
                 f"Node {self._me.name} has no leader. Make sure that a majority of the members is "
                 "running and can reach each other."
             )
+
         within_s = CHANGE_S + ELECTION_S + (PREFLIGHT_S if request.engine == ETCD else 0)
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
         return admin_wire.decode_cluster_state(body)
@@ -172,6 +174,7 @@ class Membership:
             # Don't acquire the lock, so that the status can be read while a membership change is in
             # progress.
             return self.state()
+
         async with self._one_at_a_time:
             match request.operation:
                 case "add":
@@ -200,8 +203,9 @@ class Membership:
         votes = any(peer.name == name for peer in epoch.members.values())
         if not votes and await self._security.dismiss_learner(name):
             return
+
         nid = self._member(name)
-        members = {each: peer for each, peer in epoch.members.items() if each != nid}
+        members = {other: peer for other, peer in epoch.members.items() if other != nid}
         if not members:
             raise Invalid(
                 f"Node {epoch.members[nid].name} is the only member and cannot be removed.",
@@ -219,6 +223,7 @@ class Membership:
         epoch = self._engine.member_status.epoch
         if request.engine not in ENGINES:
             raise Invalid(f"Invalid engine. {none_of(request.engine, ENGINES)}", field="engine")
+
         if request.engine != epoch.engine:
             settings = {
                 key: value for key, value in request.settings.items() if key in KNOWN_SETTINGS
@@ -233,9 +238,11 @@ class Membership:
                 "transfer.",
                 field="operation",
             )
+
         to = self._member(name) if name else 0
         if to == self._me.nid:
             return
+
         is_there = await self._until(
             lambda: self._peers.is_up(to or self._successor()), LEADERLESS_S
         )
@@ -274,14 +281,17 @@ class Membership:
         status = self._engine.member_status
         if engine == SOLO_ENGINE and len(members) > 1:
             engine = CLUSTER_ENGINE
+
         # Refresh this node's entry in the member list. If the node was started as a single-node
         # cluster, the existing entry has no address.
         if self._me.nid in members:
             members[self._me.nid] = Peer(self._me.name, self._me.address, self._peers.keys.key_hash)
+
         settings = dict(status.epoch.settings) if settings is None else settings
         if engine == ETCD:
             settings = await self._preflight(members, settings)
-        leads = self._me.nid if self._me.nid in members else self._best(members)
+
+        first_leader = self._me.nid if self._me.nid in members else self._best(members)
         retry_until_ns = self._clock() + int(RELEASE_S * 1e9)
         try:
             async with asyncio.timeout(CHANGE_S):
@@ -289,7 +299,7 @@ class Membership:
                 await self._security.record_nodes()
                 while self._engine.member_status.epoch.number == status.epoch.number:
                     try:
-                        await self._engine.change(engine, members, leads, settings)
+                        await self._engine.change(engine, members, first_leader, settings)
                         break
                     except Unavailable as error:
                         if self._clock() > retry_until_ns or not self._may_retry(error, members):
@@ -302,6 +312,7 @@ class Membership:
                 f"The membership change was not committed within {CHANGE_S:g} s but may still be "
                 "applied. Check 'waypost cluster status' before retrying."
             ) from None
+
         log.info(
             "Starting epoch %d with engine %s and members %s.",
             status.epoch.number + 1,
@@ -328,16 +339,19 @@ class Membership:
         """
         if not settings.get("endpoints"):
             raise Invalid("No etcd endpoint was given. Pass --etcd http://host:port.", field="etcd")
+
         body = msgspec.msgpack.encode(settings)
         others = [nid for nid in members if nid != self._me.nid and self._peers.is_up(nid)]
         calls = [self._calls.call(nid, PREFLIGHT, body, PREFLIGHT_S) for nid in others]
         own = self._handle_preflight(self._me.nid, body)
-        checks = [asyncio.create_task(each) for each in (own, *calls)]
+        checks = [asyncio.create_task(call) for call in (own, *calls)]
+
         try:
             responses = await asyncio.gather(*checks)
         finally:
             for check in checks:  # The first failure leaves the other checks running.
                 check.cancel()
+
         ids = sorted({response.decode() for response in responses})
         if len(ids) > 1:
             raise Invalid(
@@ -368,8 +382,8 @@ class Membership:
         """Wait until an epoch has a leader and a majority has stored all earlier entries."""
 
         def is_at_work() -> bool:
-            now = self._engine.member_status
-            return now.epoch.number >= number and now.leader != 0 and now.released
+            status = self._engine.member_status
+            return status.epoch.number >= number and status.leader != 0 and status.released
 
         if not await self._until(is_at_work, ELECTION_S):
             raise Unavailable(
@@ -405,6 +419,7 @@ class Membership:
         status = self._engine.member_status
         if status.leader != self._me.nid or not self._engine.can_append:
             return
+
         members = status.epoch.members
         # An open link shows that a peer is reachable at the address that it advertises.
         reachable = [hello for hello in self._peers.present if self._peers.is_up(hello.nid)]
@@ -414,6 +429,7 @@ class Membership:
             if (peer := members.get(hello.nid)) and peer.address not in ("", hello.address)
             if hello.address
         }
+
         if moved:
             await self._change(status.epoch.engine, members | moved)
             for peer in moved.values():
@@ -443,9 +459,10 @@ class Membership:
 
     def _learner(self, name: str) -> PeerHello:
         members = self._engine.member_status.epoch.members
-        found = [each for each in self._peers.present if each.name == name]
-        found = [each for each in found if each.nid not in members and each.has_disk]
-        if not found:
+        candidates = [hello for hello in self._peers.present if hello.name == name]
+        candidates = [hello for hello in candidates if hello.nid not in members and hello.has_disk]
+
+        if not candidates:
             if any(peer.name == name for peer in members.values()):
                 raise Invalid(f"Node {name!r} is already a member.", field="name")
             raise Invalid(
@@ -453,7 +470,7 @@ class Membership:
                 f"--name {name} --data-dir DIR --join {self._me.address}'.",
                 field="name",
             )
-        return found[0]
+        return candidates[0]
 
     def state(self) -> ClusterState:
         """Return the cluster's state as seen by this node."""
@@ -466,11 +483,13 @@ class Membership:
             for hello in (*self._peers.present, me)
             if hello.nid not in members
         }
+
         matches = self._reported_positions() | dict(status.matches) | {me.nid: status.durable}
         views = [
             self._view(nid, peer, nid in members, status, matches.get(nid, 0))
             for nid, peer in (members | learners).items()
         ]
+
         leader = epoch.members.get(status.leader) if epoch.engine != ETCD else None
         return ClusterState(
             me.name,
@@ -497,6 +516,7 @@ class Membership:
             is_one_way = self._peers.hello_of(nid) is not None and not self._peers.is_up(nid)
             if is_one_way and votes:
                 last_contact_ms = UNREACHABLE
+
         is_away = last_contact_ms < 0 or last_contact_ms * 1_000_000 > AWAY_NS
         role = "leader" if nid == status.leader else "follower"
         if not votes:
@@ -505,6 +525,7 @@ class Membership:
             role = "member"
         if is_away:
             role = "away"
+
         admitted_by = self._security.admitted_by(nid)
         return MemberView(
             peer.name, nid, peer.address, role, votes, held, last_contact_ms, admitted_by
@@ -519,6 +540,7 @@ class Membership:
             status = self._engine.member_status
             if self._me.nid in status.epoch.members:
                 return
+
             is_near = status.started and self._clock() - status.fresh < CAUGHT_UP_NS
             if is_near and status.leader not in (0, self._me.nid):
                 try:
@@ -537,20 +559,22 @@ class Membership:
         hello = self._peers.hello_of(src)
         if hello is None or not (hello.address and hello.has_disk):
             raise Unavailable("The joining node is not connected, or has no address or no disk.")
+
         async with self._one_at_a_time:
             members = self._engine.member_status.epoch.members
             if src in members:
                 return b""
-            old = [nid for nid, peer in members.items() if peer.name == hello.name]
-            if not old:
+
+            namesakes = [nid for nid, peer in members.items() if peer.name == hello.name]
+            if not namesakes:
                 await self._add(hello)
-            elif self._is_away(old[0]):
+            elif self._is_away(namesakes[0]):
                 log.info(
                     "Node %s has restarted with an empty disk and is replacing its previous "
                     "membership.",
                     hello.name,
                 )
-                await self._replace(old[0], hello)
+                await self._replace(namesakes[0], hello)
             else:
                 raise Unavailable(
                     f"A member named {hello.name!r} is already running. Choose another name, or "

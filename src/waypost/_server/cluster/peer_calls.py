@@ -85,6 +85,7 @@ class PeerCalls:
         request_id = self._last_request_id
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._waiting[request_id] = (nid, future)
+
         try:
             if not self._send(nid, CALL, peer_frames.encode(PeerCall(request_id, method, body))):
                 raise Unavailable(
@@ -119,11 +120,11 @@ class PeerCalls:
             self._resolve(src, response.request_id, response.body, None)
         elif kind == CALL_FAULT:
             fault = peer_frames.decode_call_fault(body)
-            kind_of = ERRORS_BY_CODE.get(fault.code, Unavailable)
+            error_class = ERRORS_BY_CODE.get(fault.code, Unavailable)
             error = (
                 Invalid(fault.message, field=fault.field)
-                if kind_of is Invalid
-                else kind_of(fault.message)
+                if error_class is Invalid
+                else error_class(fault.message)
             )
             self._resolve(src, fault.request_id, b"", error)
 
@@ -155,12 +156,14 @@ class PeerCalls:
             stopping = Unavailable("This node is shutting down. Try another node.")
             self._send(src, CALL_FAULT, _fault(call.request_id, stopping))
             return
+
         if len(self._tasks) >= CALLS_MAX:
             overloaded = Overloaded(
                 f"This node is already handling {CALLS_MAX} peer calls. Try again in a moment."
             )
             self._send(src, CALL_FAULT, _fault(call.request_id, overloaded))
             return
+
         task = asyncio.get_running_loop().create_task(self._respond(src, call))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

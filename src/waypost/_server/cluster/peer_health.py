@@ -91,6 +91,7 @@ class PeerHealth:
         self._calls = calls
         self._clock = node.clock
         self._me = peers.me.nid
+
         self._reports: dict[int, tuple[int, HealthReport]] = {}
         """The time and content of each member's latest report."""
         self._learners: dict[int, tuple[int, int]] = {}
@@ -123,9 +124,11 @@ class PeerHealth:
         durable = engine.member_status.durable
         wall_ms = self._node.wall_ms()
         now_ns = self._clock()
+
         members = engine.members
         offset_ns = self._offsets_ns.get(nid)
         introduced = self._peers.present if self._me in members else ()
+
         report = HealthReport(
             engine.applied,
             durable,
@@ -135,9 +138,9 @@ class PeerHealth:
             sent_ns=now_ns,
             echo_ns=0 if offset_ns is None else now_ns + offset_ns,
             learners={
-                each.nid: (each.name, each.address)
-                for each in introduced
-                if each.nid not in members and each.nid != nid and each.has_disk
+                hello.nid: (hello.name, hello.address)
+                for hello in introduced
+                if hello.nid not in members and hello.nid != nid and hello.has_disk
             },
         )
         self._calls.send_oneway(nid, HEALTH, peer_frames.encode(report))
@@ -155,12 +158,14 @@ class PeerHealth:
     async def _take_report(self, src: int, body: bytes) -> bytes:
         report = _decode_report(body)
         now_ns = self._clock()
+
         if self._peers.hello_of(src) is not None:
             self._offsets_ns[src] = report.sent_ns - now_ns
             # An echo that was meant for this node's previous process can lie in the future.
             if 0 < report.echo_ns <= now_ns:
                 took_ns = now_ns - report.echo_ns
                 self.round_trips_ns[src] = min(took_ns, self.round_trips_ns.get(src, took_ns))
+
         if src in self._engine.members:
             before = self._reports.get(src)
             self._reports[src] = (now_ns, report)
@@ -177,6 +182,7 @@ class PeerHealth:
         self._checked_ns = now_ns
         if was_stalled:
             return  # The peers' messages are still waiting to be read.
+
         members = self._engine.members
         self._reports = {
             nid: each for nid, each in self._reports.items() if now_ns - each[0] <= AWAY_NS
@@ -186,12 +192,14 @@ class PeerHealth:
             for nid, each in self._learners.items()
             if now_ns - each[0] <= AWAY_NS and nid not in members
         }
+
         self._connected_ns = {
             nid: self._last_connected_ns(nid, now_ns) for nid in members if nid != self._me
         }
         self._unreachable = [
             nid for nid, at_ns in self._connected_ns.items() if now_ns - at_ns > AWAY_NS
         ]
+
         positions = self._positions()
         newest = self._newest()
         self._targets = {
@@ -213,7 +221,9 @@ class PeerHealth:
 
     def reported_positions(self) -> dict[int, int]:
         """Return the index up to which each member has recently reported to have the log."""
-        return {nid: min(each.applied, each.durable) for nid, (_, each) in self._reports.items()}
+        return {
+            nid: min(report.applied, report.durable) for nid, (_, report) in self._reports.items()
+        }
 
     def _positions(self) -> dict[int, int]:
         """Return the index up to which this node and each reachable peer have the log."""
@@ -230,11 +240,13 @@ class PeerHealth:
         members = self._engine.members
         for nid in members.keys() & self._unreachable:
             yield self._link_problem(self._me, nid, members)
+
         for src, (_, report) in self._reports.items():
             for nid in members.keys() & report.unreachable:
                 # If this node cannot reach one of the two either, that is already reported.
                 if src in members and not {src, nid} & {*self._unreachable}:
                     yield self._link_problem(src, nid, members)
+
         nodes = {hello.nid: Peer(hello.name, hello.address) for hello in self._peers.present}
         nodes |= members
         for nid, (index, since_ns) in self._targets.items():

@@ -78,6 +78,7 @@ class Cluster:
         self._clock = clock
         self._started_ns = clock()
         self._addresses = addresses
+
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
         self.calls = PeerCalls(self.peers.send, self.name_of)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
@@ -97,13 +98,16 @@ class Cluster:
             if snapshots is None
             else LogReplication(node, engine, snapshots, self.peers, self.name_of)
         )
+
         self._rebalance = ClientRebalance(random)
         self._learners = Learners()
         self._has_handed_over = False
+
         node.problems.add_readiness(self._health.problems)
         node.problems.add(self._health.clock_problems)
         self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
         self._on_claim = on_claim
+
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "node key recorder")
         self._start(self._health.run(), "member monitor")
@@ -166,10 +170,10 @@ class Cluster:
     async def _renewed(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         node = self._node
         await node.freshness.require_majority()
-        held = node.owned(body.decode())
-        if held is None:
+        session = node.owned(body.decode())
+        if session is None:
             raise UnknownSession("This node does not own the session. Attach the session again.")
-        node.sessions.renewed(held, node.clock())
+        node.sessions.renewed(session, node.clock())
         return b""
 
     async def all_seen(
@@ -184,6 +188,7 @@ class Cluster:
         body = peer_frames.encode((service, revision, deadline_ms, instance_id))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
         connected = list(self.peers.present)
+
         since_ns = self._clock() - MISSING_NS
         absent = self.serving - {self._me.name, *(hello.name for hello in connected)}
         unreached = {
@@ -204,9 +209,9 @@ class Cluster:
         counts = await asyncio.gather(*map(count_at, connected))
         return Drained(
             revision,
-            watchers=sum(each.watchers for each in counts),
-            unseen=sum(each.unseen for each in counts),
-            connections=sum(each.connections for each in counts),
+            watchers=sum(count.watchers for count in counts),
+            unseen=sum(count.unseen for count in counts),
+            connections=sum(count.connections for count in counts),
             unreached=tuple(sorted(unreached)),
         )
 
@@ -337,11 +342,14 @@ class Cluster:
         request = peer_frames.decode_bootstrap_request(body)
         self.validate_peer(request.nid, credentials.key)
         self.security.require_joinable()
+
         status = self._engine.member_status
         if not request.has_cluster:
             log.info("Node %s (%08x) at %s is joining.", request.name, request.nid, request.address)
+
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""
         cluster = self._me.cluster if epoch else ""
+
         addresses = dict(self._addresses)
         addresses |= {
             hello.nid: hello.address
@@ -349,6 +357,7 @@ class Cluster:
             if hello.address and hello.has_disk
         }
         addresses[self._me.nid] = self._me.address
+
         startup = self._node.startup
         response = BootstrapResponse(
             PEER_VERSION,
@@ -378,6 +387,7 @@ class Cluster:
                     log_frames.append(frame)
                 else:
                     self._take_frame(src, frame[0], frame[2])
+
             hello = self.peers.hello_of(src)
             if log_frames and self._replication is not None and (hello is None or hello.has_disk):
                 self._replication.take(src, log_frames)

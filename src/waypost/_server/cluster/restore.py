@@ -96,13 +96,16 @@ def restore(
             f"The file {source} does not exist. Pass a file created by 'waypost snapshot save'.",
             field="file",
         )
+
     disk = ReadOnlyDisk(source.parent)
     source_info = read_snapshot_info(disk, source.name)
     catalog = load(chunks_of(disk, source.name))
     _adopt_sessions(catalog, name)
+
     saved_fingerprint = catalog.trust.fingerprint
     # Discard the node keys and invites of the old cluster.
     catalog.trust = Trust(is_secured=catalog.trust.is_secured)
+
     identities = catalog.identities
     if revoke_all:
         for rule in identities.rules:
@@ -110,27 +113,32 @@ def restore(
         identities.rules.clear()
         for identity in list(identities.by_name.values()):
             identities.put(msgspec.structs.replace(identity, credentials=(), expired=()))
-    making = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
-    if making.exists():
-        shutil.rmtree(making)  # Remove the leftovers of an interrupted restore.
-    making.parent.mkdir(parents=True, exist_ok=True)
+
+    staging = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
+    if staging.exists():
+        shutil.rmtree(staging)  # Remove the leftovers of an interrupted restore.
+    staging.parent.mkdir(parents=True, exist_ok=True)
+
     cluster = secrets.token_hex(8)
     _fill(
-        making,
+        staging,
         catalog,
         SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0),
         cluster,
         name,
     )
+
     has_new_secret = catalog.mode != "open" and not secret
     if has_new_secret:
         secret = generate_cluster_secret()
     if secret:
-        NodeKeys(str(making), name).use(ClusterSecret(secret))
+        NodeKeys(str(staging), name).use(ClusterSecret(secret))
+
     if data_dir.exists():
         data_dir.rmdir()  # Windows does not replace a directory, even an empty one.
-    making.rename(data_dir)
+    staging.rename(data_dir)
     sync_to_disk(data_dir.absolute().parent)
+
     return Restored(
         data_dir=str(data_dir),
         name=name,
@@ -157,12 +165,14 @@ def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: 
     number = int(cluster, 16)
     nid = generate_nid()
     epoch = Epoch(number, 1, "local", {nid: Peer(name, "")}, snap.index + 1, nid)
+
     disk = RealDisk(path)
     try:
         writer = SnapshotStore(disk, cluster=number, node=nid).begin(snap, epoch)
         for chunk in dump(catalog):
             writer.add(chunk)
         writer.finish()
+
         # The directory has a snapshot but no log yet. Wal.open would treat the missing log as data
         # loss, so accept_data_loss must be set.
         wal, _ = Wal.open(disk, cluster=number, node=nid, snap=snap, accept_data_loss=True)
@@ -170,6 +180,7 @@ def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: 
             [Write(1, snap=snap, epoch=epoch, hard=HardState(Ballot(1, 0, 0), commit=snap.index))]
         )
         wal.close()
+
         identity = DirectoryIdentity(
             cluster=cluster, node=name, nid=nid, epoch=epoch, is_restored=True
         )

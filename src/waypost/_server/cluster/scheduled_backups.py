@@ -43,11 +43,11 @@ at most 27 files.
 
 def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
     """Apply ``RETENTION`` to the backups up to ``now``, and separately to the later ones."""
-    past = {each for each in times if each <= now}
+    past = {saved_at for saved_at in times if saved_at <= now}
     retained: set[datetime] = set()
     for group in (past, set(times) - past):
         for period, count in RETENTION.items():
-            newest = {each.strftime(period): each for each in sorted(group)}
+            newest = {saved_at.strftime(period): saved_at for saved_at in sorted(group)}
             retained.update(list(newest.values())[-count:])
     return retained
 
@@ -64,6 +64,7 @@ class ScheduledBackups:
         """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
         self._has_read_folder = self._has_backup = False
         self._last_error = ""
+
         registry.metrics.add(self._metrics)
         node.problems.add(self._problems)
 
@@ -75,6 +76,7 @@ class ScheduledBackups:
                     age_s = await asyncio.to_thread(self._age_on_disk_s)
                     self._saved_s = time.monotonic() - (self._every_s if age_s is None else age_s)
                     self._has_read_folder, self._has_backup = True, age_s is not None
+
                 await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
                 await self._save()
                 self._saved_s = time.monotonic()
@@ -90,7 +92,7 @@ class ScheduledBackups:
 
         Files that are dated in the future are ignored, because their real age is unknown.
         """
-        ages_s = [time.time() - each.timestamp() for each in self._known()]
+        ages_s = [time.time() - saved_at.timestamp() for saved_at in self._known()]
         return min((age_s for age_s in ages_s if age_s >= 0), default=None)
 
     def schedule(self) -> BackupSchedule:
@@ -116,6 +118,7 @@ class ScheduledBackups:
         part = self._folder / f".{self._prefix}part"
         _, chunks = await self._registry.backup("linearizable")
         await asyncio.to_thread(self._folder.mkdir, 0o700, parents=True, exist_ok=True)
+
         try:
             part.unlink(missing_ok=True)
             with os.fdopen(
@@ -129,15 +132,19 @@ class ScheduledBackups:
 
     def _keep(self, part: Path) -> None:
         sync_to_disk(part)
-        found, contents = inspect_snapshot(part)
+        snapshot, contents = inspect_snapshot(part)
         if contents is None:
-            raise CorruptData(f"The backup cannot be read back ({found.damage}). Check the disk.")
+            raise CorruptData(
+                f"The backup cannot be read back ({snapshot.damage}). Check the disk."
+            )
+
         now = datetime.now(UTC)
         part.replace(self._folder / f"{self._prefix}{now:{_STAMP}}.snap")
         sync_to_disk(self._folder)
+
         known = self._known()
-        for each in known.keys() - worth_keeping(known, now):
-            known[each].unlink()
+        for saved_at in known.keys() - worth_keeping(known, now):
+            known[saved_at].unlink()
         if (latest := max(known, default=now)) > now:
             log.warning(
                 "The backup %s is dated in the future, so it is not the newest one. Correct this "

@@ -131,6 +131,7 @@ class ClaimGuard:
                 or _has_had_peers(node)
             ):
                 return
+
             proof = peer_credentials(transport).fingerprint
             if (proof and proof == node.fingerprint) or self._is_expendable(node):
                 error = self._accept(_sender(transport))
@@ -163,6 +164,7 @@ class ClaimGuard:
     def _problems(self, now_ns: int) -> list[NodeProblem]:
         if self._ignored is None or now_ns - self._ignored[0] > REPORT_NS:
             return []
+
         message = (
             f"A node at {self._ignored[1]} claims that this node is a member of another cluster. "
             "If this machine replaces a lost member, empty its data directory and start it with "

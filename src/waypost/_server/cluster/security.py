@@ -83,6 +83,7 @@ class ClusterSecurity:
         if known is None:
             self._require_disks()
         secret = known or ClusterSecret(generate_cluster_secret())
+
         lacking = {
             nid: name
             for nid, name in (self._other_members() | self._learners()).items()
@@ -93,6 +94,7 @@ class ClusterSecurity:
                 f"The cluster secret is missing on {', '.join(lacking.values())}. Restart the "
                 "nodes one at a time with --secret-file, then try again."
             )
+
         await self._stage(secret, lacking)
         await self._commit_secret(Secure(secret.fingerprint))
         return list(lacking.values())
@@ -104,6 +106,7 @@ class ClusterSecurity:
         self._require_disks()
         secret = ClusterSecret(text or generate_cluster_secret())
         previous = self._keys.fingerprint
+
         if secret.fingerprint == previous:
             return []
         if self._keys.was_used(secret.fingerprint):
@@ -115,15 +118,18 @@ class ClusterSecurity:
                 "The previous rotation is not finished. Run 'waypost cluster rotate "
                 "--finish' first."
             )
+
         epoch = self._engine.member_status.epoch
         others = self._recipients(without, learners)
         await self.record_nodes()
         await self._stage(secret, others)
+
         if self._engine.member_status.epoch.number != epoch.number:
             raise Rejected(
                 "Cluster membership changed during the rotation. Check 'waypost cluster "
                 "status' and try again."
             )
+
         trust = self._node.catalog.trust
         keys = (self._keys.key_hash, *(trust.key_of(nid, epoch.members) for nid in others))
         await self._commit_secret(RotateSecret(secret.fingerprint, previous, keys, epoch.number))
@@ -146,6 +152,7 @@ class ClusterSecurity:
             raise Invalid(
                 f"Invalid name for --without. {none_of(name, members.values())}", field="without"
             )
+
         staying = {nid: name for nid, name in members.items() if name not in without}
         if 2 * (len(staying) + 1) <= len(members) + 1:
             raise Invalid(
@@ -153,6 +160,7 @@ class ClusterSecurity:
                 "cluster first.",
                 field="without",
             )
+
         named = {nid: name for nid, name in self._learners().items() if name in learners}
         if sorted(named.values()) != sorted(set(learners)):
             raise Invalid(
@@ -164,6 +172,7 @@ class ClusterSecurity:
         principal = PRINCIPAL.get() or self._itself
         operator = principal if isinstance(principal, OperatorPrincipal) else self._itself
         operator.changes_of_secret += 1
+
         try:
             await self._commit(principal, [command])
             await self._keys.flush()  # The operator may read the new secret from its file.
@@ -208,6 +217,7 @@ class ClusterSecurity:
         # Catch up with the log before staging the secret. Applying an earlier secret change
         # discards all staged secrets, so the new secret would otherwise be lost.
         await self._node.barrier()
+
         if text:
             # Accept a new secret only from an authenticated member. Any peer that can stage a
             # secret on this node could also make the node start using that secret (see
@@ -217,7 +227,8 @@ class ClusterSecurity:
             ):
                 raise Rejected("Only a member that has the current secret may propose a new one.")
             await self._keys.stage(ClusterSecret(text))
-        return b"yes" * any(each.fingerprint == fingerprint for each in self._keys.trusted)
+
+        return b"yes" * any(secret.fingerprint == fingerprint for secret in self._keys.trusted)
 
     # Node keys
 
@@ -236,13 +247,16 @@ class ClusterSecurity:
         node = self._node
         invite = sha256_of(invited.invite)
         await node.barrier()
+
         key = key_hash(requested_key(invited.request, invite))
         command = AdmitNode(key, invited.name, invite=invite)
         # Validate the invite locally first, so that a forged invite cannot cause a log write.
         unwrap(node.catalog.trust.refusal_of(command, node.catalog.now_ms) or 0)
+
         principal = OperatorPrincipal(node.writes, protocol="invite")
         principal.address = address
         await self._commit(principal, [command])
+
         present = self._keys.present
         previous = self._keys.previous
         if present is None or key not in node.catalog.trust.admitted:
@@ -284,6 +298,7 @@ class ClusterSecurity:
             for key, node in self._node.catalog.trust.admitted.items()
             if node.name == name and node.nid not in epoch.members
         ]
+
         if commands:
             await self._commit(self._itself, commands)
         return bool(commands)
@@ -293,15 +308,20 @@ class ClusterSecurity:
         status = self._engine.member_status
         me = self._peers.me
         epoch = status.epoch
+
         nodes = {nid: (peer.key, peer.name) for nid, peer in epoch.members.items()}
         # A diskless node has a new key after every start, and publishes that key in etcd instead.
-        nodes |= {each.nid: (each.key, each.name) for each in self._peers.present if each.has_disk}
+        nodes |= {
+            hello.nid: (hello.key, hello.name) for hello in self._peers.present if hello.has_disk
+        }
         if me.has_disk:
             nodes[me.nid] = self._keys.key_hash, me.name
+
         known = {b"", *trust.dismissed, *(key for key, node in trust.admitted.items() if node.nid)}
         commands: list[Command] = [
             AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known
         ]
+
         # Revoke the keys of removed members only after a majority of the new members has stored the
         # old log entries. Until then, the new members may need to fetch those entries from the
         # removed members.
@@ -314,8 +334,8 @@ class ClusterSecurity:
 
     def admitted_by(self, nid: int) -> str:
         """Return how a node was admitted: "invite", "secret", or "" if unknown."""
-        found = [each for each in self._node.catalog.trust.admitted.values() if each.nid == nid]
-        return "" if not found else "invite" if found[0].is_invited else "secret"
+        matches = [node for node in self._node.catalog.trust.admitted.values() if node.nid == nid]
+        return "" if not matches else "invite" if matches[0].is_invited else "secret"
 
     async def _commit(self, principal: Principal, commands: list[Command]) -> None:
         done = await write_for(self._node, principal, commands, is_repeated=True)

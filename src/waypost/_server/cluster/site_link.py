@@ -107,9 +107,11 @@ class SiteLinks:
     def serve_at(self, node: Node, own_name: str) -> Sites:
         """Attach the replicas of the remote sites to a node, and return them as ``Sites``."""
         self._own_cluster = node.cluster
+
         for site in self.sites:
             if site.cluster == node.cluster:
                 raise Invalid(self._why_duplicate(site, site.cluster), field="site")
+
         for link in self._links:
             for task in link.workers:
                 node.problems.watch(task, f"link to site {link.site.name}")
@@ -168,7 +170,7 @@ class SiteLink:
     def open(self) -> None:
         self._channel.open(self)
         self.workers = [
-            asyncio.create_task(each) for each in (self._notice_silence(), self._work())
+            asyncio.create_task(worker) for worker in (self._notice_silence(), self._work())
         ]
         self._tasks.update(self.workers)
 
@@ -222,6 +224,7 @@ class SiteLink:
         await self._applied()
         if connection is not self._channel.connection:
             return
+
         current_at_s = requested_s - status.age_ms / 1000
         is_behind = status.revision < site.revision or site.cluster not in ("", status.cluster)
         # Don't watch a remote node that is behind the replica or has another cluster id, unless the
@@ -239,6 +242,7 @@ class SiteLink:
             self._awaited = set()
             watch = wire.Watch("", partial=True, rule=True)
             connection.send_frame(wire.WATCH, self._watch_id, wire.encode(watch))
+
         # A node on a slow etcd has old data too, but it still accepts writes.
         if status.age_ms > CUT_OFF_MS and not status.writable:
             self._set_unready_reason(f"The site's node {status.node} has lost quorum.")
@@ -257,6 +261,7 @@ class SiteLink:
             bool(unready_reason) != bool(self.site.unready_reason)
             or not self.was_attempted.is_set()
         )
+
         self.site.set_unready_reason(unready_reason)
         self.was_attempted.set()
         if is_news and unready_reason:
@@ -270,10 +275,12 @@ class SiteLink:
         connection = self._watching
         if connection is None or site.unready_reason:
             raise TooStale(site.warning())
+
         # This read is only a barrier. Query a service that is already replicated here, so the token
         # is known to have access, and use a narrow filter to keep the response small.
         name = next(iter(site.catalog.services.by_name), site.name)
         read = wire.Resolve(name, Query("starting"), "linearizable")
+
         try:
             async with asyncio.timeout(CATCH_UP_S):
                 await connection.request(wire.RESOLVE, wire.encode(read))
@@ -325,6 +332,7 @@ class SiteLink:
         if kind == wire.RULES:
             self._note_rules(wire.decode_rules(body))
             return
+
         if kind == wire.SNAPSHOT:
             snapshot = wire.decode_snapshot(body)
             for record in snapshot.records:
@@ -367,9 +375,11 @@ class SiteLink:
         except Invalid as error:
             log.debug("Skipping an invalid instance from site %s: %s", self.site.name, error)
             return
+
         row = None if is_gone else self.site.row_of(replace(record, instance=instance))
         updates.setdefault(instance.service, {})[instance.id] = row
         self._held.get(instance.service, {}).pop(instance.id, None)
+
         if not is_gone and is_awaited(record):
             self._awaited.add((instance.service, instance.id))
         elif self._awaited:
@@ -381,15 +391,18 @@ class SiteLink:
         updates = self._parts
         self._parts = {}
         rules = self._take_rules(updates)
+
         if why := self._why_duplicate(site, cluster):
             connection.send_frame(wire.UNWATCH, self._watch_id)
             self._watch_id = _REFUSED
             self._set_unready_reason(why)
             return
+
         is_first = not site.cluster
         self.cluster = cluster
         if not is_first and cluster != site.cluster:
             self._held_since_s = time.monotonic()
+
         self._held = {}  # The snapshot decides again which updates are due.
         delayed = self._held if self._is_holding() else updates
         async for name, service in cooperatively(site.catalog.services.by_name.items()):
@@ -398,6 +411,7 @@ class SiteLink:
         async for name, instance_id in cooperatively(list(self._awaited)):
             if instance_id in (site.catalog.service(name) or ()):
                 delayed.setdefault(name, {})[instance_id] = updates[name].pop(instance_id)
+
         await self._update(revision, updates, rules)
         site.cluster = cluster
         self._watching = connection
@@ -419,6 +433,7 @@ class SiteLink:
                 await asyncio.sleep(0)
             chunk[name] = rows = updates.get(name, {})
             count += len(rows)
+
         self.site.update(revision, chunk, rules)
 
     async def _drop_held(self) -> None:

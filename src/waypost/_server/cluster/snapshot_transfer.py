@@ -116,15 +116,16 @@ class SnapshotSender:
         if nid in self._transfers:
             return
         self._last_stream += 1
-        out = _OutgoingSnapshot(self._send, nid, self._name_of(nid), self._last_stream)
-        self._transfers[nid] = out
-        out.task = asyncio.get_running_loop().create_task(self._run(out, index, epoch))
+        transfer = _OutgoingSnapshot(self._send, nid, self._name_of(nid), self._last_stream)
+        self._transfers[nid] = transfer
+        transfer.task = asyncio.get_running_loop().create_task(self._run(transfer, index, epoch))
 
     async def _run(self, out: "_OutgoingSnapshot", index: int, epoch: Epoch) -> None:
         # Successful transfers count too, because the peer may then fail to install the snapshot.
         previous, attempts = self._attempts.get(out.nid, (index, 0))
         attempts = min(attempts, len(RESEND_DELAYS_S) - 1) if previous == index else 0
         self._attempts[out.nid] = index, attempts + 1
+
         ok = False
         try:
             await out.pause(RESEND_DELAYS_S[attempts])
@@ -133,6 +134,7 @@ class SnapshotSender:
             log.warning("Failed to send a snapshot to node %s: %s", self._name_of(out.nid), error)
         finally:
             del self._transfers[out.nid]
+
         if out.is_unanswered:
             self._attempts.pop(out.nid, None)  # The peer is down. Do not delay it when it returns.
         self._on_sent(out.nid, index, ok)
@@ -144,37 +146,38 @@ class SnapshotSender:
         """
         try:
             async with self._verifying:
-                found = await asyncio.to_thread(self._store.newest)
+                stored = await asyncio.to_thread(self._store.newest)
         except WaypostError as error:
             why = error.message
         else:
-            if found is not None and found.snap.index >= index:
-                return found
+            if stored is not None and stored.snap.index >= index:
+                return stored
             why = f"the file for index {index} is damaged"
+
         self._on_damaged(why)
         raise CorruptData("This node's snapshot is unreadable. The node will send a new one.")
 
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle a frame from a receiver."""
-        out = self._transfers.get(src)
+        transfer = self._transfers.get(src)
         if kind == STREAM_WANT:
             want = peer_frames.decode_stream_want(body)
-            if out is not None and out.stream == want.stream:
-                out.wanted(want.offset)
+            if transfer is not None and transfer.stream == want.stream:
+                transfer.wanted(want.offset)
         else:
             done = peer_frames.decode_stream_done(body)
-            if out is not None and out.stream == done.stream:
-                out.done(done)
+            if transfer is not None and transfer.stream == done.stream:
+                transfer.done(done)
 
     def lost(self, nid: int) -> None:
         """Abort the transfer to a peer that has disconnected. The transfer can be resumed later."""
         self._attempts.pop(nid, None)
-        out = self._transfers.get(nid)
-        if out is not None:
-            out.done(StreamDone(out.stream, False, "The connection was lost."))
+        transfer = self._transfers.get(nid)
+        if transfer is not None:
+            transfer.done(StreamDone(transfer.stream, False, "The connection was lost."))
 
     async def close(self) -> None:
-        tasks = [out.task for out in self._transfers.values()]
+        tasks = [transfer.task for transfer in self._transfers.values()]
         await cancel_all(tasks)
 
 
@@ -222,12 +225,14 @@ class _OutgoingSnapshot:
         known = encode_epoch(found.epoch if found.epoch.lineage == epoch.lineage else epoch)
         begin = StreamBegin(self.stream, snap.index, ballot, snap.kind, snap.chain, known)
         offer = peer_frames.encode(begin)
+
         reader = _ChunkReader(chunks)
         await self._offer(offer)
         if self._wanted < 0 and self._done is not None:
             # This is normal, because a joining node asks several members in turn.
             log.info("Not sending a snapshot to node %s. %s", self._name, self._done.why)
             return False
+
         log.info("Sending the snapshot at index %d to node %s.", snap.index, self._name)
         offset = await asyncio.to_thread(reader.skip_to, self._wanted)
         while self._done is None:
@@ -239,10 +244,12 @@ class _OutgoingSnapshot:
             chunk = StreamChunk(self.stream, offset, zlib.crc32(data), data)
             await self._send_frame(STREAM_CHUNK, peer_frames.encode(chunk))
             offset += len(data)
+
         # After an abort, the size and digest would make the part that was sent look complete.
         if self._done is None:
             end = StreamEnd(self.stream, reader.size, reader.digest)
             await self._send_frame(STREAM_END, peer_frames.encode(end))
+
         while self._done is None:
             await self._wait()
         if not self._done.ok:
@@ -301,6 +308,7 @@ class _ChunkReader:
             if chunk is None:
                 return b""
             self._rest = memoryview(chunk)
+
         part = bytes(self._rest[:size_max])
         self._rest = self._rest[size_max:]
         self._sha.update(part)
@@ -364,6 +372,7 @@ class SnapshotReceiver:
                 log.warning("Discarding an incomplete snapshot because its sender has stopped.")
                 await self._drop()
                 continue
+
             src, kind, body = item
             try:
                 await self._take(src, kind, body)
@@ -399,13 +408,16 @@ class SnapshotReceiver:
             incoming.stream = begin.stream
             self._want(incoming)
             return
+
         if incoming is not None and incoming.src != src and incoming.idle_s < SILENT_S:
             self._done(src, begin.stream, "The receiver is already receiving another snapshot.")
             return
+
         await self._drop()
         if not self._is_allowed():
             self._done(src, begin.stream, "The receiver is writing or installing a snapshot.")
             return
+
         epoch = decode_epoch(begin.epoch)
         writer = await asyncio.to_thread(self._store.begin, snap, epoch)
         self._incoming = _IncomingSnapshot(src, begin.stream, snap, epoch, writer)

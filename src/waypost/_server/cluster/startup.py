@@ -140,26 +140,32 @@ async def open_node(
         Invalid: The configuration is inconsistent or conflicts with the data directory.
     """
     _validate(config)
+
     keys = None if port is None else port.keys
     data_dir = "" if config.etcd.endpoints else config.data_dir
     settings = msgspec.structs.replace(node_settings or NodeSettings(), data_dir=data_dir)
     new_node = partial(Node, config.name, settings=settings, clock=clock, keys=keys)
+
     if config.etcd.endpoints:
         return await _open_over_etcd(config, clock, on_fatal, new_node, settings.shut_out)
+
     # A stack closes the disk only once, even if both the storage and this function clean up.
     cleanup = contextlib.ExitStack()
     if disk is None and config.data_dir:
         disk = WatchedDisk(config.data_dir)
         cleanup.callback(disk.shut)
+
     if disk is None:
         node = new_node(secrets.token_hex(8), Catalog())
         secured = config.must_be_secured
         engine = engine_in_memory(node, on_fatal)
         node.start(engine, NoPeers(), waits_until_secured=secured, bootstraps_secured=secured)
         return node
+
     try:
         is_new = IDENTITY not in disk.names()
         identity = await _identity(config, disk, port)
+
         guard = None
         if port is not None and port.is_fixed and is_implicit(identity):
             guard = ClaimGuard(identity, disk, config.data_dir, is_new=is_new)
@@ -169,6 +175,7 @@ async def open_node(
     except BaseException:
         cleanup.close()
         raise
+
     if len(node.engine.status.members) == 1:
         await node.restore.recorded()
     return node
@@ -197,6 +204,7 @@ async def _open_over_etcd(
     etcd = config.etcd
     if config.must_be_secured:
         await require_private(etcd, "start this node with --insecure")
+
     with contextlib.closing(EtcdClient(etcd)) as client:
         may_create = not (config.must_be_secured or config.secret_file)
         find = partial(find_epoch, client, etcd.prefix, may_create=may_create)
@@ -204,16 +212,19 @@ async def _open_over_etcd(
             await discard_failed_entry(client, etcd.prefix, *await find(), config.name, shut_out)
         cluster, epoch = await find(accept_restored=config.accept_data_loss)
         registry_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
+
     node = new_node(registry_id or f"{epoch.lineage:016x}", Catalog(version=V1))
     # A new id for every process lets the peers distinguish it from an earlier one with this name.
     hello = _hello(config, node, cluster, generate_nid(), has_disk=False)
     me = Participant(min(epoch.members), node, hello)
     external_logs = EtcdOnDemand(me, etcd, config.settings)
+
     boot = Boot(epoch=epoch)
     member_time = MemberTime(clock)
     engine = _engine(
         config, boot, me.nid, epoch.lineage, 0, None, node, member_time, external_logs, on_fatal
     )
+
     try:
         assert external_logs.present is not None
         await external_logs.present.enter(engine)
@@ -222,6 +233,7 @@ async def _open_over_etcd(
     except BaseException:
         await engine.stop()
         raise
+
     peers = Cluster(
         hello,
         node,
@@ -233,6 +245,7 @@ async def _open_over_etcd(
         clock=clock,
         random=random,
     )
+
     node.on_new_access.append(partial(_stop_without_secret, node, engine))
     engine.start()
     external_logs.attach(engine)
@@ -242,6 +255,7 @@ async def _open_over_etcd(
         waits_until_secured=config.must_be_secured,
         bootstraps_secured=config.must_be_secured and not node.catalog.serial,
     )
+
     if is_new:
         InitialVersion(node, NEWEST).start()
     if registry_id:
@@ -296,14 +310,16 @@ def make_core(
     """Create the consensus state machine for the engine that ``epoch`` specifies."""
     if epoch.engine == ALONE:
         return SoloCore(me, boot)
-    kind = REPLICATED.get(epoch.engine)
-    if kind is None:
+
+    core_class = REPLICATED.get(epoch.engine)
+    if core_class is None:
         raise Invalid(
             f"Epoch {epoch.number} uses the engine {epoch.engine!r}, which this version does not "
             "support. Upgrade this node.",
             field="engine",
         )
-    return kind(
+
+    return core_class(
         me,
         epoch,
         boot,
@@ -341,18 +357,20 @@ def _open(
     cluster_id = int(identity.cluster, 16)
     catalog, snapshots, wal, boot = _recover(config, identity, disk)
     storage = Storage(wal, snapshots, shut)
+
     try:
         # The lineage is an id for the log's history. It equals the cluster id until a disaster
         # recovery assigns a new lineage, so read the lineage from the epoch. If the node has just
         # joined and has not started an epoch yet, use the epoch that its peers sent.
         epoch = boot.epoch or boot.left
-        begun = epoch or identity.epoch
-        _compare_options(config, me, boot.left or begun)
-        lineage = cluster_id if begun is None else begun.lineage
+        known_epoch = epoch or identity.epoch
+        _compare_options(config, me, boot.left or known_epoch)
+        lineage = cluster_id if known_epoch is None else known_epoch.lineage
         # Report the lineage to clients as the cluster id. After a disaster recovery, clients then
         # see a new id and discard their cached revisions.
         node = new_node(f"{lineage:016x}", catalog)
         _update_identity(disk, identity, boot, node.keys.fingerprint)
+
         applied = boot.snap.index
         member_time = MemberTime(clock)
         hello = _hello(config, node, identity.cluster, me, has_disk=True)
@@ -363,6 +381,7 @@ def _open(
     except BaseException:
         storage.close()
         raise
+
     cluster = Cluster(
         hello,
         node,
@@ -374,24 +393,28 @@ def _open(
         clock=clock,
         random=random,
     )
+
     if epoch is None and identity.epoch is not None:
         engine.begin_epoch(identity.epoch)
     engine.start()
     if isinstance(disk, WatchedDisk):
         disk.watch(engine.log_file_lost)
     external_logs.attach(engine)
+
     node.start(
         engine,
         cluster,
         waits_until_secured=config.must_be_secured or identity.bootstraps_secured,
         bootstraps_secured=identity.bootstraps_secured,
     )
+
     InitialVersion(node, identity.initial_version).start()
     if identity.is_restored or lineage != cluster_id:
         node.restore.begin(node.cluster)
     node.problems.add(
         lambda: missing_members(config.initial_cluster.keys(), engine.member_status.epoch, me)
     )
+
     cluster.search((*config.initial_cluster.values(), *config.seeds))
     if config.names_cluster and not config.follows_only:
         cluster.join()
@@ -421,6 +444,7 @@ def _recover(
     except Invalid as error:
         why = f"it does not match the other files: {error.message.partition('. ')[0]}"
         raise unreadable_identity(config.data_dir, why) from None
+
     for note in wal.notes:
         log.warning("recovery: %s", note)
     return catalog, snapshots, wal, boot
@@ -457,6 +481,7 @@ def _engine(
         random=random,
         settings=settings,
     )
+
     return MemberEngine(
         member,
         me=me,
@@ -495,6 +520,7 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
                 initial_version=NEWEST,
             )
         write_identity(disk, identity)
+
     if identity.node != config.name:
         raise Invalid(
             f"{config.data_dir} belongs to node {identity.node!r}, not {config.name!r}. Pass "
@@ -503,6 +529,7 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
         )
     if identity.claimed_by:
         raise claimed_error(identity, config.data_dir)
+
     if not identity.cluster:
         identity = await _find_cluster(config, disk, identity, port)
     return identity
@@ -554,6 +581,7 @@ def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
             "a cluster. Empty the directory to join, or remove --join to keep that registry.",
             field="join",
         )
+
     names = sorted(peer.name for peer in epoch.members.values())
     # A node that is still joining knows only the members that preceded it.
     if config.initial_cluster and sorted(config.initial_cluster) != names and me in epoch.members:
@@ -567,6 +595,7 @@ def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
             else "The option does not change the members of an existing cluster. Use 'waypost "
             "serve --join' or 'waypost cluster remove' for that.",
         )
+
     if config.follows_only and me in epoch.members:
         log.warning("Ignoring --learner because this node is already a voting member.")
 
@@ -584,6 +613,7 @@ def _update_identity(disk: Disk, identity: DirectoryIdentity, boot: Boot, finger
     epoch = boot.left or boot.epoch
     has_peers = identity.has_peers if epoch is None else set(epoch.members) != {identity.nid}
     updated = msgspec.structs.replace(identity, has_peers=has_peers, fingerprint=fingerprint)
+
     try:
         if updated != identity:
             write_identity(disk, updated)

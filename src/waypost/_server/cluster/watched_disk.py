@@ -74,8 +74,8 @@ class WatchedDisk(RealDisk):
         for name in self._segments.copy():
             active, inode = self._active
             try:
-                found = (self._path / name).stat()
-                is_lost = name == active and found.st_ino != inode
+                status = (self._path / name).stat()
+                is_lost = name == active and status.st_ino != inode
             except OSError as error:
                 is_lost = error.errno in _MISSING
             if is_lost and name in self._segments:

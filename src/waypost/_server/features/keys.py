@@ -127,11 +127,13 @@ class KeyOperations:
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
         """Run the operations atomically. Read-only transactions are served from local state."""
         self._admit(operations)
-        puts = [each for each in operations if isinstance(each, PutKey)]
+        puts = [operation for operation in operations if isinstance(operation, PutKey)]
         for put in puts:
             self._validate_put(put)
-        if all(is_read(each) for each in operations):
+
+        if all(is_read(operation) for operation in operations):
             return self._node.catalog.revision, rehearse(self._node.catalog, operations)
+
         self._require_room(puts)
         done = await self._registry.write([Transact(operations)])
         (outcome,) = done.outcomes
@@ -144,10 +146,11 @@ class KeyOperations:
         """Raise an error if a transaction is invalid, is not permitted or covers too many keys."""
         _validate_operations(operations)
         require(Transact(operations))
+
         covered = 0
-        for each in operations:
-            if isinstance(each, ReadKey | DropKey) and each.is_prefix:
-                covered += sum(map(len, self._node.catalog.keys.chunks_under(each.key)))
+        for operation in operations:
+            if isinstance(operation, ReadKey | DropKey) and operation.is_prefix:
+                covered += sum(map(len, self._node.catalog.keys.chunks_under(operation.key)))
             if covered > TREE_KEYS_MAX:
                 raise Invalid(
                     f"The get-tree and delete-tree operations cover more than {TREE_KEYS_MAX} "
@@ -166,6 +169,7 @@ class KeyOperations:
                 f"in total, but the limit is {LOCK_SESSION_CHARS_MAX}. Use fewer checks.",
                 field="holder",
             )
+
         lock_session_id = full_key(_new_lock_session_id(), namespace)
         commands: list[Command] = []
         session = session_of(lock_session_id)
@@ -173,6 +177,7 @@ class KeyOperations:
         node = self._node
         if lease_ms:
             commands.append(Attach(session, node.name, lease_ms, lease_ms))
+
         commands.append(
             OpenLockSession(
                 lock_session_id,
@@ -185,6 +190,7 @@ class KeyOperations:
                 await self._bound(request.node, request.service_checks),
             )
         )
+
         done = await self._registry.write(commands)
         # The write has created the lease even if the lock session could not be opened. Always track
         # the lease, because an untracked lease would never expire.
@@ -192,6 +198,7 @@ class KeyOperations:
             node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None
             )
+
         unwrap(done.outcomes[-1])
         return done.revision, lock_session_id
 
@@ -204,7 +211,8 @@ class KeyOperations:
         has_agent = agent_session(self._node.catalog.checks.of_node(node)) is not None
         alive = bound_check("", ALIVE) if has_agent else ALIVE
         if self._node.catalog.mode == "open" or set(check_ids) <= {ALIVE}:
-            return tuple(alive if each == ALIVE else each for each in check_ids)
+            return tuple(alive if check_id == ALIVE else check_id for check_id in check_ids)
+
         await self._node.barrier()
         references: list[str] = []
         for check_id in dict.fromkeys(check_ids):
@@ -227,11 +235,13 @@ class KeyOperations:
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.freshness.require_majority()
         lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
+
         # Another node may have opened the lock session just now. Catch up with the log, and then
         # repeat the lookup.
         if lock_session is None:
             await self._node.barrier()
             lock_session = self._open_one(lock_session_id)
+
         if lock_session.ttl_ms:
             await self._renew(lock_session)
             self._open_one(lock_session_id)
@@ -240,13 +250,15 @@ class KeyOperations:
     async def _renew(self, lock_session: LockSession) -> None:
         node = self._node
         session_id = session_of(lock_session.id)
-        held = node.owned(session_id)
-        if held is not None:
-            node.sessions.renewed(held, node.clock())
+        owned = node.owned(session_id)
+        if owned is not None:
+            node.sessions.renewed(owned, node.clock())
+
         session = node.catalog.sessions.find(session_id)
         lease_ms = LEASE_TTLS * lock_session.ttl_ms
-        if session is None or held is not None:
+        if session is None or owned is not None:
             return
+
         if session.node != node.name:
             try:
                 await node.peers.call_owner(session.node, session_id)
@@ -256,6 +268,7 @@ class KeyOperations:
                 pass
             else:
                 return
+
         done = await self._registry.write([Attach(session_id, node.name, lease_ms, lease_ms)])
         if self._registry.visible().catalog.lock_sessions.find(lock_session.id) is None:
             # The lock session was closed during the write, so remove the lease that the write
@@ -280,6 +293,7 @@ class KeyOperations:
                 f"{PAYLOAD_BYTES_MAX}. Send a reference to the data instead.",
                 field="payload",
             )
+
         for name in ("name", "node", "service", "tag"):
             text = short_key(event.name) if name == "name" else getattr(event, name)
             if len(text) > EVENT_TEXT_CHARS_MAX:
@@ -287,6 +301,7 @@ class KeyOperations:
                     f"The event's {name} must not exceed {EVENT_TEXT_CHARS_MAX} characters.",
                     field=name,
                 )
+
         done = await self._registry.write([event])
         unwrap(done.outcomes[0])
         return done.revision
@@ -305,9 +320,11 @@ class KeyOperations:
                 "Split it across several keys.",
                 field="value",
             )
+
         # Check write access first, or the error would refer to the key lookup below.
         require(command)
         self._require_room([command])
+
         principal = PRINCIPAL.get()
         if command.acquire and principal is not None and principal.usage is not None:
             pair = self._node.catalog.keys.find(command.key)
@@ -319,24 +336,31 @@ class KeyOperations:
         limit = self._node.settings.keys_bytes_max
         keys = self._registry.visible().catalog.keys
         size = self._node.catalog.keys.size
-        grows = 0
+        growth = 0
+
         for put in puts:
             before = keys.find(put.key)
             if before is None:
-                grows += len(put.key.encode()) + len(put.value) + PAIR_BYTES
+                growth += len(put.key.encode()) + len(put.value) + PAIR_BYTES
             else:
-                grows += len(put.value) - len(before.value)
-        if grows > 0 and size + grows > limit:
+                growth += len(put.value) - len(before.value)
+
+        if growth > 0 and size + growth > limit:
             raise Full(
                 f"The key-value store is full ({size >> 10} of {limit >> 10} KiB used). Delete "
                 "some keys, or restart every node with a larger --keys-max."
             )
-        if grows > 0 and (principal := PRINCIPAL.get()) is not None and principal.usage is not None:
+
+        if (
+            growth > 0
+            and (principal := PRINCIPAL.get()) is not None
+            and principal.usage is not None
+        ):
             tenant = tenant_of(principal.identity.name)
-            has = self._node.catalog.owners.held_by_tenant(tenant, KEY)
-            if grows > fair_room(limit - size, has):
+            tenant_size = self._node.catalog.owners.held_by_tenant(tenant, KEY)
+            if growth > fair_room(limit - size, tenant_size):
                 raise Full(
-                    f"{describe(tenant, 'The')} has {has >> 10} KiB of keys, which is its share "
+                    f"{describe(tenant, 'The')} has {tenant_size >> 10} KiB of keys, which is its share "
                     f"of the {limit >> 10} KiB of the key-value store. Delete some keys, or "
                     "restart every node with a larger --keys-max."
                 )
@@ -349,19 +373,22 @@ def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
     """
     remaining = pairs[TREE_KEYS_MAX].key
     drops = list[Command]()
-    at = 0
-    while at < TREE_KEYS_MAX and len(drops) < _DROPS_MAX:
-        key = pairs[at].key
+    position = 0
+
+    while position < TREE_KEYS_MAX and len(drops) < _DROPS_MAX:
+        key = pairs[position].key
         if remaining.startswith(key):
             drops.append(DropKey(key))
-            at += 1
+            position += 1
         else:
             # The key sorts first and is not a prefix of the other, so some character differs.
             shared = next(n for n, character in enumerate(key) if character != remaining[n])
             prefix = key[: shared + 1]
             drops.append(DropKey(prefix, is_prefix=True))
-            at = bisect_right(pairs, prefix, at, key=lambda pair: pair.key[: len(prefix)])
-    return drops, at
+            position = bisect_right(
+                pairs, prefix, position, key=lambda pair: pair.key[: len(prefix)]
+            )
+    return drops, position
 
 
 def _new_lock_session_id() -> str:
@@ -380,6 +407,7 @@ def _validate_operations(operations: list[Operation]) -> None:
             f"{OPERATIONS_MAX}. Split it into several transactions.",
             field="operations",
         )
+
     for operation in operations:
         _validate_operation(operation)
         validate_fields(operation)

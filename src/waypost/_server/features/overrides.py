@@ -82,6 +82,7 @@ class OverrideOperations:
         """Set an operator's values above the provider's, after removing the fields in ``reset``."""
         command = Override(service, instance_id, values, reset)
         require(command)
+
         await self._node.barrier()
         validate_override(self._node.catalog, command)
         done = await self._registry.write_setting([command])
@@ -98,6 +99,7 @@ class OverrideOperations:
         principal = PRINCIPAL.get()
         if not _may_operate(key[0]):
             return False
+
         share = catalog.owners.owned.get(key)
         # The catalog records no owner for the instances that an operator token registers.
         registrant = OPERATOR if share is None else share.owner
@@ -134,6 +136,7 @@ class OverrideOperations:
         self._node.admit("list")
         if service:
             require_request(wire.RESOLVE, "resolve", service)
+
         shows = self._registry.visible().catalog.shows
         table = self._node.catalog.overrides
         keys = [
@@ -155,6 +158,7 @@ class OverrideOperations:
             left_ms = self._left_ms(key)
             if values == NO_VALUES or left_ms == 0:
                 continue
+
             host = table.layers[key].host
             override = InstanceOverride(
                 *key,
@@ -207,6 +211,7 @@ def validate_override(catalog: Catalog, command: Override) -> None:
             field="why",
         )
     _validate_reason(values.why)
+
     record = catalog.find(command.service, command.id)
     placeholder = Instance(command.service, command.id, "localhost", NO_PORT)
     validate_instance(

@@ -83,6 +83,7 @@ class Machines:
                     f"Another agent at {address} already has the name {report.name!r}. Run one "
                     "agent per machine, and give each machine its own host name or --name."
                 )
+
         for twin in self._twins(report):
             if is_live_agent(twin):
                 raise Rejected(
@@ -96,9 +97,11 @@ class Machines:
         session = self.session_of(report.name)
         if is_live_agent(session) and self._has_session(report) and not self._new_entry(report):
             return False
+
         await self._node.barrier()
         self.require_free_name(report)
         await self._remove_predecessors(report)
+
         if is_new := not self._has_session(report):
             check = Check(
                 ALIVE,
@@ -110,6 +113,7 @@ class Machines:
             )
             # The catalog refuses this write if another agent has taken the name meanwhile.
             await self._write(PutCheck("", "", report.name, check, "passing", ALIVE_OUTPUT))
+
         if entry := self._new_entry(report):
             await self._write(PutNode(entry))
         return is_new
@@ -124,6 +128,7 @@ class Machines:
         name = report.name
         require_removal(name)
         validate_node_name(name)
+
         await self._node.barrier()
         session = self.session_of(name)
         if session is None and not report.run:
@@ -131,6 +136,7 @@ class Machines:
                 f"The machine {name!r} has no agent, or has already left. To remove a node of the "
                 "registry, use 'waypost cluster remove'."
             )
+
         if session is None or not report.run or _is_held_by(session, report):
             await self._remove(RemoveMachine(name))
 
@@ -138,6 +144,7 @@ class Machines:
         """Record that an agent stops cleanly. The session of its next process replaces the mark."""
         require_request(wire.AGENT_REPORT, "stop the agent of", report.name)
         await self._node.barrier()
+
         session = self.session_of(report.name)
         if session is not None and _is_held_by(session, report):
             check = structs.replace(session.check, is_stopped=True)
@@ -163,7 +170,9 @@ class Machines:
         """Return the sessions that the sender's key has opened under other names."""
         names = self._node.catalog.nodes.with_node_id(_id_of(report.key))
         sessions = (self.session_of(name) for name in names if name != report.name)
-        return [each for each in sessions if each is not None and _has_key(each, report.key)]
+        return [
+            session for session in sessions if session is not None and _has_key(session, report.key)
+        ]
 
     async def _remove_predecessors(self, report: agent_wire.AgentReport) -> None:
         """Remove the instances that would be duplicated or revived by the sender's session."""

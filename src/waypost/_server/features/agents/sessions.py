@@ -129,10 +129,11 @@ class AgentOperations:
     def _applied(self, _: Revision, applied: Applied) -> None:
         if applied.rechecked:
             self._count(applied.rechecked)
+
         if applied.has_new_access and any(
-            isinstance(each, _REVOKING)
+            isinstance(command, _REVOKING)
             for _, commands, _ in applied.attributed
-            for each in commands
+            for command in commands
         ):
             self._changes[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
 
@@ -143,20 +144,24 @@ class AgentOperations:
             # The agent forgets the registrations that a listing omits, and deletes its cache if it
             # is denied, so do not lag behind.
             await node.barrier()
+
         require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
         validate_node(NodeEntry(report.name, report.address))
         if report.has_unsent_failures and not is_live_agent(self.machines.session_of(report.name)):
             # A machine that returns must not show its old results as current.
             raise Unavailable("The agent is sending the results of its checks to the registry.")
+
         if not await self.machines.join(report):
             await self._renew_session(report.name)
         if report.has_lost_checks:
             with suppress(Overloaded):  # The session is renewed, and the next report tries again.
                 await self._fail_lost(report)
+
         checks = node.catalog.checks
         version = secrets.token_bytes(_VERSION_BYTES)
         if checks.of_node(report.name):
             version = checks.versions.setdefault(report.name, version)
+
         session = self._session_id(report.name)
         namespace = identity_namespace(PRINCIPAL.get())
         changes = self._summarize_changes()
@@ -173,10 +178,11 @@ class AgentOperations:
         """
         failed = None if report.failed_checks is None else set(report.failed_checks)
         lost = [
-            each
-            async for each in cooperatively(_probed(report.name, await self._states(report.name)))
-            if failed is None or not each.output or check_hash(each) in failed
+            state
+            async for state in cooperatively(_probed(report.name, await self._states(report.name)))
+            if failed is None or not state.output or check_hash(state) in failed
         ]
+
         await self._fail(lost, _LOST_OUTPUT)
 
     async def _renew_session(self, name: NodeName) -> None:
@@ -191,6 +197,7 @@ class AgentOperations:
         """
         require_request(wire.AGENT_RESULTS, RUN_AGENT, batch.sender.name)
         self.machines.require_free_name(batch.sender)
+
         commands: list[Command] = [
             msgspec.structs.replace(result, output=cut_output(result.output), is_silent=False)
             for result in batch.results
@@ -198,6 +205,7 @@ class AgentOperations:
         ]
         if not commands:
             return
+
         principal = PRINCIPAL.get()
         if principal is not None and principal.usage is not None:
             # Count the commands toward the identity's write rate.
@@ -211,12 +219,14 @@ class AgentOperations:
         part = encode_part(commands)
         for command in commands:
             validate_fields(command)
+
         node.admit("register")
         end = node.pending_results.begin(current_account(), len(commands), len(part))
         done: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
         request_id = node.awaited.expect([(done, len(commands))])
         done.add_done_callback(lambda _: end())
         node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
+
         # asyncio.shield would log a traceback if the write failed after the agent had left.
         done.add_done_callback(lambda _: done.cancelled() or done.exception())
         await asyncio.wait([done])
@@ -233,6 +243,7 @@ class AgentOperations:
         """List a machine's entries, and fail the checks that exceed their owner's share."""
         require_request(wire.AGENT_ENTRIES, RUN_AGENT, name)
         keys = list(self._node.catalog.nodes.each_on(name))
+
         ttls_ms = dict[str, int]()
         states = await self._states(name)
         async for state in cooperatively(states):
@@ -240,22 +251,25 @@ class AgentOperations:
             check_id = abbreviated(state.check.id)
             ttl_ms = state.check.ttl_ms
             ttls_ms[check_id] = max(ttls_ms.get(check_id, 0), ttl_ms * (state.check.kind == "ttl"))
+
         sized = [
-            (self._owner_of(each), len(wire.encode((each.service, each.id, each.check))), each)
-            async for each in cooperatively(_probed(name, states))
+            (self._owner_of(state), len(wire.encode((state.service, state.id, state.check))), state)
+            async for state in cooperatively(_probed(name, states))
         ]
         sized = in_turns(sized, lambda each: each[0], lambda each: each[1])
+
         probed = dict[str, list[CheckState]]()
         unprobed = list[CheckState]()
-        left = PROBED_BYTES_MAX
+        left_bytes = PROBED_BYTES_MAX
         async for owner, size, state in cooperatively(sized):
-            if (left := left - size) < 0:
+            if (left_bytes := left_bytes - size) < 0:
                 unprobed.append(state)
             else:
                 short = msgspec.structs.replace(state, output=abbreviated(state.output))
                 probed.setdefault(owner, []).append(short)
         await self._fail(unprobed, _NO_ROOM_OUTPUT)
-        ids = [abbreviated(each) for _, each in keys]
+
+        ids = [abbreviated(instance_id) for _, instance_id in keys]
         return agent_wire.AgentEntries(ids, ttls_ms, probed, self._session_id(name))
 
     async def _states(self, name: NodeName) -> list[CheckState]:
@@ -272,13 +286,14 @@ class AgentOperations:
     async def _fail(self, states: list[CheckState], output: str) -> None:
         """Make checks critical because no result will arrive for them."""
         commands: list[Command] = [
-            ReportCheck(each.service, each.id, each.node, each.check.id, "critical", output)
-            for each in states
-            if each.status != "critical" or each.has_timed_out or not each.output
+            ReportCheck(state.service, state.id, state.node, state.check.id, "critical", output)
+            for state in states
+            if state.status != "critical" or state.has_timed_out or not state.output
         ]
+
         for start in range(0, len(commands), ITEMS_MAX):
             await self._write_results(commands[start : start + ITEMS_MAX])
 
 
 def _probed(name: NodeName, states: list[CheckState]) -> list[CheckState]:
-    return [each for each in states if agent_of(each.check)[0] == name]
+    return [state for state in states if agent_of(state.check)[0] == name]

@@ -48,6 +48,7 @@ async def agents_of(node: Node) -> list[AgentHealth]:
         async for states in cooperatively(list(node.catalog.checks.nodes.values()))
         if (session := agent_session(states))
     ]
+
     ranked = await sorted_cooperatively(agents, lambda agent: (agent.is_alive, agent.name))
     return await list_cooperatively(ranked)
 
@@ -68,6 +69,7 @@ class AgentSurvey:
         checks = self._node.catalog.checks
         if checks.revision == self._revision and not self._silent:
             return
+
         self._revision, now_ms = checks.revision, node.writes.cluster_ms(node.clock())
         up = 0
         silent = list[str]()
@@ -80,18 +82,21 @@ class AgentSurvey:
                 is_error = is_recent and not session.check.is_stopped
                 (silent if is_error else gone).append(session.node)
             yield
+
         self._up, self._silent, self._gone = up, sorted(silent), sorted(gone)
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield one problem for the silent agents, and one for the stopped or retired ones."""
         if self._node.is_cut_off:
             return
+
         if self._silent:
             message = (
                 f"The registry hears nothing from the agent of {listed(self._silent)}. Check that "
                 "the agent is running, and request /readyz from it to see why it is not connected."
             )
             yield NodeProblem("AgentDown", "error", message, "silent agents", scope="clients")
+
         if self._gone:
             message = (
                 f"The agent of {listed(self._gone)} was stopped, or has been down for more than "

@@ -47,17 +47,20 @@ async def node_bundle(registry: NodeRegistry, config: msgspec.Struct | None) -> 
         "members": node.peers.members(),
         "consensus": list(node.engine.trace.events),
     }
+
     libraries = {name: getattr(sys.modules.get(name), "__version__", None) for name in _LIBRARIES}
     system = f"{platform.system()} {platform.release()} {platform.machine()}"
     threads = sys._current_frames().values()  # pyright: ignore[reportPrivateUsage]
     stacks = [_positions(traceback.walk_stack(frame))[::-1] for frame in threads]
+
     tasks = Counter[tuple[str, ...]]()
     async for task in cooperatively(asyncio.all_tasks()):
         tasks[_positions(_awaiting(task.get_coro()))] += 1
+
     return {
         "versions": {"python": sys.version, "system": system, **libraries},
         **{name: _public(part, name) for name, part in parts.items()},
-        "metrics": {each.name: each.samples for each in registry.metrics.collect()},
+        "metrics": {metric.name: metric.samples for metric in registry.metrics.collect()},
         "threads": stacks,
         "tasks": [{"count": count, "stack": stack} for stack, count in tasks.most_common()],
     }

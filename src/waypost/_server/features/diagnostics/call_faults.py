@@ -92,11 +92,13 @@ class CallFaults:
         node = self._node
         while True:
             await wakeups().sleep(ROUND_S)
+
             failed = await self._reachability.repeat_failed(_TESTS_PER_ROUND)
             own = [key async for key in cooperatively(failed) if self._is_unreached(key)]
             if own:
                 self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
             self._by_node[node.name] = (own, node.clock())
+
             self._unreached = {}
             for sender, (keys, at_ns) in list(self._by_node.items()):
                 if node.clock() - at_ns >= 2 * ROUND_S * 1e9:

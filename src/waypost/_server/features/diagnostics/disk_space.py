@@ -52,6 +52,7 @@ class DiskSpace:
             total, _, free = await asyncio.to_thread(shutil.disk_usage, directory)
         except OSError:  # The engine reports a lost or failing disk.
             total = free = 0
+
         # Some network file systems report a size of 0.
         self.total_bytes, self.free_bytes = (total, free) if total else (None, None)
 

@@ -30,14 +30,17 @@ def explain(health: ServiceHealth, crash: Crash | None) -> str:
     """Explain a service's state by its instance counts, or return "" if they show no fault."""
     if health.state == "registered":
         return "No health check or reported response shows whether the service works."
+
     is_complete = health.pickable >= max(health.instances, 1) and not health.is_below_minimum
     if health.state == "healthy" or is_complete:
         return ""
+
     if health.instances:
         counts = ", ".join(f"{count} {state}" for state, count in health.by_health.items())
         usable = f"Usable instances: {health.pickable} of {health.instances} ({counts})."
         minimum = f"The declared minimum is {health.min_instances}."
         return f"{usable} {minimum}" if health.is_below_minimum else usable
+
     if crash is not None:
         return f"The last instance, {crash.id}, was removed ({crash.why})."
     if health.cause == "called":

@@ -49,12 +49,13 @@ async def changes_of(
             "to fetch more changes.",
             field="limit",
         )
-    found: list[PastChange] = []
+
+    changes: list[PastChange] = []
     async for entry in cooperatively(
         history.backwards(request.service, request.before or history.revision + 1)
     ):
         if _time_ms(entry) < request.time_ms:
-            return PastChanges(found)
+            return PastChanges(changes)
         async for service, kind, author, row in cooperatively(entry.changes[::-1]):
             if request.service in ("", service) and shows(service):
                 record = unpack(row)
@@ -62,10 +63,11 @@ async def changes_of(
                 if request.id in ("", record.instance.id):
                     when = entry.revision, _time_ms(entry)
                     what = instance_view(record), _event_of(kind, record)
-                    found.append(PastChange(*when, kind, author.protocol, *who, *what))
-        if len(found) >= request.limit:
-            return PastChanges(found, entry.revision)
-    return PastChanges(found, is_complete=begins_ms(history) <= request.time_ms)
+                    changes.append(PastChange(*when, kind, author.protocol, *who, *what))
+        if len(changes) >= request.limit:
+            return PastChanges(changes, entry.revision)
+
+    return PastChanges(changes, is_complete=begins_ms(history) <= request.time_ms)
 
 
 def _event_of(kind: ChangeKind, record: Record) -> InstanceEvent:
@@ -85,6 +87,7 @@ async def with_rules(
     """Add the changes to splits and call settings to a page, and cut it to the limit again."""
     if request.id:
         return page
+
     events: list[PastSplit | PastCallSettings] = []
     async for change in cooperatively(list(reversed(history.changes))):
         revision = change.revision
@@ -95,8 +98,9 @@ async def with_rules(
         is_due = not request.before or revision < request.before
         if is_due and request.service in ("", service) and shows(service):
             events.append(_past_rule(change, with_names=shows_author(service)))
+
     revisions = sorted(
-        [each.revision for each in page.changes] + [each.revision for each in events]
+        [event.revision for event in page.changes] + [event.revision for event in events]
     )
     if not events or len(revisions) < request.limit:
         has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
@@ -105,13 +109,14 @@ async def with_rules(
     else:
         oldest = revisions[-request.limit]
         is_complete = True
-    events = [each for each in events if each.revision >= oldest]
+
+    events = [event for event in events if event.revision >= oldest]
     return PastChanges(
-        [each for each in page.changes if each.revision >= oldest],
+        [change for change in page.changes if change.revision >= oldest],
         oldest,
         is_complete,
-        [each for each in events if isinstance(each, PastSplit)],
-        [each for each in events if isinstance(each, PastCallSettings)],
+        [event for event in events if isinstance(event, PastSplit)],
+        [event for event in events if isinstance(event, PastCallSettings)],
     )
 
 
@@ -119,8 +124,10 @@ def _past_rule(change: RuleChange, *, with_names: bool) -> PastSplit | PastCallS
     author = change.author
     when = (change.revision, change.time_ms)
     who = (author.name, author.address) if with_names else ("", "")
+
     if change.calls is not None:
         return PastCallSettings(*when, author.protocol, *who, change.service, change.calls)
+
     split = split_of(change.service, change.rule, with_names=with_names)
     why = ""
     if split.rollout is not None:
@@ -137,15 +144,18 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         TooOld: The history does not reach back that far.
     """
     if time_ms >= NOW_MS:
-        now = await list_cooperatively(catalog.records(service))
-        return PastService(now, [], await _rule_at(catalog, service, time_ms))
+        current = await list_cooperatively(catalog.records(service))
+        return PastService(current, [], await _rule_at(catalog, service, time_ms))
+
     if time_ms < (first_ms := begins_ms(catalog.history)):
         begins = datetime.fromtimestamp(first_ms / 1000, UTC)
         raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
+
     # Capture both sources before pausing, so that the history ends where the records begin.
     present = catalog.records(service)
     rows = rows_of(catalog.history, service, catalog.revision)
     records = {record.instance.id: record async for record in cooperatively(present)}
+
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(rows):
         record = unpack(row)
@@ -160,6 +170,7 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
                 del records[instance_id]
             elif is_later:
                 uncertain.add(instance_id)
+
     rule = await _rule_at(catalog, service, time_ms)
     return PastService(list(records.values()), sorted(uncertain), rule)
 

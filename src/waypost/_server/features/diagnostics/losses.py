@@ -53,19 +53,22 @@ class Losses:
                     del self._arrivals[next(iter(self._arrivals))]
             elif kind == "down" and not self._count(name):
                 self._arrivals.pop(name, None)
+
         for record in applied.crashed:
             left = -1 if self._take_replacement(record) else self._count(record.instance.service)
             self._add(record, record.why, left)
+
         for record, _incarnation in applied.superseded:
             if record.suspect:  # The process has restarted before its eviction.
                 self._add(record, "connection lost", -1)
+
         for name in applied.changed if self._losses else ():
             if name in self._losses:
                 # A replaced instance must not be missed again when the service is scaled down.
                 count = self._count(name)
                 self._losses[name] = [
-                    each._replace(left=-1) if count > each.left else each
-                    for each in self._losses[name]
+                    loss._replace(left=-1) if count > loss.left else loss
+                    for loss in self._losses[name]
                 ]
 
     def _take_replacement(self, record: Record) -> bool:
@@ -75,6 +78,7 @@ class Losses:
         """
         if record.silence is None:
             return False
+
         arrivals = self._arrivals.get(record.instance.service, [])
         for at_ms, row in arrivals:
             if at_ms > record.silence.heard_ms and unpack(row).instance.id != record.instance.id:
@@ -91,11 +95,13 @@ class Losses:
         rule = catalog.routing(instance.service)
         if rule and not rule.accepts(instance.version):
             return  # The rollout reports this crash, and the instance needs no replacement.
+
         losses = self._recent(instance.service, catalog.now_ms)
         place = instance.host, instance.version
         restarted = [
             loss for loss in losses if (loss.host, loss.version) == place and loss.left < 0
         ]
+
         loss = _Loss(
             id=instance.id,
             host=instance.host,
@@ -109,7 +115,7 @@ class Losses:
         )
 
         self._losses.pop(instance.service, None)
-        others = [each for each in losses if each not in restarted]
+        others = [other for other in losses if other not in restarted]
         self._losses[instance.service] = [*others, loss][-NAMES_MAX:]
         if len(self._losses) > _SERVICES_MAX:
             del self._losses[next(iter(self._losses))]

@@ -97,6 +97,7 @@ class MissingServices:
             *(yield from self._watched(now_s)),
             *consumers.repeated_lookups(self._node.catalog.services.by_name, WANTED_S),
         ]
+
         own = list[_Call]()
         counts = Counter[str]()
         for name, account in dict.fromkeys(calls):
@@ -105,10 +106,12 @@ class MissingServices:
                 own.append((name, account))
                 counts[tenant] += 1
             yield
+
         had_calls = bool(self._own)
         self._own = own
         if had_calls or self._own:
             self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
+
         self._relayed = {k: v for k, v in self._relayed.items() if now_s - v[1] < _RELAYED_S}
         relayed = (call for some, _ in self._relayed.values() for call in some)
         # Sorting makes every node name the same caller.
@@ -121,6 +124,7 @@ class MissingServices:
             validate_service(name)  # This also rejects a name that selects another site.
         except Invalid:
             return False
+
         table = catalog.declarations
         is_declared = name in table.services or table.program_kind(name)
         return not (name == OWN_SERVICE or is_declared or self.has_instances(name))
@@ -130,6 +134,7 @@ class MissingServices:
         calls = list[_Call]()
         before = self._watched_s
         self._watched_s = {}
+
         for name in watches.keys() - self._node.catalog.services.by_name.keys():
             since_s = self._watched_s[name] = before.get(name, now_s)
             accounts = set[str]()

@@ -69,10 +69,12 @@ class RecentIncrease:
         """Sample the counter, and return its increase."""
         samples = self._samples
         count = self._read()
+
         while samples and now_ns - samples[0][0] > WINDOW_NS:
             _, self._before_window = samples.popleft()
         if not samples or (count != samples[-1][1] and now_ns - samples[-1][0] >= _SAMPLE_NS):
             samples.append((now_ns, count))
+
         return count - self._before_window
 
 
@@ -96,12 +98,14 @@ class Monitor:
         self.placements = PlacementStates(node, states.losses)
         self._rollouts = rollouts
         self._states = states
+
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.expired)
         self._changed = set(node.catalog.services.by_name)
         self._scan = self._scan_changed()
+
         node.observers.on_services_changed.append(self._changed.update)
         node.on_tick.extend((self._continue_scan, self._begin_survey))
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):

@@ -33,6 +33,7 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
     status = registry.status()
     ending = sum(left_ms < WARN_OF_END_MS for left_ms in tokens_left_ms(node).values())
     catalog = node.catalog
+
     return [
         _problem_metric(node),
         *_consensus_metrics(node),
@@ -67,8 +68,9 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
     """Return the metrics that show how busy the node is and how much work it rejects."""
     syncs, sync_s = node.engine.syncs
     shed: list[tuple[dict[str, str], float]] = [
-        ({"kind": kind}, float(n)) for kind, n in node.admission.shed.items()
+        ({"kind": kind}, float(count)) for kind, count in node.admission.shed.items()
     ]
+
     return [
         metric("waypost_commands_total", node.commands_applied),
         metric("waypost_log_syncs_total", syncs),
@@ -80,47 +82,57 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
         metric("waypost_files_max", files.max),
         metric(
             "waypost_connections_refused_total",
-            [({"protocol": protocol}, float(n)) for protocol, n in files.refused.items()],
+            [({"protocol": protocol}, float(count)) for protocol, count in files.refused.items()],
         ),
     ]
 
 
 def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
-    worst_first = [each for each in worst_first if each.state != "absent"]
-    some = worst_first[:SERVICES_MAX]
-    some += (each for each in worst_first[SERVICES_MAX:] if each.state in ("degraded", "down"))
+    worst_first = [health for health in worst_first if health.state != "absent"]
+    listed = worst_first[:SERVICES_MAX]
+    listed += (
+        health for health in worst_first[SERVICES_MAX:] if health.state in ("degraded", "down")
+    )
+
     by_health = [
-        ({"service": each.service, "health": health}, float(count))
-        for each in some
-        for health, count in each.by_health.items()
+        ({"service": service.service, "health": health}, float(count))
+        for service in listed
+        for health, count in service.by_health.items()
     ]
-    pickable = [({"service": each.service}, float(each.pickable)) for each in some]
-    minimums = [({"service": e.service}, float(e.min_instances)) for e in some if e.min_instances]
-    states = [({"service": each.service, "state": each.state}, 1.0) for each in some]
+    pickable = [({"service": service.service}, float(service.pickable)) for service in listed]
+    minimums = [
+        ({"service": service.service}, float(service.min_instances))
+        for service in listed
+        if service.min_instances
+    ]
+    states = [({"service": service.service, "state": service.state}, 1.0) for service in listed]
+
     return [
         metric("waypost_service_state", states),
         metric("waypost_service_min_instances", minimums),
         metric("waypost_service_instances", by_health),
         metric("waypost_service_pickable", pickable),
-        metric("waypost_services_unlisted", len(worst_first) - len(some)),
+        metric("waypost_services_unlisted", len(worst_first) - len(listed)),
     ]
 
 
 def _consensus_metrics(node: Node) -> list[Metric]:
     status = node.engine.member_status
     trace = node.engine.trace
-    voters = [each for each in node.peers.members() if each.votes]
+    voters = [member for member in node.peers.members() if member.votes]
     count = len(node.engine.status.members)
-    followers = [each for each in voters if each.role == "follower" and status.role == "leader"]
-    lags = [({"peer": each.name}, float(max(0, status.commit - each.held))) for each in followers]
+    followers = [voter for voter in voters if voter.role == "follower" and status.role == "leader"]
+    lags = [({"peer": peer.name}, float(max(0, status.commit - peer.held))) for peer in followers]
+
     buckets = zip((*map(str, SYNC_BUCKETS_S), "+Inf"), accumulate(trace.syncs), strict=True)
     syncs = [({"le": bound}, float(below)) for bound, below in buckets]
     syncs.append(({}, node.engine.syncs[1] if any(trace.syncs) else 0))
+
     build = {"version": exact_version(), "engine": status.epoch.engine}
     return [
         metric("waypost_build_info", [(build, 1)]),
         metric("waypost_members", count),
-        metric("waypost_members_up", count - sum(each.role == "away" for each in voters)),
+        metric("waypost_members_up", count - sum(voter.role == "away" for voter in voters)),
         metric("waypost_quorum", 0 if status.epoch.engine == "etcd" else count // 2 + 1),
         metric("waypost_has_leader", float(bool(node.leader))),
         metric(
@@ -135,13 +147,14 @@ def _consensus_metrics(node: Node) -> list[Metric]:
 
 def _of_process() -> list[Metric]:
     """Return the process metrics, under the standard names of the Prometheus client libraries."""
-    found = {"cpu_seconds_total": time.process_time()}
+    values = {"cpu_seconds_total": time.process_time()}
     if sys.platform == "linux":
         with suppress(OSError):  # A sandbox may hide /proc.
-            found["max_fds"] = os.sysconf("SC_OPEN_MAX")
+            values["max_fds"] = os.sysconf("SC_OPEN_MAX")
             # Since Linux 6.2, the size is the number of entries. Listing thousands of them is slow.
             files = Path("/proc/self/fd")
-            found["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
+            values["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
             pages = int(Path("/proc/self/statm").read_text().split()[1])
-            found["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
-    return [metric(f"process_{name}", value) for name, value in found.items()]
+            values["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
+
+    return [metric(f"process_{name}", value) for name, value in values.items()]

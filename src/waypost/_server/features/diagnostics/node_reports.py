@@ -90,6 +90,7 @@ class NodeReports:
             monotonic() * 1000,
             details=details,
         )
+
         match topic:
             case "consensus":
                 report.events = [*engine.trace.events, *engine.trace.writes]
@@ -138,16 +139,17 @@ class NodeReports:
                     async with asyncio.timeout(WAIT_S):
                         body = await self._channel.call(name, request)
                     report = msgspec.msgpack.decode(body, type=NodeReport)
+
                 # As in NTP, assume that the peer read its clock halfway through the round trip.
                 shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms
                 report.events = [
                     msgspec.structs.replace(
-                        each, time_ms=each.time_ms + shift_ms, id=f"{name} {each.time_ms}"
+                        event, time_ms=event.time_ms + shift_ms, id=f"{name} {event.time_ms}"
                     )
-                    for each in report.events
+                    for event in report.events
                 ]
                 return report
             return None
 
-        names = [each.name for each in peers.members()] or [node.name]
+        names = [member.name for member in peers.members()] or [node.name]
         return list(filter(None, await asyncio.gather(*map(fetch_report, names))))

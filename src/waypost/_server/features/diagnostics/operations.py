@@ -168,6 +168,7 @@ class Diagnostics:
         self._require(service)
         catalog = self._node.catalog
         since_ms = self._node.wall_ms() - SLOTS * SLOT_S * 1000
+
         page = await past.with_rules(
             PastChanges([]),
             catalog.rule_history,
@@ -204,6 +205,7 @@ class Diagnostics:
         """
         reports = await self._reports.gather("state")
         catalog = self._registry.visible().catalog
+
         names = list[str]()
         namespaces = set[str]()
         async for known in cooperatively(self._known_names() if limit else []):
@@ -211,6 +213,7 @@ class Diagnostics:
             if name.lower() in known and _is_in(namespace, known):
                 names.append(known)
         services = await self.worst_first(names, query, order) if limit else []
+
         states = Counter[str]()
         without_reports = 0
         with_bad_calls = 0
@@ -218,16 +221,19 @@ class Diagnostics:
             states[health.state] += 1
             without_reports += health.traffic is None
             with_bad_calls += has_bad_calls(health)
+
         may_see = may_request(effective_identity(PRINCIPAL.get()), wire.CLUSTER)
         members = self._members(reports) if may_see else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
+
         listed = services[offset : offset + limit]
         failures = await self._first_failures(listed)
         splits = {
-            each.service: split_of(each.service, rule)
-            async for each in cooperatively(listed)
-            if (rule := catalog.routing(each.service)) and (rule.shares or rule.rollout)
+            health.service: split_of(health.service, rule)
+            async for health in cooperatively(listed)
+            if (rule := catalog.routing(health.service)) and (rule.shares or rule.rollout)
         }
+
         return Overview(
             status,
             members,
@@ -247,22 +253,22 @@ class Diagnostics:
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
         summary = self._traffic.store.summary
         return [
-            msgspec.structs.replace(each, traffic=traffic)
-            if (traffic := summary(each.service))
-            else each
-            async for each in cooperatively(services)
+            msgspec.structs.replace(health, traffic=traffic)
+            if (traffic := summary(health.service))
+            else health
+            async for health in cooperatively(services)
         ]
 
     async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
         catalog = self._registry.visible().catalog
         failures = dict[str, Failure]()
-        async for each in cooperatively(services):
-            if not FAILING.isdisjoint(each.by_health):
-                async with aclosing(failures_of(catalog, each.service)) as found:
-                    if failure := await anext(found, None):
-                        failures[each.service] = failure
-            if each.faulty and each.instances:
-                failures.setdefault(each.service, Failure(each.faulty[0], each.why, ""))
+        async for health in cooperatively(services):
+            if not FAILING.isdisjoint(health.by_health):
+                async with aclosing(failures_of(catalog, health.service)) as service_failures:
+                    if failure := await anext(service_failures, None):
+                        failures[health.service] = failure
+            if health.faulty and health.instances:
+                failures.setdefault(health.service, Failure(health.faulty[0], health.why, ""))
         return failures
 
     def _known_names(self) -> list[str]:
@@ -276,15 +282,17 @@ class Diagnostics:
     ) -> list[ServiceHealth]:
         if query is not None:
             names = await self._matching(names, query)
+
         rules = self._node.catalog.routing_rules.items()
-        if active := {each for each, rule in rules if rule.active_rollout}:
+        if active := {service for service, rule in rules if rule.active_rollout}:
             # The ranking is stable, so a rollout comes first among equally healthy services.
             names.sort(key=active.__contains__, reverse=True)
-        found = [await self._health(each) async for each in cooperatively(names)]
+
+        services = [await self._health(name) async for name in cooperatively(names)]
         key = ORDERS[order]
         if order == "health":
             key = causes_first(self._problems.depth_of)
-        ranked = await sorted_cooperatively(await self._with_traffic(found), key)
+        ranked = await sorted_cooperatively(await self._with_traffic(services), key)
         return await list_cooperatively(ranked)
 
     async def states(self) -> list[ServiceHealth]:
@@ -312,10 +320,12 @@ class Diagnostics:
         """Return the state of a service, with its declaration and its problems."""
         self._node.admit("list")
         require_request(wire.RESOLVE, "describe", service)
+
         health = await self._health(service)
         crash = self._missing.crash_of(service)
         declared = self._node.catalog.declarations.services.get(service)
         may_inspect = _may_inspect(service)
+
         return ServiceDetails(
             health,
             declared and declared.anonymous(),
@@ -333,6 +343,7 @@ class Diagnostics:
         names = list(filter(_may_inspect, self._problems.dependencies.get(name, ())))
         if not names or health.state not in ("degraded", "down"):
             return health
+
         why = f"{health.why} {explain_dependencies(names)}"
         return msgspec.structs.replace(health, why=why)
 
@@ -351,11 +362,13 @@ class Diagnostics:
         select_rows = self._node.observers.responses.select_rows
         before = self._matches.copy() if self._query == query else {}
         known: dict[str, tuple[Revision | None, bool]] = {}
+
         async for name in cooperatively(names):
             revision = catalog.service_revision(name)
             known[name] = before.get(name, (None, False))
             if known[name][0] != revision:
                 known[name] = revision, bool(await select_rows(name, query))
+
         self._query = query
         self._matches.clear()
         self._matches.update(known)
@@ -365,14 +378,16 @@ class Diagnostics:
         node = self._node
         by_name = {report.name: report for report in reports}
         newest = max((report.committed for report in reports), default=0)
+
         known: dict[str, tuple[str, bool]] = dict.fromkeys(
             node.engine.status.members, ("member", True)
         )
-        for each in node.peers.members():
-            known[each.name] = (
-                each.role if 0 <= each.last_contact_ms < _SILENT_MS else "away",
-                each.votes,
+        for member in node.peers.members():
+            known[member.name] = (
+                member.role if 0 <= member.last_contact_ms < _SILENT_MS else "away",
+                member.votes,
             )
+
         members: list[MemberHealth] = []
         for name, (role, votes) in known.items():
             if (report := by_name.get(name)) is None:
@@ -420,14 +435,17 @@ class Diagnostics:
         counts = Counter[tuple[str, str]]()
         shows = self._registry.visible().catalog.shows
         shown_as = self._consumer_names()
+
         for report in await self._reports.gather("dependencies"):
-            for each in report.dependencies:
-                consumer = shown_as(each.consumer)
-                is_wanted = _is_in(namespace, each.service) or _is_in(namespace, consumer)
-                if is_wanted and _may_inspect(each.service):
-                    counts[consumer, each.service] += each.processes
+            for dependency in report.dependencies:
+                consumer = shown_as(dependency.consumer)
+                is_wanted = _is_in(namespace, dependency.service) or _is_in(namespace, consumer)
+                if is_wanted and _may_inspect(dependency.service):
+                    counts[consumer, dependency.service] += dependency.processes
+
         names = sorted({name for pair in counts for name in pair if shows(name)})
         services = [await self._health(name) async for name in cooperatively(names)]
+
         figures: dict[tuple[str, str], TrafficFigures] = {}
         verdicts: dict[tuple[str, str], MtlsVerdict] = {}
         async for service in cooperatively({service for _, service in counts}):
@@ -436,6 +454,7 @@ class Diagnostics:
             if window := self._traffic.store.window(service):
                 for row in await consumer_traffic(window, shown_as):
                     figures[row.consumer, service] = row.current
+
         edges = [
             Dependency(*pair, count, figures.get(pair), verdicts.get(pair, ""))
             for pair, count in sorted(counts.items())
@@ -446,20 +465,26 @@ class Diagnostics:
         """Return the value of ``Dependency.mtls`` for the consumers that have a certificate."""
         if (state := await self._protection_of(service)) is None:
             return {}
-        seen = state.callers or []
+
+        callers = state.callers or []
         # An address does not show which consumer has called in plaintext, so it may be any of them.
-        has_plaintext = any(each.verdict == "plaintext" for each in seen)
+        has_plaintext = any(caller.verdict == "plaintext" for caller in callers)
         is_sure = state.is_enforced or not (has_plaintext or state.unprotected or state.unreported)
         refuses = state.is_enforced and not state.outdated
+
         shown: dict[str, MtlsVerdict] = {
             "verified": "verified" if is_sure else "",
             "no grant": "refused" if refuses else "no grant",
             "revoked": "refused" if refuses else "revoked",
         }
+
         # The verified callers are last in the list, and any other verdict takes precedence.
         by_identity: dict[str, MtlsVerdict] = {
-            each.name: shown[each.verdict] for each in reversed(seen) if each.verdict in shown
+            caller.name: shown[caller.verdict]
+            for caller in reversed(callers)
+            if caller.verdict in shown
         }
+
         verdicts = dict(by_identity)
         for name, identity in self._traffic.instance_calls.callers(service):
             if identity in by_identity and verdicts.get(name, "verified") == "verified":
@@ -488,11 +513,14 @@ class Diagnostics:
     async def routes(self, namespace: str = "") -> list[FailingRoute]:
         """Return the routes that fail most, among the services that the principal may inspect."""
         shows = self._in(namespace)
-        return await in_slices(self._traffic.worst_routes(lambda e: shows(e) and _may_inspect(e)))
+        return await in_slices(
+            self._traffic.worst_routes(lambda service: shows(service) and _may_inspect(service))
+        )
 
     async def calls(self, service: str) -> SampledCalls:
         if not _may_inspect(service):
             require_request(wire.CLUSTER, "view the calls to", service)
+
         reports = await self._reports.gather("calls", service)
         shown_as = self._consumer_names()
         calls = [

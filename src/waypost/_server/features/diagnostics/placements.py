@@ -112,16 +112,16 @@ class PlacementStates:
         """Find the problems of all applications."""
         current = yield from self.listed()
         faults = dict[str, dict[_Fault, _Duration]]()
-        found = list[NodeProblem]()
+        problems = list[NodeProblem]()
 
         # The clients of a node that was cut off need time to return, so the grace begins again.
         if not current.is_cut_off:
             for application in current.applications:
                 faults[application.name] = yield from self._faults_of(application)
-                found += _problems_of(application.name, faults[application.name])
+                problems += _problems_of(application.name, faults[application.name])
 
         self._faults = faults
-        self._found = found
+        self._found = problems
 
     def _faults_of(self, application: ApplicationHealth) -> Steps[dict[_Fault, _Duration]]:
         earlier = self._faults.get(application.name, {})

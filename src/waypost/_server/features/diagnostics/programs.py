@@ -75,17 +75,17 @@ class ProgramStates:
         """Return the states of the selected programs by name, those with a problem first."""
         table = self._node.catalog.declarations
         names = await sorted_cooperatively([*table.workers, *table.jobs])
-        found = [
+        programs = [
             health
             async for name in cooperatively(names)
             if shows(name) and (health := self.judge(name))
         ]
-        return sorted(found, key=lambda each: each.state not in _PROBLEMS)
+        return sorted(programs, key=lambda program: program.state not in _PROBLEMS)
 
     async def metrics(self, shows: Callable[[str], bool]) -> list[Metric]:
         states = [
-            ({"program": each.name, "kind": each.kind, "state": each.state}, 1.0)
-            for each in await self.listed(shows)
+            ({"program": program.name, "kind": program.kind, "state": program.state}, 1.0)
+            for program in await self.listed(shows)
         ]
         return [metric("waypost_program_state", states)]
 
@@ -96,6 +96,7 @@ class ProgramStates:
         if not (kind := catalog.declarations.program_kind(name)):
             self._lacking_ns.pop(name, None)
             return None
+
         running, ended = split_runs(catalog, name)
         minimum = None
         if kind == "worker":
@@ -103,13 +104,16 @@ class ProgramStates:
             state, why = self._of_worker(name, minimum, running, ended)
         else:
             state, why = self._of_job(name, running, ended)
+
         count = len(running)
         if not with_all_runs:
             running = running[-_LISTED_MAX:]
             ended = ended[-1:]
-        runs = [_view(each, is_running=True) for each in running]
-        runs += [_view(each, is_running=False) for each in reversed(ended)]
+
+        runs = [_view(run, is_running=True) for run in running]
+        runs += [_view(run, is_running=False) for run in reversed(ended)]
         health = ProgramHealth(name, kind, state, why, count, minimum, runs)
+
         if state in _PROBLEMS:
             self._faulty[name] = health
         return health
@@ -120,16 +124,18 @@ class ProgramStates:
         now_ms = self._node.writes.cluster_ms(self._node.clock())
         count = len(running)
         if failure := _failure_of(ended[-1]) if ended else "":
-            count = sum(now_ms - each.since_ms >= STEADY_MS for each in running)
+            count = sum(now_ms - run.since_ms >= STEADY_MS for run in running)
         lacks_replicas = self._has_lasted(name, is_lacking=count < minimum)
 
         if loops := worker_loops(self._node.catalog, name, now_ms):
             return _of_crash_loop(loops[-1], running, now_ms)
+
         if not lacks_replicas:
             if killed := [run for run in ended if _is_recent_kill(run, now_ms)]:
                 why = f"{_named('A replica', killed[-1])} {KILLED_AT_STOP}."
                 return "degraded", f"{why} Raise drain, or set the stop_signal that it obeys."
             return "running" if running else "absent", ""
+
         why = f"It has {count} of the {minimum} that it needs. " if minimum > 1 else ""
         if failure:
             why += f"{_named('A replica', ended[-1])} {failure}. Read its log, and restart it."
@@ -140,8 +146,8 @@ class ProgramStates:
     def _of_job(
         self, name: ServiceName, running: list[Run], ended: list[Run]
     ) -> tuple[ProgramState, str]:
-        if not self._has_lasted(name, is_lacking=any(each.session for each in ended)):
-            ended = [each for each in ended if not each.session]  # These may still reconnect.
+        if not self._has_lasted(name, is_lacking=any(run.session for run in ended)):
+            ended = [run for run in ended if not run.session]  # These may still reconnect.
 
         if overdue := [run for run in running if self._is_overdue(run)]:
             why = f"{_named('The run', overdue[0])} is still going, and holds up the next one."
@@ -166,12 +172,14 @@ class ProgramStates:
         if not is_lacking or self._node.is_cut_off:
             self._lacking_ns.pop(name, None)
             return False
+
         now_ns = self._node.clock()
         return now_ns - self._lacking_ns.setdefault(name, now_ns) >= GRACE_NS
 
     def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
         if self._node.is_cut_off or not self._faulty:
             return
+
         for state, (kind, severity, message) in _PROBLEMS.items():
             names = {k: "" for k, v in self._faulty.items() if v.state == state and shows(k)}
             for problem in per_service(kind, severity, "", message, names):

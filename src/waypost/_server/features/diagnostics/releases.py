@@ -39,26 +39,32 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
     since_ms = max(since_ms, history.begins_ms(catalog.history))
     before = await history.service_at(catalog, service, since_ms)
     versions = {
-        each.instance.id: each.instance.version async for each in cooperatively(before.records)
+        record.instance.id: record.instance.version
+        async for record in cooperatively(before.records)
     }
     counts = Counter(versions.values())
     last_stopped = ""
+
     rows = takewhile(
         lambda row: row[0] > since_ms, history.rows_of(catalog.history, service, catalog.revision)
     )
     changes = await list_cooperatively(rows)
-    found = deque[Deployment](maxlen=RELEASES_MAX)
+
+    deployments = deque[Deployment](maxlen=RELEASES_MAX)
     async for time_ms, kind, row in cooperatively(reversed(changes)):
         instance = unpack(row).instance
         version = instance.version
         was_empty = not versions
+
         if kind != "down":
             if version and not counts[version] and not (was_empty and version == last_stopped):
-                found.appendleft(Deployment(time_ms, version))
+                deployments.appendleft(Deployment(time_ms, version))
             counts[version] += 1
+
         if instance.id in versions:
             last_stopped = versions.pop(instance.id)
             counts[last_stopped] -= 1
         if kind != "down":
             versions[instance.id] = version
-    return list(found)
+
+    return list(deployments)

@@ -40,8 +40,10 @@ def _problems_of(rule: RoutingRule, fleet: Fleet, now_ms: int) -> dict[str, str]
     unused = sum(count for version, count in fleet.healthy.items() if not shares[version])
     if unused > fleet.healthy.total() / 2:
         problems["InstancesUnused"] = ""
+
     if still_running := [version for version in rule.rejected if version in fleet.running]:
         problems["RolloutRolledBack"] = still_running[-1]
+
     if (rollout := rule.rollout) is not None:
         age_ms = now_ms - rollout.since_ms
         if rollout.state == "rolled_back" and age_ms < RECENT_MS:
@@ -62,13 +64,13 @@ class RolloutSurvey:
         self._problems: dict[ServiceName, dict[str, str]] = {}
 
     def update(self) -> Steps[None]:
-        found = dict[ServiceName, dict[str, str]]()
+        by_service = dict[ServiceName, dict[str, str]]()
         for service, rule in list(self._node.catalog.routing_rules.items()):
             fleet = yield from self._controller.fleet_of(service)
             if problems := _problems_of(rule, fleet, self._controller.now_ms):
-                found[service] = problems
+                by_service[service] = problems
             yield
-        self._problems = found
+        self._problems = by_service
 
     async def versions(self, service: ServiceName) -> list[VersionShare]:
         """Return the running versions of a service, each with its share and the reason."""
@@ -78,36 +80,42 @@ class RolloutSurvey:
     def problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
         if self._node.is_cut_off:
             return
-        found = self._problems
-        visible = sorted(filter(shows, found))
+
+        problems = self._problems
+        visible = sorted(filter(shows, problems))
         for kind, message in _MESSAGES.items():
-            versions = {name: found[name][kind] for name in visible if kind in found[name]}
+            versions = {name: problems[name][kind] for name in visible if kind in problems[name]}
             yield from per_service(kind, "warning", "", message, versions)
 
     async def metrics(self, shows: Shows) -> list[Metric]:
         """Return the metrics of the services that the reader may see."""
         catalog = self._node.catalog
-        found = self._problems
+        problems = self._problems
         ranked = list[tuple[bool, int, ServiceName]]()
         samples = defaultdict[str, Samples](list)
+
         async for service, rule in cooperatively(list(catalog.routing_rules.items())):
-            if (rule.rollout or service in found) and shows(service):
-                is_urgent = service in found or rule.active_rollout is not None
+            if (rule.rollout or service in problems) and shows(service):
+                is_urgent = service in problems or rule.active_rollout is not None
                 ranked.append((not is_urgent, -rule.revision, service))
                 # Alerts depend on this metric, so it covers every service.
                 samples["waypost_rollout_problem"] += (
                     ({"service": service, "version": version, "kind": kind}, 1.0)
-                    for kind, version in found.get(service, {}).items()
+                    for kind, version in problems.get(service, {}).items()
                 )
+
         async for _, _, service in cooperatively(sorted(ranked)[:SERVICES_MAX]):
             if (status := await in_slices(self._controller.status(service))) is None:
                 continue
+
             labels = {"service": service, "version": status.version}
             samples["waypost_rollout_state"] += (
                 (labels | {"state": state}, float(state == status.state)) for state in _STATES
             )
+
             step = status.step + 1 if status.has_begun else 0
             samples["waypost_rollout_step"].append((labels, step))
             share = status.shares[status.version] / 100
             samples["waypost_rollout_share_ratio"].append((labels, share))
-        return [metric(name, each) for name, each in samples.items() if each]
+
+        return [metric(name, values) for name, values in samples.items() if values]

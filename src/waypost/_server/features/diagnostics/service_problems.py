@@ -90,7 +90,7 @@ class ServiceProblems:
 
     def update_dependencies(self) -> Steps[None]:
         """Find the failing dependencies, from the names under which consumers report."""
-        found = defaultdict[ServiceName, set[ServiceName]](set)
+        dependencies = defaultdict[ServiceName, set[ServiceName]](set)
         for name, judgment in list(self.judgments.items()):
             # Callers avoid an unusable instance, so it does not explain their failures.
             if judgment.health.cause or not judgment.health.pickable:
@@ -99,28 +99,32 @@ class ServiceProblems:
                     is_known = consumer in self.judgments or self._node.catalog.service(consumer)
                     caller = consumer if is_known else identity
                     if caller != name and caller in self.judgments:
-                        found[caller].add(name)
+                        dependencies[caller].add(name)
             yield
+
         depths = dict[ServiceName, int]()
         for _ in range(_DEPTH_MAX):
             before = depths
             depths = {}
-            for caller, names in found.items():
+            for caller, names in dependencies.items():
                 depths[caller] = 1 + max(before.get(name, 0) for name in names)
                 yield
-        self.dependencies = {caller: sorted(names) for caller, names in found.items()}
+
+        self.dependencies = {caller: sorted(names) for caller, names in dependencies.items()}
         self._depths = depths
 
     def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
         failing = self._traffic.call_health.failing
-        causes = {each for name in failing for each in self.dependencies.get(name, ())}
+        causes = {dependency for name in failing for dependency in self.dependencies.get(name, ())}
         problems = [*self._of_states(shows), *self._of_calls(shows, with_private)]
+
         explained = set[ServiceName]()
         for at, problem in enumerate(problems):
             name = problem.service
             if name in explained or name not in self.judgments or self._node.is_cut_off:
                 continue
             explained.add(name)
+
             judgment = self.judgments[name]
             parts = [problem.message, judgment.details]
             if with_private:
@@ -128,16 +132,21 @@ class ServiceProblems:
                 parts.append(
                     explain_dependencies([*filter(shows, self.dependencies.get(name, ()))])
                 )
+
             # As a warning, a root cause would be listed after the errors of its callers.
             severity = "error" if name in causes else problem.severity
             problems[at] = replace(
                 problem, message=" ".join(filter(None, parts)), severity=severity
             )
-        return sorted(problems, key=lambda each: (not each.service, self.depth_of(each.service)))
+
+        return sorted(
+            problems, key=lambda problem: (not problem.service, self.depth_of(problem.service))
+        )
 
     def _of_states(self, shows: Shows) -> Iterator[NodeProblem]:
         if self._node.is_cut_off:
             return
+
         by_reason = defaultdict[Reason | None, dict[ServiceName, str]](dict)
         for name, judgment in self.judgments.items():
             is_covered = judgment.health.pickable and name in self._traffic.call_health.failing
@@ -170,6 +179,7 @@ class ServiceProblems:
             for service, identity in self._traffic.call_health.failing.items()
             if shows(service)
         }
+
         message = "The calls to {0} fail."
         for problem in per_service("CallsFailing", "error", "", message, notes, self.depth_of):
             now = self._traffic.store.summary(problem.service)

@@ -105,8 +105,10 @@ class ServiceStates:
         for record in applied.crashed:
             if is_resolvable(record) and record.instance.service in registered:
                 self._evicted_from.add(record.instance.service)
+
         for record, _incarnation in applied.superseded:
             calls.forget(*key_of(record))
+
         for name, kind, _author, row in applied.entry.changes if calls.unusual else ():
             if kind == "down" and name in calls.unusual:
                 calls.forget(name, unpack(row).instance.id)
@@ -123,7 +125,7 @@ class ServiceStates:
         minimum = declared.min_instances if declared else None
         health = replace(instances.health, min_instances=minimum)
         if (rule := catalog.routing(name)) is not None and rule.unmeasured:
-            unmeasured = tuple(each for each in health.versions if each in rule.unmeasured)
+            unmeasured = tuple(version for version in health.versions if version in rule.unmeasured)
             health = replace(health, unmeasured=unmeasured)
         notes = self.losses.notes(name) | instances.failed
         reason: Reason | None
@@ -176,14 +178,14 @@ class ServiceStates:
 
     def _instance_faults(self, name: ServiceName) -> Steps[list[tuple[Instance, InstanceFault]]]:
         """Return the faults of the instances that should get calls."""
-        found: list[tuple[Instance, InstanceFault]] = []
+        usable_faults: list[tuple[Instance, InstanceFault]] = []
         faults = yield from self._traffic.instance_calls.faults(name)
         for instance_id in sorted(faults):
             record = self._node.catalog.find(name, instance_id)
             if record and is_pickable(record) and not self._is_rejected(record):
-                found.append((record.instance, faults[instance_id]))
+                usable_faults.append((record.instance, faults[instance_id]))
             yield
-        return found
+        return usable_faults
 
     def _is_rejected(self, record: Record) -> bool:
         rule = self._node.catalog.routing(record.instance.service)
@@ -198,37 +200,43 @@ class ServiceStates:
         revisions = self._revisions(name)
         if (cached := self._cache.get(name)) is not None and cached.revisions == revisions:
             return cached
-        found = _Instances(ServiceHealth(name, 0, 0, {}), revisions)
+
+        instances = _Instances(ServiceHealth(name, 0, 0, {}), revisions)
         pickable = 0
         rejected = 0
         counts = Counter[str]()
         versions = Counter[str]()
+
         for record in catalog.records(name):
             counts["suspect" if record.suspect else record.health] += 1
             versions[record.instance.version] += 1
             if is_pickable(record):
                 pickable += 1
                 rejected += self._is_rejected(record)
-                found.is_checked = found.is_checked or bool(catalog.checks.own(key_of(record)))
+                instances.is_checked = instances.is_checked or bool(
+                    catalog.checks.own(key_of(record))
+                )
             elif is_resolvable(record) or self._has_failed(record):
-                found.has_failures = True
-                found.has_suspects |= is_resolvable(record)
-                if len(found.failed) <= _NAMED_MAX and not self._is_rejected(record):
+                instances.has_failures = True
+                instances.has_suspects |= is_resolvable(record)
+                if len(instances.failed) <= _NAMED_MAX and not self._is_rejected(record):
                     word = "suspect" if record.suspect else "critical"
                     why = reason_of(record)
                     note = f"{located(record.instance)} is {word}{why and f' ({why})'}."
-                    found.failed[record.instance.id] = note
+                    instances.failed[record.instance.id] = note
             yield
-        found.needs_suspects = found.has_suspects and (yield from self._needs_silent(name))
+
+        instances.needs_suspects = instances.has_suspects and (yield from self._needs_silent(name))
         common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
-        found.health = ServiceHealth(
+        instances.health = ServiceHealth(
             name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
         )
+
         if counts and self._revisions(name) == revisions:
-            self._cache[name] = found
-            if pickable or found.has_suspects:
+            self._cache[name] = instances
+            if pickable or instances.has_suspects:
                 self._evicted_from.discard(name)
-        return found
+        return instances
 
     def _needs_silent(self, name: ServiceName) -> Steps[bool]:
         """Return True if a service has a silent instance that its heard ones cannot replace."""
@@ -240,9 +248,10 @@ class ServiceStates:
             if record.suspect and is_resolvable(record):
                 silent_by_version[record.instance.version] = record
             yield
+
         return not all(
-            census.is_half_heard(each) or census.has_heard_larger_share(each)
-            for each in silent_by_version.values()
+            census.is_half_heard(record) or census.has_heard_larger_share(record)
+            for record in silent_by_version.values()
         )
 
     def _has_failed(self, record: Record) -> bool:
@@ -250,7 +259,7 @@ class ServiceStates:
             return False
         table = self._node.catalog.checks
         checks = (*table.own(key_of(record)), *table.of_node(record.instance.node))
-        return not any(each.check.id.startswith(MAINTENANCES) for each in checks)
+        return not any(state.check.id.startswith(MAINTENANCES) for state in checks)
 
 
 def _cause_of(failing: int, blocked: int, usable: int) -> Cause:
