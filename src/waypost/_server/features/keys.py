@@ -218,10 +218,12 @@ class KeyOperations:
         for check_id in dict.fromkeys(check_ids):
             if check_id == ALIVE:
                 references.append(alive)
-            elif (state := nearest_check(self._registry.visible().catalog, node, check_id)) is None:
+                continue
+
+            state = nearest_check(self._registry.visible().catalog, node, check_id)
+            if state is None:
                 raise Invalid(lost_check(node, check_id).message)
-            else:
-                references.append(bound_check(state.service, check_id))
+            references.append(bound_check(state.service, check_id))
         return tuple(references)
 
     async def close(self, lock_session_id: str) -> Revision:
@@ -351,17 +353,14 @@ class KeyOperations:
                 "some keys, or restart every node with a larger --keys-max."
             )
 
-        if (
-            growth > 0
-            and (principal := PRINCIPAL.get()) is not None
-            and principal.usage is not None
-        ):
+        principal = PRINCIPAL.get()
+        if growth > 0 and principal is not None and principal.usage is not None:
             tenant = tenant_of(principal.identity.name)
             tenant_size = self._node.catalog.owners.held_by_tenant(tenant, KEY)
             if growth > fair_room(limit - size, tenant_size):
                 raise Full(
-                    f"{describe(tenant, 'The')} has {tenant_size >> 10} KiB of keys, which is its share "
-                    f"of the {limit >> 10} KiB of the key-value store. Delete some keys, or "
+                    f"{describe(tenant, 'The')} has {tenant_size >> 10} KiB of keys, which is its "
+                    f"share of the {limit >> 10} KiB of the key-value store. Delete some keys, or "
                     "restart every node with a larger --keys-max."
                 )
 

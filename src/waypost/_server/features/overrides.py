@@ -97,7 +97,8 @@ class OverrideOperations:
         """
         catalog = self._node.catalog
         principal = PRINCIPAL.get()
-        if not _may_operate(key[0]):
+        service, _ = key
+        if not _may_operate(service):
             return False
 
         share = catalog.owners.owned.get(key)
@@ -128,7 +129,9 @@ class OverrideOperations:
         themselves when they start, which must not undo an operator's request.
         """
         await self._node.barrier()
-        if self._node.catalog.overrides.values_of(key).enabled is False and _may_operate(key[0]):
+        service, _ = key
+        is_disabled = self._node.catalog.overrides.values_of(key).enabled is False
+        if is_disabled and _may_operate(service):
             await self.change(*key, NO_VALUES, ("enabled",))
 
     async def listed(self, service: str) -> OverrideList:
@@ -139,16 +142,17 @@ class OverrideOperations:
 
         shows = self._registry.visible().catalog.shows
         table = self._node.catalog.overrides
-        keys = [
-            key
-            async for key in cooperatively(list(table.layers))
-            if service in ("", key[0]) and shows(key[0])
-        ]
+        keys = list[InstanceKey]()
+        async for key in cooperatively(list(table.layers)):
+            name, _ = key
+            if service in ("", name) and shows(name):
+                keys.append(key)
 
         hosts = list[HostDrain]()
         size = 0
         async for drain in self._visible_hosts(service):
-            if (size := size + len(msgspec.json.encode(drain))) > LISTED_BYTES_MAX:
+            size += len(msgspec.json.encode(drain))
+            if size > LISTED_BYTES_MAX:
                 return OverrideList([], has_more=True, hosts=hosts)
             hosts.append(drain)
 
@@ -159,18 +163,22 @@ class OverrideOperations:
             if values == NO_VALUES or left_ms == 0:
                 continue
 
+            name, instance_id = key
             host = table.layers[key].host
             override = InstanceOverride(
-                *key,
+                name,
+                instance_id,
                 host,
                 values.weight,
                 values.enabled,
                 values.why,
                 dict(values.meta),
                 left_ms,
-                is_host_drained=bool(table.drains_of(host, key[0])),
+                is_host_drained=bool(table.drains_of(host, name)),
             )
-            if (size := size + len(msgspec.json.encode(override))) > LISTED_BYTES_MAX:
+
+            size += len(msgspec.json.encode(override))
+            if size > LISTED_BYTES_MAX:
                 return OverrideList(overrides, has_more=True, hosts=hosts)
             overrides.append(override)
         return OverrideList(overrides, has_more=False, hosts=hosts)
@@ -181,11 +189,14 @@ class OverrideOperations:
         identity = effective_identity(PRINCIPAL.get())
 
         async for key in cooperatively(await sorted_cooperatively(list(table.hosts))):
+            host, _namespace, drained_service = key
             drain = table.hosts.get(key)
-            if drain is None or (service and key not in table.drains_of(key[0], service)):
+            if drain is None or (service and key not in table.drains_of(host, service)):
                 continue
+
             # A drain reveals an address, which may belong to the instances of another tenant.
-            if may_request(identity, wire.RESOLVE, key[2]) or may(identity, DrainHost(*key)):
+            may_resolve = may_request(identity, wire.RESOLVE, drained_service)
+            if may_resolve or may(identity, DrainHost(*key)):
                 yield HostDrain(*key, drain.why)
 
     def _left_ms(self, key: InstanceKey) -> int | None:
@@ -214,9 +225,8 @@ def validate_override(catalog: Catalog, command: Override) -> None:
 
     record = catalog.find(command.service, command.id)
     placeholder = Instance(command.service, command.id, "localhost", NO_PORT)
-    validate_instance(
-        overridden(Register(placeholder if record is None else record.instance), values).instance
-    )
+    registration = Register(placeholder if record is None else record.instance)
+    validate_instance(overridden(registration, values).instance)
 
 
 def validate_host_drain(command: DrainHost) -> DrainHost:
@@ -228,8 +238,8 @@ def validate_host_drain(command: DrainHost) -> DrainHost:
             "The drain names both a namespace and a service. Omit one of them.", field="namespace"
         )
 
-    namespace = command.namespace and validate_namespace(command.namespace)
-    service = command.service and validate_service(command.service)
+    namespace = validate_namespace(command.namespace) if command.namespace else ""
+    service = validate_service(command.service) if command.service else ""
     return replace(command, namespace=namespace, service=service)
 
 

@@ -95,14 +95,16 @@ class Machines:
     async def join(self, report: agent_wire.AgentReport) -> bool:
         """Give a report's sender a session and an entry. Return True if the session is new."""
         session = self.session_of(report.name)
-        if is_live_agent(session) and self._has_session(report) and not self._new_entry(report):
+        is_current = is_live_agent(session) and self._has_session(report)
+        if is_current and not self._new_entry(report):
             return False
 
         await self._node.barrier()
         self.require_free_name(report)
         await self._remove_predecessors(report)
 
-        if is_new := not self._has_session(report):
+        is_new = not self._has_session(report)
+        if is_new:
             check = Check(
                 ALIVE,
                 "Serf Health Status",
@@ -185,7 +187,8 @@ class Machines:
         for twin in self._twins(report):
             if is_live_agent(twin):
                 continue
-            if is_allowed(command := RemoveMachine(twin.node, twin.revision)):
+            command = RemoveMachine(twin.node, twin.revision)
+            if is_allowed(command):
                 await self._remove(command)
             else:
                 log.warning(
@@ -196,6 +199,7 @@ class Machines:
                 )
 
     async def _remove(self, command: RemoveMachine) -> None:
+        """Repeat a removal until nothing is left, because one command may remove only a part."""
         while await self._write(command):
             pass
 
@@ -204,7 +208,10 @@ class Machines:
 
 
 def _id_of(key: bytes) -> str:
-    return str(uuid.UUID(bytes=sha256(b"id " + key).digest()[:16], version=4)) if key else ""
+    if not key:
+        return ""
+    digest = sha256(b"id " + key).digest()
+    return str(uuid.UUID(bytes=digest[:16], version=4))
 
 
 def _key_hash(key: bytes, name: NodeName) -> str:

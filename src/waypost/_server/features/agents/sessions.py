@@ -12,7 +12,7 @@ import asyncio
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -103,6 +103,14 @@ class ForwardingAgent(msgspec.Struct, frozen=True):
             self.principal.require_request(wire.AGENT_TUNNEL, RUN_AGENT, self.name)
 
 
+class _SizedCheck(NamedTuple):
+    """A check that an agent should run, with its owner and its encoded size."""
+
+    owner: str
+    size: int
+    state: CheckState
+
+
 class AgentOperations:
     """The operations that a node performs for agents."""
 
@@ -130,11 +138,7 @@ class AgentOperations:
         if applied.rechecked:
             self._count(applied.rechecked)
 
-        if applied.has_new_access and any(
-            isinstance(command, _REVOKING)
-            for _, commands, _ in applied.attributed
-            for command in commands
-        ):
+        if applied.has_new_access and _may_revoke_access(applied):
             self._changes[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
 
     async def report(self, report: agent_wire.AgentReport) -> agent_wire.AgentState:
@@ -177,11 +181,12 @@ class AgentOperations:
         The agent still probes the others, so their status is right.
         """
         failed = None if report.failed_checks is None else set(report.failed_checks)
-        lost = [
-            state
-            async for state in cooperatively(_probed(report.name, await self._states(report.name)))
-            if failed is None or not state.output or check_hash(state) in failed
-        ]
+
+        lost = list[CheckState]()
+        states = await self._states(report.name)
+        async for state in cooperatively(_probed(report.name, states)):
+            if failed is None or not state.output or check_hash(state) in failed:
+                lost.append(state)
 
         await self._fail(lost, _LOST_OUTPUT)
 
@@ -237,40 +242,53 @@ class AgentOperations:
         key = (result.service, result.id)
         state = catalog.checks.find(key, result.node, result.check_id)
         is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
-        return is_here and state is not None and agent_of(state.check)[0] == name
+        if not is_here or state is None:
+            return False
+
+        agent, _origin = agent_of(state.check)
+        return agent == name
 
     async def entries(self, name: NodeName) -> agent_wire.AgentEntries:
         """List a machine's entries, and fail the checks that exceed their owner's share."""
         require_request(wire.AGENT_ENTRIES, RUN_AGENT, name)
         keys = list(self._node.catalog.nodes.each_on(name))
 
-        ttls_ms = dict[str, int]()
         states = await self._states(name)
+
+        ttls_ms = dict[str, int]()
         async for state in cooperatively(states):
             # Tenants can use the same id, and must not shorten each other's TTL.
             check_id = abbreviated(state.check.id)
-            ttl_ms = state.check.ttl_ms
-            ttls_ms[check_id] = max(ttls_ms.get(check_id, 0), ttl_ms * (state.check.kind == "ttl"))
+            ttl_ms = state.check.ttl_ms if state.check.kind == "ttl" else 0
+            ttls_ms[check_id] = max(ttls_ms.get(check_id, 0), ttl_ms)
 
-        sized = [
-            (self._owner_of(state), len(wire.encode((state.service, state.id, state.check))), state)
-            async for state in cooperatively(_probed(name, states))
-        ]
-        sized = in_turns(sized, lambda each: each[0], lambda each: each[1])
-
-        probed = dict[str, list[CheckState]]()
-        unprobed = list[CheckState]()
-        left_bytes = PROBED_BYTES_MAX
-        async for owner, size, state in cooperatively(sized):
-            if (left_bytes := left_bytes - size) < 0:
-                unprobed.append(state)
-            else:
-                short = msgspec.structs.replace(state, output=abbreviated(state.output))
-                probed.setdefault(owner, []).append(short)
+        probed, unprobed = await self._share_room(_probed(name, states))
         await self._fail(unprobed, _NO_ROOM_OUTPUT)
 
         ids = [abbreviated(instance_id) for _, instance_id in keys]
         return agent_wire.AgentEntries(ids, ttls_ms, probed, self._session_id(name))
+
+    async def _share_room(
+        self, states: list[CheckState]
+    ) -> tuple[dict[str, list[CheckState]], list[CheckState]]:
+        """Return the checks that fit in ``PROBED_BYTES_MAX``, by owner, and those that do not."""
+        checks = list[_SizedCheck]()
+        async for state in cooperatively(states):
+            size = len(wire.encode((state.service, state.id, state.check)))
+            checks.append(_SizedCheck(self._owner_of(state), size, state))
+        checks = in_turns(checks, lambda check: check.owner, lambda check: check.size)
+
+        probed = dict[str, list[CheckState]]()
+        unprobed = list[CheckState]()
+        left_bytes = PROBED_BYTES_MAX
+        async for owner, size, state in cooperatively(checks):
+            left_bytes -= size
+            if left_bytes < 0:
+                unprobed.append(state)
+            else:
+                short = msgspec.structs.replace(state, output=abbreviated(state.output))
+                probed.setdefault(owner, []).append(short)
+        return probed, unprobed
 
     async def _states(self, name: NodeName) -> list[CheckState]:
         catalog = self._node.catalog
@@ -296,4 +314,17 @@ class AgentOperations:
 
 
 def _probed(name: NodeName, states: list[CheckState]) -> list[CheckState]:
-    return [state for state in states if agent_of(state.check)[0] == name]
+    """Return the checks that the named agent runs."""
+    probed = list[CheckState]()
+    for state in states:
+        agent, _origin = agent_of(state.check)
+        if agent == name:
+            probed.append(state)
+    return probed
+
+
+def _may_revoke_access(applied: Applied) -> bool:
+    for _, commands, _ in applied.attributed:
+        if any(isinstance(command, _REVOKING) for command in commands):
+            return True
+    return False

@@ -38,16 +38,12 @@ class AgentHealth(msgspec.Struct, frozen=True, gc=False):
 async def agents_of(node: Node) -> list[AgentHealth]:
     """Return all agents, the dead ones first."""
     now_ms = node.writes.cluster_ms(node.clock())
-    agents = [
-        AgentHealth(
-            session.node,
-            session.check.registered_from,
-            is_live_agent(session),
-            max(0, now_ms - session.since_ms),
-        )
-        async for states in cooperatively(list(node.catalog.checks.nodes.values()))
-        if (session := agent_session(states))
-    ]
+    agents = list[AgentHealth]()
+    async for states in cooperatively(list(node.catalog.checks.nodes.values())):
+        if session := agent_session(states):
+            address = session.check.registered_from
+            for_ms = max(0, now_ms - session.since_ms)
+            agents.append(AgentHealth(session.node, address, is_live_agent(session), for_ms))
 
     ranked = await sorted_cooperatively(agents, lambda agent: (agent.is_alive, agent.name))
     return await list_cooperatively(ranked)
@@ -70,20 +66,27 @@ class AgentSurvey:
         if checks.revision == self._revision and not self._silent:
             return
 
-        self._revision, now_ms = checks.revision, node.writes.cluster_ms(node.clock())
+        self._revision = checks.revision
+        now_ms = node.writes.cluster_ms(node.clock())
+
         up = 0
         silent = list[str]()
         gone = list[str]()
         for states in list(checks.nodes.values()):
-            if is_live_agent(session := agent_session(states)):
+            session = agent_session(states)
+            if is_live_agent(session):
                 up += 1
             elif session is not None:
                 is_recent = now_ms - session.since_ms < SILENT_MS
-                is_error = is_recent and not session.check.is_stopped
-                (silent if is_error else gone).append(session.node)
+                if is_recent and not session.check.is_stopped:
+                    silent.append(session.node)
+                else:
+                    gone.append(session.node)
             yield
 
-        self._up, self._silent, self._gone = up, sorted(silent), sorted(gone)
+        self._up = up
+        self._silent = sorted(silent)
+        self._gone = sorted(gone)
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield one problem for the silent agents, and one for the stopped or retired ones."""

@@ -51,7 +51,7 @@ async def node_bundle(registry: NodeRegistry, config: msgspec.Struct | None) -> 
     libraries = {name: getattr(sys.modules.get(name), "__version__", None) for name in _LIBRARIES}
     system = f"{platform.system()} {platform.release()} {platform.machine()}"
     threads = sys._current_frames().values()  # pyright: ignore[reportPrivateUsage]
-    stacks = [_positions(traceback.walk_stack(frame))[::-1] for frame in threads]
+    stacks = [_positions(traceback.walk_stack(frame))[::-1] for frame in threads]  # Caller first.
 
     tasks = Counter[tuple[str, ...]]()
     async for task in cooperatively(asyncio.all_tasks()):
@@ -69,10 +69,12 @@ async def node_bundle(registry: NodeRegistry, config: msgspec.Struct | None) -> 
 def _public(value: object, path: str) -> object:
     """Return the numbers and public fields in a value. Of the rest, show only whether it is set."""
     if isinstance(value, msgspec.Struct):
-        return {
-            name: field if name in _PUBLIC.get(path, ()) else _public(field, f"{path}.{name}")
-            for name, field in msgspec.structs.asdict(value).items()
-        }
+        public_names = _PUBLIC.get(path, ())
+        fields = dict[str, object]()
+        for name, field in msgspec.structs.asdict(value).items():
+            fields[name] = field if name in public_names else _public(field, f"{path}.{name}")
+        return fields
+
     if isinstance(value, list):
         return [_public(item, path) for item in cast("list[object]", value)]
     if isinstance(value, int | float):

@@ -57,33 +57,51 @@ class CallFaults:
 
     def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
         """Return the fault of a service that has usable instances, and an explanation."""
-        now = self._traffic.store.summary(name)
+        calls = self._traffic.store.summary(name)
+        responds = self._responds(name)
+
         # Retries hide many failed attempts, so these count only if none has succeeded.
-        only_error = now.main_error if now and not self._responds(name) else ""
+        only_error = calls.main_error if calls and not responds else ""
         if only_error == CONNECT:
             return "unreachable", f"Its callers cannot connect. {_CHECK_ADDRESS}"
-        if len(self._unreached.get(name, ())) >= usable and not self._responds(name):
+
+        is_unreached = len(self._unreached.get(name, ())) >= usable
+        if is_unreached and not responds:
             why = "The registry cannot connect, and no successful call is reported."
             return "unreachable", f"{why} {_CHECK_ADDRESS}"
-        is_failing = now and now.error_level == "failing" and now.sources != ["tcp"]
-        if (
-            is_failing and only_error not in ("", NO_INSTANCE)
-        ) or name in self._traffic.call_health.failing:
+
+        is_failing = calls and calls.error_level == "failing" and calls.sources != ["tcp"]
+        fails_every_call = is_failing and only_error not in ("", NO_INSTANCE)
+        if fails_every_call or name in self._traffic.call_health.failing:
             return "failing", "Many recent calls failed. Check its log and its latest changes."
-        # Each status is rounded by itself.
-        if now and (count := sum(now.statuses.values())) > max(0, now.requests - len(now.statuses)):
-            status = max(now.statuses, key=now.statuses.__getitem__)
-            needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else SAMPLE_MIN
-            if count - now.errors >= needed:
-                return "rejecting", (
-                    f"It rejects every call with {status}. Check its log, the callers' paths and "
-                    "credentials, and that it accepts its name as a host (Django's ALLOWED_HOSTS)."
-                )
+
+        status = self._rejecting_status(name)
+        if status is not None:
+            return "rejecting", (
+                f"It rejects every call with {status}. Check its log, the callers' paths and "
+                "credentials, and that it accepts its name as a host (Django's ALLOWED_HOSTS)."
+            )
         return None
 
+    def _rejecting_status(self, name: ServiceName) -> str | None:
+        """Return the most frequent status if a service rejects all calls, and otherwise None."""
+        calls = self._traffic.store.summary(name)
+        if not calls:
+            return None
+
+        # The count of each status is rounded separately, so each may be one too low.
+        unsuccessful = sum(calls.statuses.values())
+        if unsuccessful <= max(0, calls.requests - len(calls.statuses)):
+            return None
+
+        status = max(calls.statuses, key=lambda status: calls.statuses[status])
+        needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else SAMPLE_MIN
+        rejected = unsuccessful - calls.errors
+        return status if rejected >= needed else None
+
     def _responds(self, name: ServiceName) -> bool:
-        now = self._traffic.store.summary(name)
-        return now is not None and now.requests > now.errors
+        calls = self._traffic.store.summary(name)
+        return calls is not None and calls.requests > calls.errors
 
     def _close(self) -> None:
         self._task.cancel()

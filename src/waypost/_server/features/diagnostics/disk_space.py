@@ -54,7 +54,8 @@ class DiskSpace:
             total = free = 0
 
         # Some network file systems report a size of 0.
-        self.total_bytes, self.free_bytes = (total, free) if total else (None, None)
+        self.total_bytes = total or None
+        self.free_bytes = free if total else None
 
     def _problems(self) -> Iterator[NodeProblem]:
         total = self.total_bytes

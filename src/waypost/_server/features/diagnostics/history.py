@@ -56,14 +56,27 @@ async def changes_of(
     ):
         if _time_ms(entry) < request.time_ms:
             return PastChanges(changes)
+
         async for service, kind, author, row in cooperatively(entry.changes[::-1]):
-            if request.service in ("", service) and shows(service):
-                record = unpack(row)
-                who = (author.name, author.address) if shows_author(service) else ("", "")
-                if request.id in ("", record.instance.id):
-                    when = entry.revision, _time_ms(entry)
-                    what = instance_view(record), _event_of(kind, record)
-                    changes.append(PastChange(*when, kind, author.protocol, *who, *what))
+            is_wanted = request.service in ("", service) and shows(service)
+            if not is_wanted:
+                continue
+
+            record = unpack(row)
+            with_names = shows_author(service)
+            if request.id in ("", record.instance.id):
+                change = PastChange(
+                    entry.revision,
+                    _time_ms(entry),
+                    kind,
+                    author.protocol,
+                    author.name if with_names else "",
+                    author.address if with_names else "",
+                    instance_view(record),
+                    _event_of(kind, record),
+                )
+                changes.append(change)
+
         if len(changes) >= request.limit:
             return PastChanges(changes, entry.revision)
 
@@ -99,9 +112,9 @@ async def with_rules(
         if is_due and request.service in ("", service) and shows(service):
             events.append(_past_rule(change, with_names=shows_author(service)))
 
-    revisions = sorted(
-        [event.revision for event in page.changes] + [event.revision for event in events]
-    )
+    revisions = [change.revision for change in page.changes]
+    revisions += [event.revision for event in events]
+    revisions.sort()
     if not events or len(revisions) < request.limit:
         has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
         oldest = page.before
@@ -122,11 +135,19 @@ async def with_rules(
 
 def _past_rule(change: RuleChange, *, with_names: bool) -> PastSplit | PastCallSettings:
     author = change.author
-    when = (change.revision, change.time_ms)
-    who = (author.name, author.address) if with_names else ("", "")
+    by = author.name if with_names else ""
+    address = author.address if with_names else ""
 
     if change.calls is not None:
-        return PastCallSettings(*when, author.protocol, *who, change.service, change.calls)
+        return PastCallSettings(
+            change.revision,
+            change.time_ms,
+            author.protocol,
+            by,
+            address,
+            change.service,
+            change.calls,
+        )
 
     split = split_of(change.service, change.rule, with_names=with_names)
     why = ""
@@ -134,7 +155,9 @@ def _past_rule(change: RuleChange, *, with_names: bool) -> PastSplit | PastCallS
         why = f"version {split.rollout.version}: {rollout_text(split.rollout)}"
     elif author.is_node:
         why = "the rejected versions that ran have become the baseline of a new one"
-    return PastSplit(*when, author.protocol, *who, split, event_of(split), why)
+    return PastSplit(
+        change.revision, change.time_ms, author.protocol, by, address, split, event_of(split), why
+    )
 
 
 async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> PastService:
@@ -156,20 +179,28 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
     rows = rows_of(catalog.history, service, catalog.revision)
     records = {record.instance.id: record async for record in cooperatively(present)}
 
+    # A row has the state after its change. An instance that changed later is therefore uncertain
+    # until its previous change is found.
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(rows):
         record = unpack(row)
         instance_id = record.instance.id
         is_later = at_ms > time_ms
-        if not (is_later or uncertain):
+        if not is_later and not uncertain:
             break
-        if is_later or instance_id in uncertain:
-            records[instance_id] = record
+
+        if is_later and kind == "up":  # The instance did not exist yet.
             uncertain.discard(instance_id)
-            if kind == ("up" if is_later else "down"):
-                del records[instance_id]
-            elif is_later:
-                uncertain.add(instance_id)
+            records.pop(instance_id, None)
+        elif is_later:
+            uncertain.add(instance_id)
+            records[instance_id] = record
+        elif instance_id in uncertain:
+            uncertain.remove(instance_id)
+            if kind == "down":
+                records.pop(instance_id, None)
+            else:
+                records[instance_id] = record
 
     rule = await _rule_at(catalog, service, time_ms)
     return PastService(list(records.values()), sorted(uncertain), rule)
@@ -180,10 +211,12 @@ async def _rule_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Rout
     rule = catalog.routing(service)
     async for change in cooperatively(list(reversed(catalog.rule_history.changes))):
         if change.service == service and change.calls is None:
-            rule = change.rule if change.time_ms <= time_ms else None
             if change.time_ms <= time_ms:
+                rule = change.rule
                 break
-    return rule and rule.anonymous()
+            rule = None  # The rule was changed later, so only an earlier change can show it.
+
+    return None if rule is None else rule.anonymous()
 
 
 def rows_of(
@@ -202,4 +235,7 @@ def _time_ms(entry: EntryChanges) -> int:
 
 def begins_ms(history: History) -> int:
     """Return the start time of the retained history, or 0 if no history has been discarded."""
-    return history.floor and next(map(_time_ms, history.entries()), history.floor_ms)
+    if not history.floor:
+        return 0
+    oldest = next(iter(history.entries()), None)
+    return history.floor_ms if oldest is None else _time_ms(oldest)

@@ -20,6 +20,10 @@ _SERVICES_MAX: Final = 1_000
 """The number of services whose crashes are retained. No quota bounds removed instances."""
 
 
+_REPLACED: Final = -1
+"""The value of ``_Loss.left`` for an instance that has been replaced."""
+
+
 class _Loss(NamedTuple):
     id: InstanceId
     host: str
@@ -27,7 +31,7 @@ class _Loss(NamedTuple):
     why: str
     at_ms: int
     left: int
-    """The number of instances that the service had without this one, or -1 if it is replaced."""
+    """The number of instances that the service had without this one, or ``_REPLACED``."""
     repeats: int
     """The number of crashes in a row of this version on this host."""
     version: str
@@ -45,31 +49,41 @@ class Losses:
         node.observers.on_applied.append(self._note_crashes)
 
     def _note_crashes(self, _: Revision, applied: Applied) -> None:
+        self._note_arrivals(applied)
+
+        for record in applied.crashed:
+            if self._take_replacement(record):
+                self._add(record, record.why, _REPLACED)
+            else:
+                self._add(record, record.why, self._count(record.instance.service))
+
+        for record, _incarnation in applied.superseded:
+            if record.suspect:  # The process has restarted before its eviction.
+                self._add(record, "connection lost", _REPLACED)
+
+        if self._losses:
+            for name in applied.changed:
+                if name in self._losses:
+                    self._mark_replaced(name)
+
+    def _note_arrivals(self, applied: Applied) -> None:
         for name, kind, _author, row in applied.entry.changes:
             if kind == "up":
                 earlier = self._arrivals.pop(name, [])[-NAMES_MAX:]
                 self._arrivals[name] = [*earlier, (self._node.catalog.now_ms, row)]
                 if len(self._arrivals) > _SERVICES_MAX:
-                    del self._arrivals[next(iter(self._arrivals))]
+                    oldest = next(iter(self._arrivals))
+                    del self._arrivals[oldest]
             elif kind == "down" and not self._count(name):
                 self._arrivals.pop(name, None)
 
-        for record in applied.crashed:
-            left = -1 if self._take_replacement(record) else self._count(record.instance.service)
-            self._add(record, record.why, left)
-
-        for record, _incarnation in applied.superseded:
-            if record.suspect:  # The process has restarted before its eviction.
-                self._add(record, "connection lost", -1)
-
-        for name in applied.changed if self._losses else ():
-            if name in self._losses:
-                # A replaced instance must not be missed again when the service is scaled down.
-                count = self._count(name)
-                self._losses[name] = [
-                    loss._replace(left=-1) if count > loss.left else loss
-                    for loss in self._losses[name]
-                ]
+    def _mark_replaced(self, name: ServiceName) -> None:
+        """Mark the losses that new instances make up for, so that scaling down revives none."""
+        count = self._count(name)
+        self._losses[name] = [
+            loss._replace(left=_REPLACED) if count > loss.left else loss
+            for loss in self._losses[name]
+        ]
 
     def _take_replacement(self, record: Record) -> bool:
         """Use up a registration since an instance fell silent. Return False if there is none.
@@ -99,7 +113,7 @@ class Losses:
         losses = self._recent(instance.service, catalog.now_ms)
         place = instance.host, instance.version
         restarted = [
-            loss for loss in losses if (loss.host, loss.version) == place and loss.left < 0
+            loss for loss in losses if (loss.host, loss.version) == place and loss.left == _REPLACED
         ]
 
         loss = _Loss(
@@ -118,7 +132,8 @@ class Losses:
         others = [other for other in losses if other not in restarted]
         self._losses[instance.service] = [*others, loss][-NAMES_MAX:]
         if len(self._losses) > _SERVICES_MAX:
-            del self._losses[next(iter(self._losses))]
+            oldest = next(iter(self._losses))
+            del self._losses[oldest]
 
     def _recent(self, name: ServiceName, now_ms: int) -> list[_Loss]:
         return [loss for loss in self._losses.get(name, ()) if now_ms - loss.at_ms < CRASH_GAP_MS]
@@ -144,7 +159,7 @@ class Losses:
 
         notes = dict[InstanceId, str]()
         for loss in self._recent(name, now_ms):
-            is_missing = loss.left >= 0 and now_ms - loss.at_ms < LOST_MS
+            is_missing = loss.left != _REPLACED and now_ms - loss.at_ms < LOST_MS
             if is_missing and loss.repeats < LOOP_CRASHES:
                 notes[loss.id] = f"{loss.label} was lost ({loss.why})."
 

@@ -80,7 +80,9 @@ class MissingServices:
 
     def caller_of(self, name: ServiceName) -> str:
         """Return an identity that calls an undeclared service without instances, or ""."""
-        return (self._called[name] or ANYONE) if name in self._called else ""
+        if name not in self._called:
+            return ""
+        return self._called[name] or ANYONE
 
     def has_instances(self, name: ServiceName) -> bool:
         """Return True if a lookup of a name finds instances, at this site or another."""
@@ -112,10 +114,19 @@ class MissingServices:
         if had_calls or self._own:
             self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
 
-        self._relayed = {k: v for k, v in self._relayed.items() if now_s - v[1] < _RELAYED_S}
-        relayed = (call for some, _ in self._relayed.values() for call in some)
+        self._merge_relayed(now_s)
+
+    def _merge_relayed(self, now_s: float) -> None:
+        """Combine this node's calls with those that its peers have recently sent."""
+        calls = list(self._own)
+        for sender, (relayed, at_s) in list(self._relayed.items()):
+            if now_s - at_s < _RELAYED_S:
+                calls += relayed
+            else:
+                del self._relayed[sender]
+
         # Sorting makes every node name the same caller.
-        self._called = dict(sorted([*self._own, *relayed]))
+        self._called = dict(sorted(calls))
 
     def _counts(self, name: ServiceName) -> bool:
         """Return True if a client's calls make an undeclared service missing."""
@@ -130,20 +141,23 @@ class MissingServices:
         return not (name == OWN_SERVICE or is_declared or self.has_instances(name))
 
     def _watched(self, now_s: float) -> Steps[list[_Call]]:
+        """Return the watches of the services that have had no instance for ``WANTED_S``."""
         watches = self._node.observers.consumers.by_service
         calls = list[_Call]()
         before = self._watched_s
         self._watched_s = {}
 
         for name in watches.keys() - self._node.catalog.services.by_name.keys():
-            since_s = self._watched_s[name] = before.get(name, now_s)
-            accounts = set[str]()
-            for consumer in list(watches.get(name, ())) if now_s - since_s >= WANTED_S else ():
-                if consumer.account in accounts:
-                    continue
-                accounts.add(consumer.account)
-                calls.append((name, consumer.account))
-                yield
+            since_s = before.get(name, now_s)
+            self._watched_s[name] = since_s
+
+            if now_s - since_s >= WANTED_S:
+                accounts = set[str]()
+                for consumer in list(watches.get(name, ())):
+                    if consumer.account not in accounts:
+                        accounts.add(consumer.account)
+                        calls.append((name, consumer.account))
+                        yield
             yield
         return calls
 

@@ -7,7 +7,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice, repeat
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._balance._averages import median
 from waypost._os.open_files import files_max
@@ -57,23 +57,34 @@ _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
 
 
+class _Sample(NamedTuple):
+    at_ns: int
+    total: int
+
+
 class RecentIncrease:
     """The increase of a counter during the last ``WINDOW_NS``."""
 
     def __init__(self, read: Callable[[], int]) -> None:
         self._read = read
         self._before_window = 0
-        self._samples: deque[tuple[int, int]] = deque()
+        self._samples: deque[_Sample] = deque()
 
     def update(self, now_ns: int) -> int:
         """Sample the counter, and return its increase."""
         samples = self._samples
         count = self._read()
 
-        while samples and now_ns - samples[0][0] > WINDOW_NS:
-            _, self._before_window = samples.popleft()
-        if not samples or (count != samples[-1][1] and now_ns - samples[-1][0] >= _SAMPLE_NS):
-            samples.append((now_ns, count))
+        while samples and now_ns - samples[0].at_ns > WINDOW_NS:
+            self._before_window = samples.popleft().total
+
+        if samples:
+            latest = samples[-1]
+            is_due = count != latest.total and now_ns - latest.at_ns >= _SAMPLE_NS
+        else:
+            is_due = True
+        if is_due:
+            samples.append(_Sample(now_ns, count))
 
         return count - self._before_window
 
@@ -167,16 +178,19 @@ class Monitor:
 
     def _scan_for_a_tick(self) -> Iterator[None]:
         # Work faster if there is a backlog, so that the set of changed services stays bounded.
-        for _ in range(0, _SCAN_STEPS + len(self._changed) // 10, _CHUNK_STEPS):
+        steps = _SCAN_STEPS + len(self._changed) // 10
+        for _ in range(0, steps, _CHUNK_STEPS):
             yield
-            if any(islice(self._scan, _CHUNK_STEPS)):
+            ends_tick = any(islice(self._scan, _CHUNK_STEPS))
+            if ends_tick:
                 return
 
     def _scan_changed(self) -> Iterator[bool | None]:
         """Judge the services that may have changed, in small steps. Yield True to end a tick."""
         while True:
             while self._changed:
-                judgment = yield from self._states.judge(name := self._changed.pop())
+                name = self._changed.pop()
+                judgment = yield from self._states.judge(name)
                 if judgment.reason:
                     self.services.judgments[name] = judgment
                 else:
@@ -198,9 +212,15 @@ def _check_files() -> Iterator[NodeProblem]:
 def _is_short_of_files(limit: int) -> bool:
     # Listing the open files is too slow with many clients, so check evenly spaced descriptors. The
     # lowest free descriptor would be misleading, because every closed connection leaves a gap.
-    free = (n for n in range(_FILE_SAMPLES, 0, -1) if not _is_open(limit * n // _FILE_SAMPLES - 1))
-    tolerated = round((1 - FILES_SHARE) * _FILE_SAMPLES)
-    return len(list(islice(free, tolerated))) < tolerated
+    free_needed = round((1 - FILES_SHARE) * _FILE_SAMPLES)
+    free = 0
+    for sample in range(_FILE_SAMPLES, 0, -1):
+        descriptor = limit * sample // _FILE_SAMPLES - 1
+        if not _is_open(descriptor):
+            free += 1
+        if free >= free_needed:
+            return False
+    return True
 
 
 def _is_open(descriptor: int) -> bool:

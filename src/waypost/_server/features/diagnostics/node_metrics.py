@@ -121,12 +121,19 @@ def _consensus_metrics(node: Node) -> list[Metric]:
     trace = node.engine.trace
     voters = [member for member in node.peers.members() if member.votes]
     count = len(node.engine.status.members)
-    followers = [voter for voter in voters if voter.role == "follower" and status.role == "leader"]
-    lags = [({"peer": peer.name}, float(max(0, status.commit - peer.held))) for peer in followers]
 
-    buckets = zip((*map(str, SYNC_BUCKETS_S), "+Inf"), accumulate(trace.syncs), strict=True)
+    lags: list[tuple[dict[str, str], float]] = []
+    if status.role == "leader":
+        for voter in voters:
+            if voter.role == "follower":
+                lag = max(0, status.commit - voter.held)
+                lags.append(({"peer": voter.name}, float(lag)))
+
+    bounds = [*map(str, SYNC_BUCKETS_S), "+Inf"]
+    buckets = zip(bounds, accumulate(trace.syncs), strict=True)
     syncs = [({"le": bound}, float(below)) for bound, below in buckets]
-    syncs.append(({}, node.engine.syncs[1] if any(trace.syncs) else 0))
+    _, total_sync_s = node.engine.syncs
+    syncs.append(({}, total_sync_s if any(trace.syncs) else 0))  # The sum of the histogram.
 
     build = {"version": exact_version(), "engine": status.epoch.engine}
     return [
@@ -154,7 +161,8 @@ def _of_process() -> list[Metric]:
             # Since Linux 6.2, the size is the number of entries. Listing thousands of them is slow.
             files = Path("/proc/self/fd")
             values["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
-            pages = int(Path("/proc/self/statm").read_text().split()[1])
+            _size, resident, *_ = Path("/proc/self/statm").read_text().split()
+            pages = int(resident)
             values["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
 
     return [metric(f"process_{name}", value) for name, value in values.items()]

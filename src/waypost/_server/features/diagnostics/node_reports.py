@@ -116,9 +116,8 @@ class NodeReports:
         )
 
     async def _respond(self, body: bytes) -> bytes:
-        return msgspec.msgpack.encode(
-            self._own(*msgspec.msgpack.decode(body, type=tuple[Topic, str]))
-        )
+        topic, subject = msgspec.msgpack.decode(body, type=tuple[Topic, str])
+        return msgspec.msgpack.encode(self._own(topic, subject))
 
     async def gather(self, topic: Topic, subject: str = "") -> list[NodeReport]:
         """Return the reports of all nodes that respond in time.
@@ -141,7 +140,8 @@ class NodeReports:
                     report = msgspec.msgpack.decode(body, type=NodeReport)
 
                 # As in NTP, assume that the peer read its clock halfway through the round trip.
-                shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms
+                halfway_ms = (requested_s + monotonic()) / 2 * 1000
+                shift_ms = to_unix_ms + halfway_ms - report.clock_ms
                 report.events = [
                     msgspec.structs.replace(
                         event, time_ms=event.time_ms + shift_ms, id=f"{name} {event.time_ms}"
@@ -152,4 +152,5 @@ class NodeReports:
             return None
 
         names = [member.name for member in peers.members()] or [node.name]
-        return list(filter(None, await asyncio.gather(*map(fetch_report, names))))
+        reports = await asyncio.gather(*map(fetch_report, names))
+        return [report for report in reports if report is not None]

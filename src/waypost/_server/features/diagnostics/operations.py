@@ -25,7 +25,7 @@ from waypost._protocol.native.diagnostics import (
 )
 from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
-from waypost._protocol.routing.rules import split_of
+from waypost._protocol.routing.rules import Split, split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past
@@ -208,19 +208,23 @@ class Diagnostics:
 
         names = list[str]()
         namespaces = set[str]()
-        async for known in cooperatively(self._known_names() if limit else []):
-            namespaces.add(namespace_of(known) or NO_NAMESPACE)
-            if name.lower() in known and _is_in(namespace, known):
-                names.append(known)
-        services = await self.worst_first(names, query, order) if limit else []
+        services = list[ServiceHealth]()
+        if limit:
+            async for known in cooperatively(self._known_names()):
+                namespaces.add(namespace_of(known) or NO_NAMESPACE)
+                if name.lower() in known and _is_in(namespace, known):
+                    names.append(known)
+            services = await self.worst_first(names, query, order)
 
         states = Counter[str]()
         without_reports = 0
         with_bad_calls = 0
         async for health in cooperatively(services):
             states[health.state] += 1
-            without_reports += health.traffic is None
-            with_bad_calls += has_bad_calls(health)
+            if health.traffic is None:
+                without_reports += 1
+            if has_bad_calls(health):
+                with_bad_calls += 1
 
         may_see = may_request(effective_identity(PRINCIPAL.get()), wire.CLUSTER)
         members = self._members(reports) if may_see else []
@@ -228,11 +232,11 @@ class Diagnostics:
 
         listed = services[offset : offset + limit]
         failures = await self._first_failures(listed)
-        splits = {
-            health.service: split_of(health.service, rule)
-            async for health in cooperatively(listed)
-            if (rule := catalog.routing(health.service)) and (rule.shares or rule.rollout)
-        }
+        splits = dict[str, Split]()
+        async for health in cooperatively(listed):
+            rule = catalog.routing(health.service)
+            if rule and (rule.shares or rule.rollout):
+                splits[health.service] = split_of(health.service, rule)
 
         return Overview(
             status,
@@ -251,13 +255,13 @@ class Diagnostics:
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
-        summary = self._traffic.store.summary
-        return [
-            msgspec.structs.replace(health, traffic=traffic)
-            if (traffic := summary(health.service))
-            else health
-            async for health in cooperatively(services)
-        ]
+        completed = list[ServiceHealth]()
+        async for health in cooperatively(services):
+            if traffic := self._traffic.store.summary(health.service):
+                completed.append(msgspec.structs.replace(health, traffic=traffic))
+            else:
+                completed.append(health)
+        return completed
 
     async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
         catalog = self._registry.visible().catalog
@@ -275,7 +279,8 @@ class Diagnostics:
         """Return the names of the visible services, with or without instances."""
         catalog = self._registry.visible().catalog
         expected = sorted({*self._missing.causes(), *self._node.catalog.declarations.services})
-        return list(dict.fromkeys([*filter(catalog.shows, expected), *catalog.service_names()]))
+        names = [*filter(catalog.shows, expected), *catalog.service_names()]
+        return list(dict.fromkeys(names))
 
     async def worst_first(
         self, names: list[str], query: Query | None = None, order: str = "health"
@@ -286,7 +291,7 @@ class Diagnostics:
         rules = self._node.catalog.routing_rules.items()
         if active := {service for service, rule in rules if rule.active_rollout}:
             # The ranking is stable, so a rollout comes first among equally healthy services.
-            names.sort(key=active.__contains__, reverse=True)
+            names.sort(key=lambda name: name not in active)
 
         services = [await self._health(name) async for name in cooperatively(names)]
         key = ORDERS[order]
@@ -328,7 +333,7 @@ class Diagnostics:
 
         return ServiceDetails(
             health,
-            declared and declared.anonymous(),
+            declared.anonymous() if declared else None,
             crash.id if crash else "",
             self._missing.caller_of(service) if may_inspect else "",
             self._node.problems.of_service(service, with_private=may_inspect),
@@ -353,9 +358,8 @@ class Diagnostics:
         shows = self._registry.visible().catalog.shows
         traffic = await traffic_metrics(self._traffic, shows)
         rollouts = await self._rollouts.metrics(shows)
-        return (
-            metrics_of_services(services) + traffic + rollouts + await self._programs.metrics(shows)
-        )
+        programs = await self._programs.metrics(shows)
+        return metrics_of_services(services) + traffic + rollouts + programs
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
         catalog = self._node.catalog
@@ -363,16 +367,20 @@ class Diagnostics:
         before = self._matches.copy() if self._query == query else {}
         known: dict[str, tuple[Revision | None, bool]] = {}
 
+        matching = list[str]()
         async for name in cooperatively(names):
             revision = catalog.service_revision(name)
-            known[name] = before.get(name, (None, False))
-            if known[name][0] != revision:
-                known[name] = revision, bool(await select_rows(name, query))
+            tested_at, matches = before.get(name, (None, False))
+            if tested_at != revision:
+                matches = bool(await select_rows(name, query))
+            known[name] = (revision, matches)
+            if matches:
+                matching.append(name)
 
         self._query = query
         self._matches.clear()
         self._matches.update(known)
-        return [name async for name in cooperatively(names) if known[name][1]]
+        return matching
 
     def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:
         node = self._node
@@ -383,26 +391,18 @@ class Diagnostics:
             node.engine.status.members, ("member", True)
         )
         for member in node.peers.members():
-            known[member.name] = (
-                member.role if 0 <= member.last_contact_ms < _SILENT_MS else "away",
-                member.votes,
-            )
+            is_heard = 0 <= member.last_contact_ms < _SILENT_MS
+            known[member.name] = (member.role if is_heard else "away", member.votes)
 
         members: list[MemberHealth] = []
         for name, (role, votes) in known.items():
             if (report := by_name.get(name)) is None:
                 members.append(MemberHealth(name, role, votes))
             else:
-                own = "candidate" if report.role == "pre" else report.role
+                own_role = "candidate" if report.role == "pre" else report.role
+                lag = max(0, newest - report.on_disk)
                 members.append(
-                    MemberHealth(
-                        name,
-                        own,
-                        votes,
-                        report.round,
-                        max(0, newest - report.on_disk),
-                        report.unready_reason,
-                    )
+                    MemberHealth(name, own_role, votes, report.round, lag, report.unready_reason)
                 )
         return members
 
@@ -443,7 +443,8 @@ class Diagnostics:
                 if is_wanted and _may_inspect(dependency.service):
                     counts[consumer, dependency.service] += dependency.processes
 
-        names = sorted({name for pair in counts for name in pair if shows(name)})
+        ends = {name for pair in counts for name in pair}
+        names = sorted(filter(shows, ends))
         services = [await self._health(name) async for name in cooperatively(names)]
 
         figures: dict[tuple[str, str], TrafficFigures] = {}
@@ -469,7 +470,8 @@ class Diagnostics:
         callers = state.callers or []
         # An address does not show which consumer has called in plaintext, so it may be any of them.
         has_plaintext = any(caller.verdict == "plaintext" for caller in callers)
-        is_sure = state.is_enforced or not (has_plaintext or state.unprotected or state.unreported)
+        has_doubts = has_plaintext or state.unprotected or state.unreported
+        is_sure = state.is_enforced or not has_doubts
         refuses = state.is_enforced and not state.outdated
 
         shown: dict[str, MtlsVerdict] = {

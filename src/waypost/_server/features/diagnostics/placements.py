@@ -98,9 +98,8 @@ class PlacementStates:
 
         for _, stored in sorted(catalog.applications.items()):
             now_ms = self._node.writes.cluster_ms(self._node.clock())
-            application = yield from _Comparison(
-                catalog, self._losses, stored, now_ms
-            ).application()
+            comparison = _Comparison(catalog, self._losses, stored, now_ms)
+            application = yield from comparison.application()
 
             is_active = bool(application.placements) or application.is_deploying
             if is_active or not stored.record.is_removed:

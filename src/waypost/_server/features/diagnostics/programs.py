@@ -75,11 +75,10 @@ class ProgramStates:
         """Return the states of the selected programs by name, those with a problem first."""
         table = self._node.catalog.declarations
         names = await sorted_cooperatively([*table.workers, *table.jobs])
-        programs = [
-            health
-            async for name in cooperatively(names)
-            if shows(name) and (health := self.judge(name))
-        ]
+        programs = list[ProgramHealth]()
+        async for name in cooperatively(names):
+            if shows(name) and (health := self.judge(name)):
+                programs.append(health)
         return sorted(programs, key=lambda program: program.state not in _PROBLEMS)
 
     async def metrics(self, shows: Callable[[str], bool]) -> list[Metric]:
@@ -123,7 +122,8 @@ class ProgramStates:
     ) -> tuple[ProgramState, str]:
         now_ms = self._node.writes.cluster_ms(self._node.clock())
         count = len(running)
-        if failure := _failure_of(ended[-1]) if ended else "":
+        failure = _failure_of(ended[-1]) if ended else ""
+        if failure:
             count = sum(now_ms - run.since_ms >= STEADY_MS for run in running)
         lacks_replicas = self._has_lasted(name, is_lacking=count < minimum)
 
@@ -155,12 +155,11 @@ class ProgramStates:
 
         if not ended:
             return "never ran", ""
-        if not (failure := _failure_of(ended[-1])):
+        failure = _failure_of(ended[-1])
+        if not failure:
             return "succeeded", ""
-        return (
-            "failed",
-            f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again.",
-        )
+        why = f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again."
+        return "failed", why
 
     def _is_overdue(self, run: Run) -> bool:
         now_ms = self._node.writes.cluster_ms(self._node.clock())
@@ -174,20 +173,24 @@ class ProgramStates:
             return False
 
         now_ns = self._node.clock()
-        return now_ns - self._lacking_ns.setdefault(name, now_ns) >= GRACE_NS
+        since_ns = self._lacking_ns.setdefault(name, now_ns)
+        return now_ns - since_ns >= GRACE_NS
 
     def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
         if self._node.is_cut_off or not self._faulty:
             return
 
         for state, (kind, severity, message) in _PROBLEMS.items():
-            names = {k: "" for k, v in self._faulty.items() if v.state == state and shows(k)}
-            for problem in per_service(kind, severity, "", message, names):
+            plural = "jobs" if kind.startswith("Job") else "workers"
+            names = [name for name, health in self._faulty.items() if health.state == state]
+            notes = dict.fromkeys(filter(shows, names), "")
+
+            for problem in per_service(kind, severity, "", message, notes):
                 name = problem.service
-                plural = "jobs" if kind.startswith("Job") else "workers"
+                why = self._faulty[name].why if name else ""
                 yield replace(
                     problem,
-                    message=f"{problem.message} {self._faulty[name].why if name else ''}".strip(),
+                    message=f"{problem.message} {why}".strip(),
                     subject=name,
                     service="",
                     command=f"waypost list {plural} --namespace /",
@@ -215,13 +218,16 @@ def _failure_of(ended: Run) -> str:
 
 
 def _named(noun: str, run: Run) -> str:
-    return f"{noun}{run.version and f' of version {run.version}'} on {run.host}"
+    version = f" of version {run.version}" if run.version else ""
+    return f"{noun}{version} on {run.host}"
 
 
 def _view(run: Run, *, is_running: bool) -> ProgramRun:
     view = ProgramRun(run.id, run.host, run.version, "running", run.time_ms, run.exit_code, "")
     if is_running:
         return view
+
     failure = _failure_of(run)
-    state = "failed" if run.failure else "lost" if failure else "ended"
-    return replace(view, state=state, failure=failure)
+    if not failure:
+        return replace(view, state="ended", failure=failure)
+    return replace(view, state="failed" if run.failure else "lost", failure=failure)

@@ -18,18 +18,30 @@ def _levels(service: ServiceHealth) -> set[Level | None]:
 
 
 def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
-    # Failing calls come before unusable instances, which consumers avoid. Exact traffic figures
-    # have no influence, because the lines would keep changing places.
+    """Return the sort key by health. False sorts first, so each ``not`` moves services up.
+
+    Failing calls come before unusable instances, which consumers avoid. Exact traffic figures have
+    no influence, because the lines would keep changing places.
+    """
+    is_absent = service.state == "absent"
+    is_unusable = service.pickable == 0 and not is_absent
+    may_be_invented = service.cause == "called"  # Any client can invent such a name.
+    has_fault = bool(service.cause) or "failing" in _levels(service)
+    is_degraded = service.state == "degraded"
+    usable_share = service.pickable / max(service.instances, service.min_instances or 0, 1)
+    has_warnings = "warning" in service.by_health
+    has_reports = service.traffic is not None
+
     return (
-        service.pickable > 0 or service.state == "absent",
-        service.cause == "called",  # Any client can invent such a name.
-        not (service.cause or "failing" in _levels(service)),
+        not is_unusable,
+        may_be_invented,
+        not has_fault,
         not has_bad_calls(service),
-        service.state == "absent",
-        service.state != "degraded",
-        service.pickable / max(service.instances, service.min_instances or 0, 1),
-        "warning" not in service.by_health,
-        service.traffic is None,
+        is_absent,
+        not is_degraded,
+        usable_share,
+        not has_warnings,
+        not has_reports,
     )
 
 
@@ -38,7 +50,7 @@ def causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], An
 
     def key(service: ServiceHealth) -> tuple[float, ...]:
         depth = depth_of(service.service)
-        is_failing = depth or service.cause or service.state == "down"
+        is_failing = depth > 0 or bool(service.cause) or service.state == "down"
         return not is_failing, depth, *_least_healthy(service)
 
     return key

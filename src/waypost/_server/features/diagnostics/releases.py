@@ -45,19 +45,23 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
     counts = Counter(versions.values())
     last_stopped = ""
 
-    rows = takewhile(
-        lambda row: row[0] > since_ms, history.rows_of(catalog.history, service, catalog.revision)
-    )
-    changes = await list_cooperatively(rows)
+    rows = history.rows_of(catalog.history, service, catalog.revision)
+
+    def is_recent(change: tuple[int, object, object]) -> bool:
+        time_ms, _kind, _row = change
+        return time_ms > since_ms
+
+    changes = await list_cooperatively(takewhile(is_recent, rows))
 
     deployments = deque[Deployment](maxlen=RELEASES_MAX)
     async for time_ms, kind, row in cooperatively(reversed(changes)):
         instance = unpack(row).instance
         version = instance.version
-        was_empty = not versions
+        is_restart = not versions and version == last_stopped
 
         if kind != "down":
-            if version and not counts[version] and not (was_empty and version == last_stopped):
+            is_first_instance = counts[version] == 0
+            if version and is_first_instance and not is_restart:
                 deployments.appendleft(Deployment(time_ms, version))
             counts[version] += 1
 

@@ -91,7 +91,7 @@ class RolloutSurvey:
         """Return the metrics of the services that the reader may see."""
         catalog = self._node.catalog
         problems = self._problems
-        ranked = list[tuple[bool, int, ServiceName]]()
+        ranked = list[tuple[bool, int, ServiceName]]()  # The urgent ones first, then the newest.
         samples = defaultdict[str, Samples](list)
 
         async for service, rule in cooperatively(list(catalog.routing_rules.items())):
@@ -99,19 +99,20 @@ class RolloutSurvey:
                 is_urgent = service in problems or rule.active_rollout is not None
                 ranked.append((not is_urgent, -rule.revision, service))
                 # Alerts depend on this metric, so it covers every service.
-                samples["waypost_rollout_problem"] += (
-                    ({"service": service, "version": version, "kind": kind}, 1.0)
-                    for kind, version in problems.get(service, {}).items()
-                )
+                for kind, version in problems.get(service, {}).items():
+                    labels = {"service": service, "version": version, "kind": kind}
+                    samples["waypost_rollout_problem"].append((labels, 1.0))
 
         async for _, _, service in cooperatively(sorted(ranked)[:SERVICES_MAX]):
             if (status := await in_slices(self._controller.status(service))) is None:
                 continue
 
             labels = {"service": service, "version": status.version}
-            samples["waypost_rollout_state"] += (
-                (labels | {"state": state}, float(state == status.state)) for state in _STATES
-            )
+            for state in _STATES:
+                is_current = state == status.state
+                samples["waypost_rollout_state"].append(
+                    (labels | {"state": state}, float(is_current))
+                )
 
             step = status.step + 1 if status.has_begun else 0
             samples["waypost_rollout_step"].append((labels, step))

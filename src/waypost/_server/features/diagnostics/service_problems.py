@@ -94,14 +94,11 @@ class ServiceProblems:
         for name, judgment in list(self.judgments.items()):
             # Callers avoid an unusable instance, so it does not explain their failures.
             if judgment.health.cause or not judgment.health.pickable:
-                for consumer, identity in self._traffic.instance_calls.callers(name):
-                    # A separate proxy has a name of its own, but shares the service's identity.
-                    is_known = consumer in self.judgments or self._node.catalog.service(consumer)
-                    caller = consumer if is_known else identity
-                    if caller != name and caller in self.judgments:
-                        dependencies[caller].add(name)
+                for caller in self._failing_callers(name):
+                    dependencies[caller].add(name)
             yield
 
+        # Each round finds the chains that are one service longer.
         depths = dict[ServiceName, int]()
         for _ in range(_DEPTH_MAX):
             before = depths
@@ -113,13 +110,22 @@ class ServiceProblems:
         self.dependencies = {caller: sorted(names) for caller, names in dependencies.items()}
         self._depths = depths
 
+    def _failing_callers(self, name: ServiceName) -> Iterator[ServiceName]:
+        """Yield the other services that call a service, and are down or degraded themselves."""
+        for consumer, identity in self._traffic.instance_calls.callers(name):
+            # A separate proxy has a name of its own, but shares the service's identity.
+            is_known = consumer in self.judgments or self._node.catalog.service(consumer)
+            caller = consumer if is_known else identity
+            if caller != name and caller in self.judgments:
+                yield caller
+
     def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
         failing = self._traffic.call_health.failing
         causes = {dependency for name in failing for dependency in self.dependencies.get(name, ())}
         problems = [*self._of_states(shows), *self._of_calls(shows, with_private)]
 
         explained = set[ServiceName]()
-        for at, problem in enumerate(problems):
+        for index, problem in enumerate(problems):
             name = problem.service
             if name in explained or name not in self.judgments or self._node.is_cut_off:
                 continue
@@ -128,16 +134,15 @@ class ServiceProblems:
             judgment = self.judgments[name]
             parts = [problem.message, judgment.details]
             if with_private:
-                parts.append(judgment.blocked and f"Check the network from {judgment.blocked}.")
-                parts.append(
-                    explain_dependencies([*filter(shows, self.dependencies.get(name, ()))])
-                )
+                if judgment.blocked:
+                    parts.append(f"Check the network from {judgment.blocked}.")
+                visible = list(filter(shows, self.dependencies.get(name, ())))
+                parts.append(explain_dependencies(visible))
+            message = " ".join(part for part in parts if part)
 
             # As a warning, a root cause would be listed after the errors of its callers.
             severity = "error" if name in causes else problem.severity
-            problems[at] = replace(
-                problem, message=" ".join(filter(None, parts)), severity=severity
-            )
+            problems[index] = replace(problem, message=message, severity=severity)
 
         return sorted(
             problems, key=lambda problem: (not problem.service, self.depth_of(problem.service))
@@ -174,15 +179,14 @@ class ServiceProblems:
         return services
 
     def _of_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
-        notes = {
-            service: f"(reported by {identity})" if with_private and identity else ""
-            for service, identity in self._traffic.call_health.failing.items()
-            if shows(service)
-        }
+        notes = dict[ServiceName, str]()
+        for service, identity in self._traffic.call_health.failing.items():
+            if shows(service):
+                notes[service] = f"(reported by {identity})" if with_private and identity else ""
 
         message = "The calls to {0} fail."
         for problem in per_service("CallsFailing", "error", "", message, notes, self.depth_of):
-            now = self._traffic.store.summary(problem.service)
-            status = now.main_error if now else ""
+            calls = self._traffic.store.summary(problem.service)
+            status = calls.main_error if calls else ""
             cause = _CALL_ERRORS.get(status, f" The most frequent error is {status}.")
             yield replace(problem, message=problem.message + cause)

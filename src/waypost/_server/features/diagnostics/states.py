@@ -76,6 +76,18 @@ class _Instances(msgspec.Struct, gc=False):
     has_failures: bool = False
 
 
+class _Verdict(NamedTuple):
+    """The state of a service and its reasons, before they become sentences."""
+
+    state: ServiceState
+    reason: Reason | None
+    cause: Cause | None
+    notes: dict[InstanceId, str]
+    """A sentence for each faulty instance."""
+    advice: str = ""
+    blocked: str = ""
+
+
 class ServiceStates:
     """Combines the catalog, the recent crashes and the reported calls."""
 
@@ -109,9 +121,10 @@ class ServiceStates:
         for record, _incarnation in applied.superseded:
             calls.forget(*key_of(record))
 
-        for name, kind, _author, row in applied.entry.changes if calls.unusual else ():
-            if kind == "down" and name in calls.unusual:
-                calls.forget(name, unpack(row).instance.id)
+        if calls.unusual:
+            for name, kind, _author, row in applied.entry.changes:
+                if kind == "down" and name in calls.unusual:
+                    calls.forget(name, unpack(row).instance.id)
 
     def candidates(self) -> set[ServiceName]:
         """Return the services that may get a problem without a change to the catalog."""
@@ -120,55 +133,99 @@ class ServiceStates:
     def judge(self, name: ServiceName) -> Steps[Judgment]:
         """Return the state of a service."""
         instances = yield from self._instances(name)
+        health = self._with_settings(name, instances.health)
+        notes = self.losses.notes(name) | instances.failed
+
+        if health.pickable:
+            verdict = yield from self._judge_usable(health, instances, notes)
+        else:
+            verdict = self._judge_unusable(health, instances, notes)
+
+        named = list(verdict.notes)[:_NAMED_MAX] if verdict.reason else []
+        sentences = [verdict.notes[instance_id] for instance_id in named]
+        if named and len(verdict.notes) > len(named):
+            sentences.append("Further instances are affected.")
+        details = _joined(*sentences, verdict.advice, explain_rejected(health))
+
+        health = replace(health, state=verdict.state, cause=verdict.cause, faulty=tuple(named))
+        crash = self._missing.crash_of(name)
+        details_repeat_crash = crash is not None and named == [crash.id]
+        why = _joined(explain(health, crash), "" if details_repeat_crash else details)
+        return Judgment(replace(health, why=why), verdict.reason, details, verdict.blocked)
+
+    def _with_settings(self, name: ServiceName, health: ServiceHealth) -> ServiceHealth:
+        """Add a service's declared minimum and its unmeasured versions."""
         catalog = self._node.catalog
         declared = catalog.declarations.services.get(name)
-        minimum = declared.min_instances if declared else None
-        health = replace(instances.health, min_instances=minimum)
-        if (rule := catalog.routing(name)) is not None and rule.unmeasured:
+        health = replace(health, min_instances=declared.min_instances if declared else None)
+
+        rule = catalog.routing(name)
+        if rule is not None and rule.unmeasured:
             unmeasured = tuple(version for version in health.versions if version in rule.unmeasured)
             health = replace(health, unmeasured=unmeasured)
-        notes = self.losses.notes(name) | instances.failed
-        reason: Reason | None
-        state: ServiceState
+        return health
+
+    def _judge_unusable(
+        self, health: ServiceHealth, instances: _Instances, notes: dict[InstanceId, str]
+    ) -> _Verdict:
+        """Judge a service that has no usable instance."""
+        cause = self._missing.cause_of(health.service)
+        reason: Reason | None = cause
+        if health.instances:
+            reason = self._why_unusable(health.service, instances)
+        if reason == "out of use" and health.min_instances:
+            reason = "required"
+
+        return _Verdict("down" if reason else "absent", reason, cause, notes)
+
+    def _judge_usable(
+        self, health: ServiceHealth, instances: _Instances, notes: dict[InstanceId, str]
+    ) -> Steps[_Verdict]:
+        """Judge a service that has usable instances, mainly by its reported calls."""
+        name = health.service
+        faulty = yield from self._instance_faults(name)
+        faults = [fault for _, fault in faulty]
+        failing = [fault for fault in faults if fault.kind == "failing"]
+        blocked = [fault for fault in faults if fault.kind == "blocked"]
+
+        # One note more than can be named shows that further instances are affected.
+        outliers = [(instance, fault) for instance, fault in faulty if fault.stands_out]
+        outliers = outliers[: _NAMED_MAX + 1]
+        notes = {
+            instance.id: explain_fault(instance, fault) for instance, fault in outliers
+        } | notes
+
         cause: Cause | None
-        advice = blocked = ""
-        if not health.pickable:
-            cause = missing = self._missing.cause_of(name)
-            reason = self._why_unusable(name, instances) if health.instances else missing
-            if reason == "out of use" and minimum:
-                reason = "required"
-            state = "down" if reason else "absent"
-        else:
-            faults = yield from self._instance_faults(name)
-            first = [each for each in faults if each[1].stands_out][: _NAMED_MAX + 1]
-            notes = {each.id: explain_fault(each, fault) for each, fault in first} | notes
-            blocked = next((fault.detail for _, fault in faults if fault.kind == "blocked"), "")
-            kinds = Counter(fault.kind for _, fault in faults)
-            cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
-            if (cause is None and faults) or (cause == "failing" and kinds["failing"]):
-                cause = _cause_of(kinds["failing"], kinds["blocked"], health.pickable)
-                advice = ""
-            if is_common := bool(faults and not first):
-                worst = min((fault for _, fault in faults), key=lambda each: each.kind != "failing")
-                advice = _joined(explain_common_fault(worst), advice)
-                cause = "failing" if cause == "instance" else cause
-            if kinds["failing"] or kinds["blocked"] or name in self._traffic.call_health.failing:
-                reason = "common errors" if is_common else "bad calls"
-            elif health.is_below_minimum:
-                reason = "too few"
-            elif instances.needs_suspects:
-                reason = "partly silent"
-            else:
-                reason = "impaired" if cause or notes else None
-            is_proven = instances.is_checked or self._traffic.instance_calls.has_answered(name)
-            state = "degraded" if reason else "healthy" if is_proven else "registered"
-        named = list(notes)[:_NAMED_MAX] if reason else []
-        more = "Further instances are affected." if named and len(notes) > len(named) else ""
-        details = _joined(*(notes[each] for each in named), more, advice, explain_rejected(health))
-        health = replace(health, state=state, cause=cause, faulty=tuple(named))
-        crash = self._missing.crash_of(name)
-        why = _joined(explain(health, crash), "" if crash and named == [crash.id] else details)
-        return Judgment(replace(health, why=why), reason, details, blocked)
+        cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
+        if (cause is None and faults) or (cause == "failing" and failing):
+            cause = _cause_of(len(failing), len(blocked), health.pickable)
+            advice = ""
+
+        is_common = bool(faults) and not outliers
+        if is_common:
+            worst = failing[0] if failing else faults[0]
+            advice = _joined(explain_common_fault(worst), advice)
+            if cause == "instance":
+                cause = "failing"
+
+        reason: Reason | None = None
+        if failing or blocked or name in self._traffic.call_health.failing:
+            reason = "common errors" if is_common else "bad calls"
+        elif health.is_below_minimum:
+            reason = "too few"
+        elif instances.needs_suspects:
+            reason = "partly silent"
+        elif cause or notes:
+            reason = "impaired"
+
+        state: ServiceState = "registered"
+        if reason:
+            state = "degraded"
+        elif instances.is_checked or self._traffic.instance_calls.has_answered(name):
+            state = "healthy"
+
+        blocked_machines = blocked[0].detail if blocked else ""
+        return _Verdict(state, reason, cause, notes, advice, blocked_machines)
 
     def _why_unusable(self, name: ServiceName, instances: _Instances) -> Reason:
         if instances.has_suspects:
@@ -212,21 +269,19 @@ class ServiceStates:
             versions[record.instance.version] += 1
             if is_pickable(record):
                 pickable += 1
-                rejected += self._is_rejected(record)
-                instances.is_checked = instances.is_checked or bool(
-                    catalog.checks.own(key_of(record))
-                )
+                if self._is_rejected(record):
+                    rejected += 1
+                if not instances.is_checked:
+                    instances.is_checked = bool(catalog.checks.own(key_of(record)))
             elif is_resolvable(record) or self._has_failed(record):
                 instances.has_failures = True
                 instances.has_suspects |= is_resolvable(record)
                 if len(instances.failed) <= _NAMED_MAX and not self._is_rejected(record):
-                    word = "suspect" if record.suspect else "critical"
-                    why = reason_of(record)
-                    note = f"{located(record.instance)} is {word}{why and f' ({why})'}."
-                    instances.failed[record.instance.id] = note
+                    instances.failed[record.instance.id] = _failure_note(record)
             yield
 
-        instances.needs_suspects = instances.has_suspects and (yield from self._needs_silent(name))
+        if instances.has_suspects:
+            instances.needs_suspects = yield from self._needs_silent(name)
         common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
         instances.health = ServiceHealth(
             name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
@@ -260,6 +315,13 @@ class ServiceStates:
         table = self._node.catalog.checks
         checks = (*table.own(key_of(record)), *table.of_node(record.instance.node))
         return not any(state.check.id.startswith(MAINTENANCES) for state in checks)
+
+
+def _failure_note(record: Record) -> str:
+    word = "suspect" if record.suspect else "critical"
+    note = f"{located(record.instance)} is {word}"
+    why = reason_of(record)
+    return f"{note} ({why})." if why else f"{note}."
 
 
 def _cause_of(failing: int, blocked: int, usable: int) -> Cause:
