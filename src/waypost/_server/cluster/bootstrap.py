@@ -168,14 +168,19 @@ class _ClusterSearch:
                 self._problems.pop(address, None)
                 self._take_response(response, key, address)
             except (OSError, TimeoutError, ValueError, WaypostError) as error:
-                is_secret = isinstance(error, ssl.SSLCertVerificationError)
-                self._problems[address] = (
-                    _OTHER_SECRET if is_secret else str(error) or "no response"
-                )
-                self._without_cluster = {
-                    k: v for k, v in self._without_cluster.items() if self._at(k) != address
-                }
+                self._note_failure(address, error)
             await asyncio.sleep(RETRY_S * (0.5 + random()))
+
+    def _note_failure(self, address: str, error: Exception) -> None:
+        """Record why a request failed, and forget the earlier response from that address."""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            self._problems[address] = _OTHER_SECRET
+        else:
+            self._problems[address] = str(error) or "no response"
+
+        for name in list(self._without_cluster):
+            if self._address_of(name) == address:
+                del self._without_cluster[name]
 
     async def keep_logging(self) -> None:
         """Periodically log which nodes this node is waiting for."""
@@ -199,7 +204,7 @@ class _ClusterSearch:
     def _known_names(self) -> set[str]:
         return {self.node.name, *self._without_cluster}
 
-    def _at(self, name: str) -> str:
+    def _address_of(self, name: str) -> str:
         return self.node.members.get(name, "")
 
     def _take_response(self, response: BootstrapResponse, key: bytes, address: str) -> None:
@@ -209,7 +214,7 @@ class _ClusterSearch:
         if response.cluster:
             self._join(response)
         elif self.node.members:
-            if response.name != self.node.name and self._at(response.name) == address:
+            if response.name != self.node.name and self._address_of(response.name) == address:
                 self._without_cluster[response.name] = response.nid, key
                 self._common_version = min(self._common_version, response.max_cluster_version)
                 self._must_be_secured |= response.bootstraps_secured

@@ -12,6 +12,7 @@ This module does no I/O and reads no clock.
 """
 
 import logging
+import math
 from bisect import bisect
 from collections.abc import Callable, Container
 from itertools import accumulate
@@ -93,19 +94,21 @@ class ClientRebalance:
         deviation = max(own - share, share - min(peers.values(), default=own))
         is_uneven = deviation > DEVIATION_MAX * share and deviation >= DEVIATION_MIN
         is_quiet = now_ns - self._quiet_since_ns >= QUIET_NS
-        if not is_quiet or surplus <= 0 or not (self._pace or is_uneven):
+        is_under_way = self._pace > 0
+        if not is_quiet or surplus <= 0 or not (is_under_way or is_uneven):
             self._pace = 0
             return []
 
-        if not self._pace:
-            self._pace = -(-surplus // STEPS)
+        if not is_under_way:
+            self._pace = math.ceil(surplus / STEPS)
             log.info(
                 "This node has %d clients and is moving %d of them to other nodes.", own, surplus
             )
 
         addresses: list[str] = []
         senders = 1 + sum(count > share for count in peers.values())
-        for _ in range(min(surplus, self._pace, max(1, MOVES_PER_S_MAX // senders))):
+        own_limit = max(1, MOVES_PER_S_MAX // senders)
+        for _ in range(min(surplus, self._pace, own_limit)):
             target = self._pick_target(peers, share)
             peers[target] += 1
             addresses.append(target)
@@ -117,5 +120,7 @@ class ClientRebalance:
         A peer that clients cannot reach stays empty. Always picking the emptiest peer would
         therefore keep the clients from moving to any other peer.
         """
-        bounds = list(accumulate(max(0.0, share - count) for count in peers.values()))
-        return list(peers)[bisect(bounds, self._random() * bounds[-1])]
+        lacking = [max(0.0, share - count) for count in peers.values()]
+        bounds = list(accumulate(lacking))
+        drawn = self._random() * bounds[-1]
+        return list(peers)[bisect(bounds, drawn)]

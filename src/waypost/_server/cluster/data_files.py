@@ -108,7 +108,8 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
     except OSError:
         mode = 0
 
-    if not (stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)):
+    has_right_type = stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)
+    if not has_right_type:
         raise CorruptData(
             f"{path} is not a {'directory' if is_folder else 'regular file'}. Move it away, and "
             "restore the original from a backup if you have one."

@@ -72,7 +72,7 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
         if checksum and int(checksum[1]) != zlib.crc32(content[: checksum.start()]):
             raise unreadable_identity(directory, "it does not match its checksum")
         identity = msgspec.json.decode(content, type=DirectoryIdentity)
-        int(identity.cluster or "0", 16)
+        int(identity.cluster or "0", 16)  # Raises ValueError unless the id is hexadecimal.
     except (msgspec.MsgspecError, ValueError) as error:
         raise unreadable_identity(directory, str(error)) from None
     finally:

@@ -96,7 +96,7 @@ def plan(paths: Sequence[Path]) -> Recovery:
     taken = {survivor.findings.node for survivor in survivors if survivor.is_taken}
 
     epoch = Epoch(
-        secrets.randbits(63) | 1,
+        secrets.randbits(63) | 1,  # The new lineage, which is never 0.
         max(_newest_number(inspection) for inspection in inspections) + 1,
         REPLACES_ETCD if current.engine == "etcd" else current.engine,
         {nid: peer for nid, peer in current.members.items() if nid in taken},
@@ -113,19 +113,17 @@ def plan(paths: Sequence[Path]) -> Recovery:
 
     failure: list[str] = []
     if best.directory.failed_entry == last + 1:
-        lost = (
-            entry for entry in best.boot.entries if entry.index > last and entry.kind == KIND_BATCH
-        )
-        failure = best.directory.damage + describe_loss(
-            entry.payload for entry in lost if entry.payload
-        )
+        lost = [entry for entry in best.boot.entries if entry.index > last]
+        payloads = (entry.payload for entry in lost if entry.kind == KIND_BATCH and entry.payload)
+        failure = best.directory.damage + describe_loss(payloads)
 
+    has_majority = 2 * alive > len(current.members)
     return Recovery(
         survivors=survivors,
         epoch=epoch,
         last=last,
         surely=surely,
-        is_needed=2 * alive <= len(current.members) or current.engine == "etcd" or bool(failure),
+        is_needed=not has_majority or current.engine == "etcd" or bool(failure),
         failure=failure,
     )
 
@@ -164,8 +162,8 @@ def force(recovery: Recovery) -> None:
             disk.shut()
 
 
-def _require_same_cluster(found: Sequence[Inspection]) -> None:
-    clusters = {inspection.directory.cluster for inspection in found}
+def _require_same_cluster(inspections: Sequence[Inspection]) -> None:
+    clusters = {inspection.directory.cluster for inspection in inspections}
     if len(clusters) > 1:
         raise Invalid(
             f"The data directories belong to {len(clusters)} different clusters "
@@ -173,30 +171,33 @@ def _require_same_cluster(found: Sequence[Inspection]) -> None:
             field="data directory",
         )
 
-    if len({inspection.node for inspection in found}) < len(found):
+    if len({inspection.node for inspection in inspections}) < len(inspections):
         raise Invalid(
             "Two data directories belong to the same node, so one of them is a copy. Omit the "
             "copy.",
             field="data directory",
         )
 
-    for inspection in found:
-        if inspection.directory.in_use_by:
+    for inspection in inspections:
+        directory = inspection.directory
+        if directory.in_use_by:
             raise Invalid(
-                f"{inspection.directory.path} is in use by process {inspection.directory.in_use_by}. Stop "
+                f"{directory.path} is in use by process {directory.in_use_by}. Stop "
                 "every node first.",
                 field="data directory",
             )
 
 
-def _log_position(found: Inspection) -> tuple[int, Ballot, Index]:
-    boot = found.boot
+def _log_position(inspection: Inspection) -> tuple[int, Ballot, Index]:
+    boot = inspection.boot
     number = 0 if boot.epoch is None else boot.epoch.number
     return number, *end_of_log(boot)
 
 
-def _newest_number(found: Inspection) -> int:
-    known = [epoch.number for epoch in (found.boot.epoch, found.boot.left) if epoch is not None]
+def _newest_number(inspection: Inspection) -> int:
+    known = [
+        epoch.number for epoch in (inspection.boot.epoch, inspection.boot.left) if epoch is not None
+    ]
     return max(known, default=0)
 
 
@@ -215,44 +216,44 @@ def _last_retained(best: Inspection) -> Index:
     return best.directory.last
 
 
-def _entry_at(found: Inspection, index: Index) -> Entry | None:
-    offset = index - found.boot.snap.index - 1
-    return found.boot.entries[offset] if 0 <= offset < len(found.boot.entries) else None
+def _entry_at(inspection: Inspection, index: Index) -> Entry | None:
+    offset = index - inspection.boot.snap.index - 1
+    return inspection.boot.entries[offset] if 0 <= offset < len(inspection.boot.entries) else None
 
 
-def _identity_at(found: Inspection, index: Index) -> tuple[Ballot, int] | None:
+def _identity_at(inspection: Inspection, index: Index) -> tuple[Ballot, int] | None:
     """Return the ballot and cumulative checksum of the log at ``index``, or None if unknown."""
-    if index == found.boot.snap.index:
-        snap = found.boot.snap
+    if index == inspection.boot.snap.index:
+        snap = inspection.boot.snap
         return (snap.ballot, snap.chain) if snap.ballot != NO_BALLOT else None
-    entry = _entry_at(found, index)
+    entry = _entry_at(inspection, index)
     return None if entry is None or not entry.frame else (entry.ballot, entry.chain)
 
 
-def _survivor(found: Inspection, best: Inspection, last: Index) -> Survivor:
+def _survivor(inspection: Inspection, best: Inspection, last: Index) -> Survivor:
     epoch = best.boot.epoch
     assert epoch is not None
-    peer = epoch.members.get(found.node)
-    name = f"{found.node:08x}" if peer is None else peer.name
-    dropped = max(found.directory.last - _shared(found, best, last), 0)
+    peer = epoch.members.get(inspection.node)
+    name = f"{inspection.node:08x}" if peer is None else peer.name
+    dropped = max(inspection.directory.last - _shared(inspection, best, last), 0)
 
     why = ""
     if peer is None:
         why = "This node was not a voting member."
-    elif found.directory.unreadable or found.directory.is_suspect:
+    elif inspection.directory.unreadable or inspection.directory.is_suspect:
         why = "Part of this directory cannot be read."
-    elif found is not best and _identity_at(found, last) != _identity_at(best, last):
+    elif inspection is not best and _identity_at(inspection, last) != _identity_at(best, last):
         why = f"This node does not have the log up to entry {last}."
     if why:
         why += " Empty the directory and start the node with --join."
 
-    return Survivor(Path(found.directory.path), found, name, not why, why, dropped)
+    return Survivor(Path(inspection.directory.path), inspection, name, not why, why, dropped)
 
 
-def _shared(found: Inspection, best: Inspection, last: Index) -> Index:
-    """Return the index of the last entry that the logs of ``found`` and ``best`` have in common."""
-    for index in range(min(found.directory.last, last), found.boot.snap.index, -1):
-        mine = _identity_at(found, index)
+def _shared(inspection: Inspection, best: Inspection, last: Index) -> Index:
+    """Return the index of the last entry that a log has in common with the best log."""
+    for index in range(min(inspection.directory.last, last), inspection.boot.snap.index, -1):
+        mine = _identity_at(inspection, index)
         if mine is not None and mine == _identity_at(best, index):
             return index
-    return min(found.boot.snap.index, last)
+    return min(inspection.boot.snap.index, last)

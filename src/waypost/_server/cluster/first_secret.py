@@ -82,9 +82,9 @@ def _verify_secret(
             return not keys.was_used(fingerprint)
         return fingerprint == identity.fingerprint
 
-    if keys.present is not None and (
-        keys.was_used(identity.fingerprint) or is_current(keys.fingerprint)
-    ):
+    was_rotated = keys.present is not None and keys.was_used(identity.fingerprint)
+    is_unchanged = keys.present is not None and is_current(keys.fingerprint)
+    if was_rotated or is_unchanged:
         return
 
     if given is None or not is_current(given.fingerprint):
@@ -119,6 +119,7 @@ async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
     """
     request = signing_request(keys.own_key, sha256_of(invite.token))
     complaints: set[str] = set()
+
     for failures in count(1):
         for address in invite.addresses:
             try:

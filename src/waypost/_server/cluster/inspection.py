@@ -137,9 +137,14 @@ def inspect_directory(path: Path) -> Inspection:
     head = _newest_head(disk, logs)
     examined = [_examined(disk, name) for name in sorted(snaps, reverse=True)]
     reports = [report for report, _ in examined]
-    file, newest = next(
-        ((report.file, info) for report, info in examined if info is not None), ("", None)
-    )
+
+    file = ""
+    newest = None
+    for report, info in examined:
+        if info is not None:
+            file = report.file
+            newest = info
+            break
 
     cluster, node = _whose(head, newest)
     damage = [report.damage for report in reports if report.damage]
@@ -228,7 +233,9 @@ def _states(disk: ReadOnlyDisk, boot: Boot, file: str) -> tuple[Contents, Conten
 def _boot(
     disk: ReadOnlyDisk, cluster: int, node: int, newest: SnapshotInfo | None
 ) -> tuple[Boot, list[str]]:
-    snap, epoch = (NO_SNAPSHOT, None) if newest is None else (newest.snap, newest.epoch)
+    snap = NO_SNAPSHOT if newest is None else newest.snap
+    epoch = None if newest is None else newest.epoch
+
     try:
         recovered = recover_directory(
             disk,
@@ -258,6 +265,7 @@ def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
 
 
 def _whose(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, int]:
+    """Return the ids of the cluster and the node that wrote the files, or zeros if unknown."""
     if head is not None:
         return head.cluster, head.node
     return (0, 0) if newest is None else (newest.cluster, newest.node)

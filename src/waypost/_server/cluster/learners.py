@@ -55,6 +55,5 @@ class Learners:
     def offered(self, near: Iterable[PeerHello], now_ns: int) -> tuple[str, ...]:
         """Return the addresses of those learners in ``near`` that accept clients."""
         ready = {name for name, at_ns in self._ready_ns.items() if now_ns - at_ns < REPORT_NS}
-        return tuple(
-            sorted(hello.address for hello in near if hello.name in ready and hello.address)
-        )
+        addresses = [hello.address for hello in near if hello.name in ready and hello.address]
+        return tuple(sorted(addresses))

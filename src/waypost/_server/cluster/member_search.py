@@ -57,7 +57,9 @@ class MemberSearch:
     def address_of(self, nid: int, logged: str) -> str:
         """Return the address at which to connect to a node whose log entry says ``logged``."""
         outdated, actual = self._found.get(nid, (None, ""))
-        return actual if outdated == logged else logged or self._stored.get(nid, "")
+        if outdated == logged:
+            return actual
+        return logged or self._stored.get(nid, "")
 
     async def run(self, configured: Iterable[str]) -> None:
         """Poll the configured addresses and send claims until the task is canceled."""

@@ -243,11 +243,13 @@ class Membership:
         if to == self._me.nid:
             return
 
-        is_there = await self._until(
-            lambda: self._peers.is_up(to or self._successor()), LEADERLESS_S
-        )
-        is_over = is_there and await self._transfer_to(to or self._successor())
-        if not is_over or (to and self._engine.member_status.leader != to):
+        def target() -> int:
+            return to or self._successor()
+
+        is_up = await self._until(lambda: self._peers.is_up(target()), LEADERLESS_S)
+        has_new_leader = is_up and await self._transfer_to(target())
+        has_wrong_leader = bool(to) and self._engine.member_status.leader != to
+        if not has_new_leader or has_wrong_leader:
             raise Unavailable(
                 f"Leadership was not transferred to {name or 'another member'}. Check in 'waypost "
                 "cluster status' that it is up and has caught up, then try again."
@@ -368,7 +370,11 @@ class Membership:
     async def hand_over(self) -> None:
         """Transfer leadership before a planned shutdown, if this node is the leader."""
         has_leader = self._engine.member_status.epoch.engine != ETCD
-        if has_leader and self._leads() and self._peers.is_up(to := self._successor()):
+        if not has_leader or not self._leads():
+            return
+
+        to = self._successor()
+        if self._peers.is_up(to):
             self._engine.transfer(to)
             await self._until(self._follows, HAND_OVER_S)
 
@@ -423,12 +429,11 @@ class Membership:
         members = status.epoch.members
         # An open link shows that a peer is reachable at the address that it advertises.
         reachable = [hello for hello in self._peers.present if self._peers.is_up(hello.nid)]
-        moved = {
-            hello.nid: msgspec.structs.replace(peer, address=hello.address)
-            for hello in (self._me, *reachable)
-            if (peer := members.get(hello.nid)) and peer.address not in ("", hello.address)
-            if hello.address
-        }
+        moved = dict[int, Peer]()
+        for hello in (self._me, *reachable):
+            stored = members.get(hello.nid)
+            if stored and hello.address and stored.address not in ("", hello.address):
+                moved[hello.nid] = msgspec.structs.replace(stored, address=hello.address)
 
         if moved:
             await self._change(status.epoch.engine, members | moved)

@@ -121,11 +121,10 @@ class PeerCalls:
         elif kind == CALL_FAULT:
             fault = peer_frames.decode_call_fault(body)
             error_class = ERRORS_BY_CODE.get(fault.code, Unavailable)
-            error = (
-                Invalid(fault.message, field=fault.field)
-                if error_class is Invalid
-                else error_class(fault.message)
-            )
+            if error_class is Invalid:
+                error: WaypostError = Invalid(fault.message, field=fault.field)
+            else:
+                error = error_class(fault.message)
             self._resolve(src, fault.request_id, b"", error)
 
     def lost(self, nid: int) -> None:

@@ -127,7 +127,12 @@ class PeerHealth:
 
         members = engine.members
         offset_ns = self._offsets_ns.get(nid)
-        introduced = self._peers.present if self._me in members else ()
+
+        learners = dict[int, tuple[str, str]]()
+        if self._me in members:
+            for hello in self._peers.present:
+                if hello.nid not in members and hello.nid != nid and hello.has_disk:
+                    learners[hello.nid] = (hello.name, hello.address)
 
         report = HealthReport(
             engine.applied,
@@ -137,11 +142,7 @@ class PeerHealth:
             wall_ms,
             sent_ns=now_ns,
             echo_ns=0 if offset_ns is None else now_ns + offset_ns,
-            learners={
-                hello.nid: (hello.name, hello.address)
-                for hello in introduced
-                if hello.nid not in members and hello.nid != nid and hello.has_disk
-            },
+            learners=learners,
         )
         self._calls.send_oneway(nid, HEALTH, peer_frames.encode(report))
 
@@ -152,8 +153,11 @@ class PeerHealth:
 
     def introduced(self) -> dict[int, Peer]:
         """Return the learners that the other members have reported to this node."""
-        reports = (report for _, report in self._reports.values())
-        return {nid: Peer(*each) for report in reports for nid, each in report.learners.items()}
+        learners = dict[int, Peer]()
+        for _, report in self._reports.values():
+            for nid, (name, address) in report.learners.items():
+                learners[nid] = Peer(name, address)
+        return learners
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
         report = _decode_report(body)
@@ -167,9 +171,9 @@ class PeerHealth:
                 self.round_trips_ns[src] = min(took_ns, self.round_trips_ns.get(src, took_ns))
 
         if src in self._engine.members:
-            before = self._reports.get(src)
+            _, previous = self._reports.get(src, (0, None))
             self._reports[src] = (now_ns, report)
-            if report.learners or (before and before[1].learners):
+            if report.learners or (previous and previous.learners):
                 self._on_introduction()
             if report.cluster_ms:
                 self._node.writes.cluster_clock.follow(report.cluster_ms, now_ns)
@@ -184,14 +188,12 @@ class PeerHealth:
             return  # The peers' messages are still waiting to be read.
 
         members = self._engine.members
-        self._reports = {
-            nid: each for nid, each in self._reports.items() if now_ns - each[0] <= AWAY_NS
-        }
-        self._learners = {
-            nid: each
-            for nid, each in self._learners.items()
-            if now_ns - each[0] <= AWAY_NS and nid not in members
-        }
+        for nid, (at_ns, _) in list(self._reports.items()):
+            if now_ns - at_ns > AWAY_NS:
+                del self._reports[nid]
+        for nid, (at_ns, _) in list(self._learners.items()):
+            if now_ns - at_ns > AWAY_NS or nid in members:
+                del self._learners[nid]
 
         self._connected_ns = {
             nid: self._last_connected_ns(nid, now_ns) for nid in members if nid != self._me
@@ -200,14 +202,20 @@ class PeerHealth:
             nid for nid, at_ns in self._connected_ns.items() if now_ns - at_ns > AWAY_NS
         ]
 
+        self._update_targets(now_ns)
+
+    def _update_targets(self, now_ns: int) -> None:
+        """Give each lagging node an index to reach, which stays the same until it is reached."""
         positions = self._positions()
         newest = self._newest()
-        self._targets = {
-            nid: target if target and index < target[0] else (newest, now_ns)
-            for nid, index in positions.items()
-            for target in [self._targets.get(nid)]
-            if index < newest
-        }
+
+        targets = dict[int, tuple[int, int]]()
+        for nid, index in positions.items():
+            if index >= newest:
+                continue
+            target, since_ns = self._targets.get(nid, (newest, now_ns))
+            targets[nid] = (target, since_ns) if index < target else (newest, now_ns)
+        self._targets = targets
 
     def _last_connected_ns(self, nid: int, now_ns: int) -> int:
         before_ns = self._connected_ns.get(nid, now_ns)
@@ -244,7 +252,8 @@ class PeerHealth:
         for src, (_, report) in self._reports.items():
             for nid in members.keys() & report.unreachable:
                 # If this node cannot reach one of the two either, that is already reported.
-                if src in members and not {src, nid} & {*self._unreachable}:
+                is_reported = src in self._unreachable or nid in self._unreachable
+                if src in members and not is_reported:
                     yield self._link_problem(src, nid, members)
 
         nodes = {hello.nid: Peer(hello.name, hello.address) for hello in self._peers.present}

@@ -272,12 +272,12 @@ class Cluster:
         """Return the addresses of the learners that this node's clients should use."""
         members = self._engine.members
         round_trips_ns = self._health.round_trips_ns
-        near = [
-            hello
-            for hello in (self._me, *self.peers.present)
-            if hello.nid not in members
-            and (hello is self._me or round_trips_ns.get(hello.nid, NEAR_NS) < NEAR_NS)
-        ]
+
+        near = list[PeerHello]()
+        for hello in (self._me, *self.peers.present):
+            is_near = hello is self._me or round_trips_ns.get(hello.nid, NEAR_NS) < NEAR_NS
+            if is_near and hello.nid not in members:
+                near.append(hello)
         return self._learners.offered(near, self._clock())
 
     @property
@@ -383,13 +383,15 @@ class Cluster:
         log_frames: list[tuple[int, int, bytes]] = []
         try:
             for frame in frames:
-                if frame[0] in LOG_FRAMES:
+                kind, _, body = frame
+                if kind in LOG_FRAMES:
                     log_frames.append(frame)
                 else:
-                    self._take_frame(src, frame[0], frame[2])
+                    self._take_frame(src, kind, body)
 
             hello = self.peers.hello_of(src)
-            if log_frames and self._replication is not None and (hello is None or hello.has_disk):
+            sender_has_disk = hello is None or hello.has_disk
+            if log_frames and self._replication is not None and sender_has_disk:
                 self._replication.take(src, log_frames)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise ProtocolViolation(str(error)) from error

@@ -78,24 +78,7 @@ def restore(
         CorruptData: The snapshot file is damaged.
     """
     validate_member_name(name)
-    if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
-        raise Invalid(
-            f"The data directory {data_dir} is not empty. Choose a new directory so that no data "
-            "is overwritten.",
-            field="data directory",
-        )
-    check_not_nested(data_dir)
-    if os.path.ismount(data_dir):
-        raise Invalid(
-            f"The data directory {data_dir} is a mount point, so it cannot be replaced atomically. "
-            f"Restore to {data_dir / 'data'}, and start the node with that --data-dir.",
-            field="data directory",
-        )
-    if not source.is_file():
-        raise Invalid(
-            f"The file {source} does not exist. Pass a file created by 'waypost snapshot save'.",
-            field="file",
-        )
+    _validate_paths(source, data_dir)
 
     disk = ReadOnlyDisk(source.parent)
     source_info = read_snapshot_info(disk, source.name)
@@ -120,13 +103,8 @@ def restore(
     staging.parent.mkdir(parents=True, exist_ok=True)
 
     cluster = secrets.token_hex(8)
-    _fill(
-        staging,
-        catalog,
-        SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0),
-        cluster,
-        name,
-    )
+    snap = SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0)
+    _fill(staging, catalog, snap, cluster, name)
 
     has_new_secret = catalog.mode != "open" and not secret
     if has_new_secret:
@@ -150,6 +128,27 @@ def restore(
         fingerprint=ClusterSecret(secret).fingerprint if secret else "",
         saved_fingerprint=saved_fingerprint,
     )
+
+
+def _validate_paths(source: Path, data_dir: Path) -> None:
+    if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
+        raise Invalid(
+            f"The data directory {data_dir} is not empty. Choose a new directory so that no data "
+            "is overwritten.",
+            field="data directory",
+        )
+    check_not_nested(data_dir)
+    if os.path.ismount(data_dir):
+        raise Invalid(
+            f"The data directory {data_dir} is a mount point, so it cannot be replaced atomically. "
+            f"Restore to {data_dir / 'data'}, and start the node with that --data-dir.",
+            field="data directory",
+        )
+    if not source.is_file():
+        raise Invalid(
+            f"The file {source} does not exist. Pass a file created by 'waypost snapshot save'.",
+            field="file",
+        )
 
 
 def _adopt_sessions(catalog: Catalog, name: str) -> None:
@@ -176,9 +175,8 @@ def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: 
         # The directory has a snapshot but no log yet. Wal.open would treat the missing log as data
         # loss, so accept_data_loss must be set.
         wal, _ = Wal.open(disk, cluster=number, node=nid, snap=snap, accept_data_loss=True)
-        wal.write(
-            [Write(1, snap=snap, epoch=epoch, hard=HardState(Ballot(1, 0, 0), commit=snap.index))]
-        )
+        hard = HardState(Ballot(1, 0, 0), commit=snap.index)
+        wal.write([Write(1, snap=snap, epoch=epoch, hard=hard)])
         wal.close()
 
         identity = DirectoryIdentity(

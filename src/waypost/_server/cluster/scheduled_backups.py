@@ -62,7 +62,8 @@ class ScheduledBackups:
         self._prefix = f"{node.cluster}-{node.name}-"
         self._saved_s = time.monotonic()
         """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
-        self._has_read_folder = self._has_backup = False
+        self._has_read_folder = False
+        self._has_backup = False
         self._last_error = ""
 
         registry.metrics.add(self._metrics)
@@ -75,7 +76,8 @@ class ScheduledBackups:
                 if not self._has_read_folder:
                     age_s = await asyncio.to_thread(self._age_on_disk_s)
                     self._saved_s = time.monotonic() - (self._every_s if age_s is None else age_s)
-                    self._has_read_folder, self._has_backup = True, age_s is not None
+                    self._has_read_folder = True
+                    self._has_backup = age_s is not None
 
                 await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
                 await self._save()
@@ -121,9 +123,8 @@ class ScheduledBackups:
 
         try:
             part.unlink(missing_ok=True)
-            with os.fdopen(
-                os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
-            ) as file:
+            descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            with os.fdopen(descriptor, "wb") as file:
                 for chunk in chunks:
                     await asyncio.to_thread(file.write, chunk)
             await asyncio.to_thread(self._keep, part)

@@ -162,11 +162,14 @@ class ClaimGuard:
         return claimed_error(self._identity, self._data_dir)
 
     def _problems(self, now_ns: int) -> list[NodeProblem]:
-        if self._ignored is None or now_ns - self._ignored[0] > REPORT_NS:
+        if self._ignored is None:
+            return []
+        at_ns, sender = self._ignored
+        if now_ns - at_ns > REPORT_NS:
             return []
 
         message = (
-            f"A node at {self._ignored[1]} claims that this node is a member of another cluster. "
+            f"A node at {sender} claims that this node is a member of another cluster. "
             "If this machine replaces a lost member, empty its data directory and start it with "
             "--join and a fresh invite. Otherwise, remove that member from the other cluster."
         )
@@ -186,4 +189,5 @@ def _has_had_peers(node: Node) -> bool:
 
 
 def _sender(transport: asyncio.BaseTransport) -> str:
-    return str((transport.get_extra_info("peername") or ["an unknown address"])[0])
+    peer = transport.get_extra_info("peername")
+    return str(peer[0]) if peer else "an unknown address"

@@ -45,12 +45,9 @@ class ClusterSecurity:
         self._calls = calls
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
         calls.serve(STAGE, self._handle_stage)
-        node.on_new_access.insert(
-            0,
-            self._apply_security_state,
-            # This callback updates the keys, so it must run before the API callbacks that read the
-            # keys.
-        )
+
+        # This callback updates the keys, so it must run before the API callbacks that read them.
+        node.on_new_access.insert(0, self._apply_security_state)
         self._keys.on_change.append(peers.reconsider)
         self._apply_security_state()
 
@@ -84,11 +81,10 @@ class ClusterSecurity:
             self._require_disks()
         secret = known or ClusterSecret(generate_cluster_secret())
 
-        lacking = {
-            nid: name
-            for nid, name in (self._other_members() | self._learners()).items()
-            if not await self._stage_at(nid, name, secret.fingerprint)
-        }
+        lacking = dict[int, str]()
+        for nid, name in (self._other_members() | self._learners()).items():
+            if not await self._stage_at(nid, name, secret.fingerprint):
+                lacking[nid] = name
         if lacking and (known or not may_send):
             raise Rejected(
                 f"The cluster secret is missing on {', '.join(lacking.values())}. Restart the "
@@ -154,7 +150,8 @@ class ClusterSecurity:
             )
 
         staying = {nid: name for nid, name in members.items() if name not in without}
-        if 2 * (len(staying) + 1) <= len(members) + 1:
+        keeps_majority = 2 * (len(staying) + 1) > len(members) + 1  # Both counts add this node.
+        if not keeps_majority:
             raise Invalid(
                 "Excluding these members would leave no majority. Remove them from the "
                 "cluster first.",
@@ -222,13 +219,13 @@ class ClusterSecurity:
             # Accept a new secret only from an authenticated member. Any peer that can stage a
             # secret on this node could also make the node start using that secret (see
             # ``Peers.accept``).
-            if src not in self._engine.member_status.epoch.members or not self._peers.is_verified(
-                src
-            ):
+            is_member = src in self._engine.member_status.epoch.members
+            if not is_member or not self._peers.is_verified(src):
                 raise Rejected("Only a member that has the current secret may propose a new one.")
             await self._keys.stage(ClusterSecret(text))
 
-        return b"yes" * any(secret.fingerprint == fingerprint for secret in self._keys.trusted)
+        has_secret = any(secret.fingerprint == fingerprint for secret in self._keys.trusted)
+        return b"yes" if has_secret else b""
 
     # Node keys
 
@@ -251,7 +248,8 @@ class ClusterSecurity:
         key = key_hash(requested_key(invited.request, invite))
         command = AdmitNode(key, invited.name, invite=invite)
         # Validate the invite locally first, so that a forged invite cannot cause a log write.
-        unwrap(node.catalog.trust.refusal_of(command, node.catalog.now_ms) or 0)
+        if refusal := node.catalog.trust.refusal_of(command, node.catalog.now_ms):
+            unwrap(refusal)
 
         principal = OperatorPrincipal(node.writes, protocol="invite")
         principal.address = address
@@ -317,7 +315,8 @@ class ClusterSecurity:
         if me.has_disk:
             nodes[me.nid] = self._keys.key_hash, me.name
 
-        known = {b"", *trust.dismissed, *(key for key, node in trust.admitted.items() if node.nid)}
+        recorded = [key for key, node in trust.admitted.items() if node.nid]
+        known = {b"", *trust.dismissed, *recorded}
         commands: list[Command] = [
             AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known
         ]
@@ -334,8 +333,10 @@ class ClusterSecurity:
 
     def admitted_by(self, nid: int) -> str:
         """Return how a node was admitted: "invite", "secret", or "" if unknown."""
-        matches = [node for node in self._node.catalog.trust.admitted.values() if node.nid == nid]
-        return "" if not matches else "invite" if matches[0].is_invited else "secret"
+        for node in self._node.catalog.trust.admitted.values():
+            if node.nid == nid:
+                return "invite" if node.is_invited else "secret"
+        return ""
 
     async def _commit(self, principal: Principal, commands: list[Command]) -> None:
         done = await write_for(self._node, principal, commands, is_repeated=True)

@@ -92,7 +92,9 @@ class SiteLinks:
     def __init__(self, addresses: Mapping[str, str]) -> None:
         """Create one connection per remote site. ``addresses`` maps names to connection strings."""
         self._own_cluster = ""
-        self._links = [SiteLink(*each, self._why_duplicate) for each in addresses.items()]
+        self._links = [
+            SiteLink(name, address, self._why_duplicate) for name, address in addresses.items()
+        ]
         self.sites = [link.site for link in self._links]
 
     async def open(self) -> None:
@@ -125,11 +127,9 @@ class SiteLinks:
             link.cluster: f"site {link.site.name}" for link in self._links if link.site is not site
         }
         owner = "this site" if cluster == self._own_cluster else taken.get(cluster)
-        return (
-            f"The address of site {site.name} points to {owner}. Correct the --site option."
-            if owner
-            else ""
-        )
+        if not owner:
+            return ""
+        return f"The address of site {site.name} points to {owner}. Correct the --site option."
 
 
 class SiteLink:
@@ -198,7 +198,7 @@ class SiteLink:
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             connection = self._channel.connection
-            ticks = ticks + 1
+            ticks += 1
             if connection is not None and connection.last_contact_at > last_contact_at:
                 last_contact_at = connection.last_contact_at
                 ticks = 0
@@ -254,13 +254,12 @@ class SiteLink:
                 self._queue.put_nowait(self._drop_held)
 
     def _is_holding(self) -> bool:
-        return time.monotonic() - self._held_since_s < (HOLD_MAX_S if self._awaited else HOLD_S)
+        hold_s = HOLD_MAX_S if self._awaited else HOLD_S
+        return time.monotonic() - self._held_since_s < hold_s
 
     def _set_unready_reason(self, unready_reason: str) -> None:
-        is_news = (
-            bool(unready_reason) != bool(self.site.unready_reason)
-            or not self.was_attempted.is_set()
-        )
+        has_changed = bool(unready_reason) != bool(self.site.unready_reason)
+        is_news = has_changed or not self.was_attempted.is_set()
 
         self.site.set_unready_reason(unready_reason)
         self.was_attempted.set()
@@ -307,7 +306,8 @@ class SiteLink:
 
     async def _applied(self) -> None:
         """Wait until all events received so far have been applied to the local replica."""
-        self._queue.put_nowait(reached := asyncio.Event())
+        reached = asyncio.Event()
+        self._queue.put_nowait(reached)
         await reached.wait()
 
     async def _work(self) -> None:
@@ -357,7 +357,7 @@ class SiteLink:
     def _note_rules(self, rules: Rules) -> None:
         for name, rule in rules.items():
             try:
-                self._rules[name] = rule and validate_rule(rule)
+                self._rules[name] = None if rule is None else validate_rule(rule)
             except Invalid as error:
                 log.debug("Skipping an invalid split from site %s: %s", self.site.name, error)
 
@@ -386,6 +386,7 @@ class SiteLink:
             self._awaited.discard((instance.service, instance.id))
 
     async def _replace(self, connection: NodeConnection, revision: Revision) -> None:
+        """Replace the replica with the snapshot whose parts have all arrived."""
         site = self.site
         cluster = connection.welcome.cluster
         updates = self._parts
@@ -404,6 +405,7 @@ class SiteLink:
             self._held_since_s = time.monotonic()
 
         self._held = {}  # The snapshot decides again which updates are due.
+        # Removals and unconfirmed instances wait during a hold. Otherwise, they apply at once.
         delayed = self._held if self._is_holding() else updates
         async for name, service in cooperatively(site.catalog.services.by_name.items()):
             for instance_id in service.rows.keys() - updates.get(name, {}).keys():
@@ -431,7 +433,8 @@ class SiteLink:
                 chunk = Updates()
                 count = 0
                 await asyncio.sleep(0)
-            chunk[name] = rows = updates.get(name, {})
+            rows = updates.get(name, {})
+            chunk[name] = rows
             count += len(rows)
 
         self.site.update(revision, chunk, rules)

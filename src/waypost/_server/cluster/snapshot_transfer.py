@@ -77,6 +77,9 @@ A peer that cannot store or install a snapshot requests it again at once, and ev
 and sends the whole file. The limit keeps the wait short after the peer has been repaired.
 """
 
+_SEND_RETRY_S: Final = 0.05
+"""How often a frame is sent again while the connection is not ready for it."""
+
 Send = Callable[[int, int, bytes], bool]
 Sent = Callable[[int, int, bool], None]
 """A callback that receives the peer's id, the snapshot index, and whether the transfer succeeded.
@@ -120,24 +123,27 @@ class SnapshotSender:
         self._transfers[nid] = transfer
         transfer.task = asyncio.get_running_loop().create_task(self._run(transfer, index, epoch))
 
-    async def _run(self, out: "_OutgoingSnapshot", index: int, epoch: Epoch) -> None:
+    async def _run(self, transfer: "_OutgoingSnapshot", index: int, epoch: Epoch) -> None:
         # Successful transfers count too, because the peer may then fail to install the snapshot.
-        previous, attempts = self._attempts.get(out.nid, (index, 0))
+        previous, attempts = self._attempts.get(transfer.nid, (index, 0))
         attempts = min(attempts, len(RESEND_DELAYS_S) - 1) if previous == index else 0
-        self._attempts[out.nid] = index, attempts + 1
+        self._attempts[transfer.nid] = index, attempts + 1
 
         ok = False
         try:
-            await out.pause(RESEND_DELAYS_S[attempts])
-            ok = await out.run(await self._newest(index), epoch)
+            await transfer.pause(RESEND_DELAYS_S[attempts])
+            ok = await transfer.run(await self._newest(index), epoch)
         except (WaypostError, OSError) as error:
-            log.warning("Failed to send a snapshot to node %s: %s", self._name_of(out.nid), error)
+            log.warning(
+                "Failed to send a snapshot to node %s: %s", self._name_of(transfer.nid), error
+            )
         finally:
-            del self._transfers[out.nid]
+            del self._transfers[transfer.nid]
 
-        if out.is_unanswered:
-            self._attempts.pop(out.nid, None)  # The peer is down. Do not delay it when it returns.
-        self._on_sent(out.nid, index, ok)
+        if transfer.is_unanswered:
+            # The peer is down. Do not delay it when it returns.
+            self._attempts.pop(transfer.nid, None)
+        self._on_sent(transfer.nid, index, ok)
 
     async def _newest(self, index: int) -> StoredSnapshot:
         """Return the newest snapshot, or report damage and raise if it does not cover ``index``.
@@ -212,17 +218,17 @@ class _OutgoingSnapshot:
             async with asyncio.timeout(seconds):
                 await self._progress.wait()
 
-    async def run(self, found: StoredSnapshot, epoch: Epoch) -> bool:
+    async def run(self, stored: StoredSnapshot, epoch: Epoch) -> bool:
         """Send the snapshot and wait until the receiver acknowledges it.
 
         Return False if the receiver declines the offer, and raise an error if the transfer fails.
         """
-        snap = found.snap
-        chunks = found.chunks
+        snap = stored.snap
+        chunks = stored.chunks
         ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
         # A snapshot from before a disaster recovery is part of the recovered log, but it records an
         # epoch of the old lineage, which the receiver would reject.
-        known = encode_epoch(found.epoch if found.epoch.lineage == epoch.lineage else epoch)
+        known = encode_epoch(stored.epoch if stored.epoch.lineage == epoch.lineage else epoch)
         begin = StreamBegin(self.stream, snap.index, ballot, snap.kind, snap.chain, known)
         offer = peer_frames.encode(begin)
 
@@ -268,10 +274,10 @@ class _OutgoingSnapshot:
 
     async def _send_frame(self, kind: int, body: bytes) -> None:
         """Send a frame, retrying until the connection is ready to accept data."""
-        for _ in range(round(SILENT_S / 0.05)):
+        for _ in range(round(SILENT_S / _SEND_RETRY_S)):
             if self._send(self.nid, kind, body):
                 return
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(_SEND_RETRY_S)
         raise Unavailable(f"The connection accepted no data for {SILENT_S:g} s.")
 
     async def _wait(self) -> None:
@@ -366,7 +372,8 @@ class SnapshotReceiver:
         while True:
             incoming = self._incoming
             try:
-                async with asyncio.timeout(RETENTION_S - incoming.idle_s if incoming else None):
+                timeout_s = RETENTION_S - incoming.idle_s if incoming else None
+                async with asyncio.timeout(timeout_s):
                     item = await self._inbox.get()
             except TimeoutError:
                 log.warning("Discarding an incomplete snapshot because its sender has stopped.")

@@ -442,7 +442,8 @@ def _recover(
             accept_data_loss=config.accept_data_loss,
         )
     except Invalid as error:
-        why = f"it does not match the other files: {error.message.partition('. ')[0]}"
+        first_sentence, _, _ = error.message.partition(". ")
+        why = f"it does not match the other files: {first_sentence}"
         raise unreadable_identity(config.data_dir, why) from None
 
     for note in wal.notes:
@@ -544,11 +545,11 @@ async def _find_cluster(
             "node with --cluster or --join.",
             field="cluster",
         )
-    found = identity
+    updated = identity
 
     def commit(cluster: BootstrapResult) -> None:
-        nonlocal found
-        found = msgspec.structs.replace(
+        nonlocal updated
+        updated = msgspec.structs.replace(
             identity,
             cluster=cluster.cluster,
             epoch=cluster.epoch,
@@ -556,7 +557,7 @@ async def _find_cluster(
             bootstraps_secured=cluster.bootstraps_secured,
             initial_version=cluster.initial_version,
         )
-        write_identity(disk, found)
+        write_identity(disk, updated)
 
     node = NewNode(
         name=config.name,
@@ -568,7 +569,7 @@ async def _find_cluster(
         must_be_secured=config.must_be_secured,
     )
     await find_cluster(node, port, commit)
-    return found
+    return updated
 
 
 def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
@@ -585,15 +586,19 @@ def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
     names = sorted(peer.name for peer in epoch.members.values())
     # A node that is still joining knows only the members that preceded it.
     if config.initial_cluster and sorted(config.initial_cluster) != names and me in epoch.members:
+        if set(names) < set(config.initial_cluster):
+            advice = "The other nodes join when you start them with empty data directories."
+        else:
+            advice = (
+                "The option does not change the members of an existing cluster. Use 'waypost "
+                "serve --join' or 'waypost cluster remove' for that."
+            )
         log.warning(
             "--cluster lists %s, but the members in %s are %s. %s",
             ", ".join(sorted(config.initial_cluster)),
             config.data_dir,
             ", ".join(names),
-            "The other nodes join when you start them with empty data directories."
-            if set(names) < set(config.initial_cluster)
-            else "The option does not change the members of an existing cluster. Use 'waypost "
-            "serve --join' or 'waypost cluster remove' for that.",
+            advice,
         )
 
     if config.follows_only and me in epoch.members:
