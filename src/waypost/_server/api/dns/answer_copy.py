@@ -28,9 +28,10 @@ class AnswerCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the reply to a query, with the records in a new weighted random order."""
         answer = self.answer
         items = put_in_order(answer.items, random)
-        if alias := next((each for each in items if each.record in self.targets), None):
+        if alias := next((item for item in items if item.record in self.targets), None):
             items = (alias, *map(DnsRecord, self.targets[alias.record]))
             answer = ZoneAnswer(NOERROR, items)
+
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         head, tail = fit(question, answer, items, limit, self.recursion)
         return data[:2] + head + data[QUESTION_AT : question.end] + tail

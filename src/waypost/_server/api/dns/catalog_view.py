@@ -119,11 +119,13 @@ class CatalogView:
             entry = reads.catalog.nodes.entries.get(written)
             if entry is not None and entry.address:
                 return [entry.address]
+
         own = [
             split_host_port(address)[0]
             for node, address in self._members().items()
             if node.lower() == name
         ]
+
         nodes = _seen(reads, scope).nodes
         ranks = {key: nodes.rank(written, key[0]) for key in nodes.each_on(written)}
         best = min(ranks.values(), default=0)
@@ -135,7 +137,7 @@ class CatalogView:
         """Return the metadata of a node."""
         entry = self._reads.catalog.nodes.entries.get(self._registered_name(name, scope))
         if entry is None or not entry.meta:
-            return OWN_META if any(name == each.lower() for each in self._members()) else {}
+            return OWN_META if any(name == member.lower() for member in self._members()) else {}
         return entry.meta
 
     def nodes_at(self, address: bytes, scope: DnsScope | None) -> list[str]:
@@ -152,6 +154,7 @@ class CatalogView:
                 if isinstance(there, bytes):
                     found.setdefault(there, []).append(name)
             self._nodes = state, found
+
         shown = _seen(self._reads, scope).nodes.entries
         names = self._nodes[1].get(address, [])
         return [name for name in names if name in members or name in shown]

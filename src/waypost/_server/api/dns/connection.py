@@ -58,18 +58,21 @@ class DnsConnection(asyncio.Protocol):
         self.peer = transport.get_extra_info("peername")
         self._client_info = self._connection_tracker.enter_by("dns", transport)
         self._network = self._connection_tracker.network_of(self._client_info.address)
+
         if len(self._all) >= CONNECTIONS_MAX:
             self._choose_to_close().abort()
         elif not self._connection_tracker.files.admit("dns"):
             self._transport.close()
+
         self._all.add(self)
         self._start_idle_timer()
 
     def _choose_to_close(self) -> "DnsConnection":
         """Return the connection of the largest network that has been idle for the longest time."""
-        ((network, _),) = Counter(each._network for each in self._all).most_common(1)
-        theirs = (each for each in self._all if each._network == network)
-        oldest = min(theirs, key=lambda each: each._timer.when())
+        ((network, _),) = Counter(connection._network for connection in self._all).most_common(1)
+        theirs = (connection for connection in self._all if connection._network == network)
+        oldest = min(theirs, key=lambda connection: connection._timer.when())
+
         self._all.remove(oldest)
         return oldest
 
@@ -106,6 +109,7 @@ class DnsConnection(asyncio.Protocol):
         """Answer buffered queries until the time slice ends or the write buffer fills up."""
         if self._transport.is_closing():
             return
+
         data = self._buffer
         slices = scheduler()
         at = count = 0
@@ -121,14 +125,17 @@ class DnsConnection(asyncio.Protocol):
             at += _LENGTH.size + len(query)
             count += 1
             self._answer(self, query)
+
         del data[:at]
         try:
             self._client_info.hold(UNFINISHED, len(data))
         except Overloaded:
             self.abort()
+
         if count:
             self._timer.cancel()
             self._start_idle_timer()
+
         if self._is_write_paused or self._transport.is_closing():
             return
         if self._is_held:

@@ -82,6 +82,7 @@ class Datagrams(Generic[_Pending]):
         self._counts = counts
         self._count = counts.by_udp.count
         self._rate = rate
+
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         try:
             self._socket.setblocking(False)
@@ -117,6 +118,7 @@ class Datagrams(Generic[_Pending]):
         source: Source = []
         until_s = perf_counter() + TIME_SLICE_S
         has_more = True
+
         for _ in range(BATCH):
             try:
                 if self._is_wildcard:
@@ -132,6 +134,7 @@ class Datagrams(Generic[_Pending]):
             except OSError as error:
                 log.debug("Failed to receive a datagram: %s", error)
                 continue
+
             try:
                 reply = reply_to(data)
                 if isinstance(reply, bytes):
@@ -144,8 +147,10 @@ class Datagrams(Generic[_Pending]):
             # The replies to the other queries of this batch must still be sent.
             except Exception:
                 log.exception("Failed to answer a DNS query from %s.", sender[0])
+
             if perf_counter() > until_s:  # Uncached answers for large services are slow.
                 break
+
         for source, sender, answer in replies:
             self._send(source, sender, answer)
         return has_more
@@ -153,6 +158,7 @@ class Datagrams(Generic[_Pending]):
     def _send(self, source: Source, sender: Address, reply: bytes) -> None:
         if sender[0][:4] != _LOCAL and not (reply := self._allowed(sender, reply)):
             return
+
         self._count(reply)
         try:
             if source:

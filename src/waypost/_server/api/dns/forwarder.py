@@ -93,6 +93,7 @@ class Forwarder:
             if answer is not None and not has_failed(answer):
                 return answer
             failure = failure or answer
+
         return failure
 
 
@@ -197,26 +198,30 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
     ``end`` is the offset at which the question ends. A malformed reply yields no records.
     """
     count = HEADER.unpack_from(reply)[3]
-    found: list[bytes] = []
+    records: list[bytes] = []
     at = end
     for _ in range(count):
         owner = _read_name(reply, at)
         if owner is None or owner[1] + _RECORD_TAIL.size > len(reply):
             return []
+
         kind, rr_class, ttl_s, length = _RECORD_TAIL.unpack_from(reply, owner[1])
         begin = owner[1] + _RECORD_TAIL.size
         at = begin + length
         if at > len(reply):
             return []
+
         data = reply[begin:at]
         if kind == CNAME:
             target = _read_name(reply, begin)
             if target is None:
                 return []
             data = target[0]
+
         if rr_class == IN and (kind == CNAME or _ADDRESS_BYTES.get(kind) == length):
-            found.append(write_record(owner[0], kind, ttl_s, data))
-    return found
+            records.append(write_record(owner[0], kind, ttl_s, data))
+
+    return records
 
 
 def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
@@ -228,6 +233,7 @@ def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
         length = reply[at]
         if length == 0:
             return bytes(name) + b"\0", after or at + 1
+
         if length >= 0xC0:
             if at + 2 > len(reply):
                 return None

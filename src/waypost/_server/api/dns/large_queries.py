@@ -42,11 +42,13 @@ class LargeQueries:
         if not has_room or self._bytes >= BYTES_MAX:
             deliver(self._failure(query))
             return
+
         if not self._bytes:
             # The task must not count toward the account of the first query.
             task = asyncio.create_task(self._answer_all(), context=Context())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+
         self._waiting.setdefault(query.key, []).append((query, deliver))
         self._bytes += _size_of(query)
 
@@ -64,8 +66,10 @@ class LargeQueries:
                         answer = await in_slices(self._replies.look_up(query))
                     if reply is None and answer is not None:
                         reply = self._replies.reply_with(query, answer)
+
                 with _logging_errors():
                     deliver(reply or self._failure(query))
+
             self._bytes -= sum(_size_of(query) for query, _ in queries)
 
     def _failure(self, query: LargeQuery) -> bytes:

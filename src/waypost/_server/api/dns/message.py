@@ -121,6 +121,7 @@ def read_query(data: bytes) -> Question | Bad | None:
     """Parse a query. Return None if the message is a reply or is shorter than a header."""
     if len(data) < HEADER.size:
         return None
+
     _, flags, questions, answers, authorities, extras = HEADER.unpack_from(data)
     if flags & QR:
         return None
@@ -128,23 +129,28 @@ def read_query(data: bytes) -> Question | Bad | None:
         return Bad(NOTIMP)
     if questions != 1 or answers:
         return Bad(FORMERR)
-    found = _read_name(data)
-    if found is None or found[1] + _TYPE_CLASS.size > len(data):
+
+    name = _read_name(data)
+    if name is None or name[1] + _TYPE_CLASS.size > len(data):
         return Bad(FORMERR)
-    labels, at = found
+
+    labels, at = name
     kind, rr_class = _TYPE_CLASS.unpack_from(data, at)
     end = at + _TYPE_CLASS.size
+
     # Reject IXFR here. An IXFR query contains an authority record, so the next check would report
     # it as malformed instead of unsupported.
     if kind == IXFR:
         return Bad(NOTIMP, end)
     if kind == OPT or authorities or extras > _EXTRA_RECORDS_MAX:
         return Bad(FORMERR, end)
+
     edns = _read_extras(data, end, extras)
     if isinstance(edns, Bad):
         return edns
     if kind == AXFR:
         return Bad(NOTIMP, end, has_edns=edns is not None)
+
     payload = PAYLOAD_MIN if edns is None else min(max(edns, PAYLOAD_MIN), PAYLOAD_MAX)
     return Question(flags, labels, kind, rr_class, end, payload, edns is not None)
 
@@ -183,10 +189,12 @@ def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
         if at < len(data) and data[at] >= 0xC0:
             at += 1
         at += 1
+
         if at + _RECORD_TAIL.size > len(data):
             return Bad(FORMERR, end)
         kind, size, ttl, length = _RECORD_TAIL.unpack_from(data, at)
         at += _RECORD_TAIL.size + length
+
         if kind == OPT:
             # RFC 6891 allows at most one OPT record, and its name must be the root domain.
             if data[start] or edns is not None:
@@ -194,6 +202,7 @@ def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
             if ttl >> 16 & 0xFF:
                 return Bad(BADVERS, end, has_edns=True)
             edns = size
+
     return edns if at == len(data) else Bad(FORMERR, end)
 
 
@@ -247,10 +256,12 @@ def write_truncated(reply: bytes) -> bytes:
         while reply[end]:
             end += reply[end] + 1
         end += 1 + _TYPE_CLASS.size
+
     opt = write_opt(0)
     # Detect EDNS by inspecting the end of the reply instead of parsing it. This assumes that the
     # OPT record is the last record and has no options.
     has_edns = reply[-len(opt) :][:3] == opt[:3]
+
     header = HEADER.pack(query_id, flags & ~0xF | TC, bool(questions), 0, 0, has_edns)
     return header + reply[QUESTION_AT:end] + (opt if has_edns else b"")
 

@@ -47,12 +47,15 @@ def read_host(host: str) -> bytes | Labels | None:
         packed = socket.inet_pton(socket.AF_INET, host)
         if socket.inet_ntoa(packed) == host:  # POSIX allows leading zeros, but ipaddress does not.
             return packed
+
     if host.lower().rstrip(".") == "localhost":
         return b"\x7f\x00\x00\x01"
+
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
         return _read_name(host)
+
     if isinstance(address, ipaddress.IPv6Address):
         if address.scope_id is not None:
             return None
@@ -146,7 +149,9 @@ class Names:
     ) -> None:
         """Create a parser. ``sites`` contains the names of the other datacenters."""
         self._sites = {site.encode() for site in sites}
-        self._domains: list[Labels] = [tuple(each.lower().encode().split(b".")) for each in domains]
+        self._domains: list[Labels] = [
+            tuple(domain.lower().encode().split(b".")) for domain in domains
+        ]
         self._datacenter = datacenter.lower().encode()
 
     @property
@@ -160,7 +165,7 @@ class Names:
         If several domains match, use the longest. Return 0 if the name is outside the registry's
         domains.
         """
-        sizes = (len(each) for each in self._domains if labels[-len(each) :] == each)
+        sizes = (len(domain) for domain in self._domains if labels[-len(domain) :] == domain)
         return max(sizes, default=0)
 
     def meaning_of(self, labels: Labels) -> Meaning:
@@ -172,10 +177,12 @@ class Names:
         """Interpret the labels that precede the registry's domain."""
         if parts in ((), (b"ns",)):
             return OfServer() if parts else Apex()
+
         *rest, site = parts[:-1] if parts[-1] == b"dc" and parts[:-1] else parts
         if not self._is_site(site):
             rest = list(parts)
             site = self._datacenter
+
         match rest:
             case [] | [b"service" | b"node" | b"addr"] | [_, b"ns"] | [b"service", _, b"ns"]:
                 return Branch()
@@ -197,6 +204,7 @@ class Names:
         candidates, site = parse_service_host(labels)
         if not candidates or (site and not self._is_site(site.encode())):
             return Nothing()
+
         suffix = AT_SITE + site if site and self._sites else ""
         valid: list[Candidate] = []
         for name, tag in candidates:
@@ -215,6 +223,7 @@ class Names:
         labels = (*name.encode().split(b"."), self._datacenter, *self._domains[0])
         if not all(0 < len(label) <= LABEL_BYTES_MAX for label in labels):
             return b""
+
         encoded = write_name(labels)
         return encoded if len(encoded) <= NAME_BYTES_MAX else b""
 
@@ -228,6 +237,7 @@ def _reverse(labels: Labels) -> Meaning:
         text = ":".join(digits[at : at + 4] for at in range(0, len(digits), 4))
     else:
         return ForeignName()
+
     try:
         return Reverse(ipaddress.ip_address(text).packed)
     except ValueError:

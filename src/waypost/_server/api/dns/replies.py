@@ -140,6 +140,7 @@ class _CachedReply:
         Each entry holds the header without the query id, and the bytes that follow the question.
         """
         self.turn = 0
+
         items = answer.items
         holds = limit // len(items[0].record) + 1 if items else 0
         self.cumulative: list[float] = []
@@ -248,15 +249,18 @@ class Replies:
             if cached.answer.services not in self._lookups:
                 self._note(cached.answer, scope)
             return self._next(data, cached)
+
         question = read_query(data)
         if question is None:
             return None
         if isinstance(question, Bad):
             return write_bad(data, question)
+
         answer = self._zone.answer(question, scope)
         if answer is None:
             return question
         self._note(answer, scope)
+
         if isinstance(answer, LargeAnswer):
             return LargeQuery(data, question, over_tcp, scope)
         dated = DatedAnswer(answer, *self._state_of(answer.services))
@@ -300,6 +304,7 @@ class Replies:
             return None
         if cached.answer.is_negative and not self._zone.may_deny:
             return None
+
         return cached if data[cached.end - _TYPE_AND_CLASS :] == cached.rest else None
 
     def source_of(
@@ -323,8 +328,8 @@ class Replies:
         self._clear()
 
     def _clear(self) -> None:
-        for each in self._cache:
-            each.clear()
+        for replies in self._cache:
+            replies.clear()
         self._cache_bytes, self._cleared_s = 0, self._now_s()
 
     def refuse(self, data: bytes, question: Question, code: int = REFUSED) -> bytes:
@@ -361,8 +366,10 @@ class Replies:
         answer = cached.answer
         if answer.depends_on_all:
             return False
+
         if cached.revisions != tuple(map(self._service_revision, answer.services)):
             return self._now_s() < cached.good_until_s
+
         cached.revision = self._known.revision
         return True
 
@@ -377,10 +384,12 @@ class Replies:
         answer = dated.answer
         if not answer.is_ours:
             return self._render(data, question, answer)
+
         if answer.takes_one and self._forwards and question.kind in (A, AAAA):
             alias = Alias(question, put_in_order(answer.items, self._random)[0].record, answer)
             if question.wants_recursion and not alias.target.endswith(self._ours):
                 return alias
+
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         rest = data[question.end - _TYPE_AND_CLASS :]
         cached = _CachedReply(question, answer, rest, limit, dated.revision)
@@ -388,19 +397,22 @@ class Replies:
         if answer.considered > MANY:
             cached.good_until_s = self._now_s() + answer.considered * STALE_PER_INSTANCE_S
         self._reshuffle(cached)
+
         if dated.generation == self._generation:
             self._store(_key_of(data, scope), cached, over_tcp)
         return self._next(data, cached)
 
     def _store(self, key: _Key, cached: _CachedReply, over_tcp: bool) -> None:
-        before = self._cache[over_tcp].pop(key, None)
-        if before is not None:
-            self._cache_bytes -= before.size
+        replaced = self._cache[over_tcp].pop(key, None)
+        if replaced is not None:
+            self._cache_bytes -= replaced.size
+
         if (
             sum(map(len, self._cache)) >= CACHE_ENTRIES_MAX
             or self._cache_bytes + cached.size > CACHE_BYTES_MAX
         ):
             self._clear()
+
         self._cache[over_tcp][key] = cached
         self._cache_bytes += cached.size
 
@@ -415,11 +427,12 @@ class Replies:
             sampled = sample_first(items, cached.cumulative, count, self._random)
         elif len(items) > 1:
             sampled = put_in_order(items, self._random)
-        made = fit(cached.question, cached.answer, sampled, cached.limit, self.recursion)
+
+        encoded = fit(cached.question, cached.answer, sampled, cached.limit, self.recursion)
         if len(cached.orders) < ORDERS:
-            cached.orders.append(made)
+            cached.orders.append(encoded)
         else:
-            cached.orders[cached.turn // (cached.mask + 1) % ORDERS] = made
+            cached.orders[cached.turn // (cached.mask + 1) % ORDERS] = encoded
 
     def _render(
         self, data: bytes, question: Question, answer: ZoneAnswer, *, over_tcp: bool = False
@@ -440,15 +453,18 @@ def fit(
     room = limit - question.end - len(opt)
     if answer.takes_one:
         items = items[:1]
+
     records: list[bytes] = []
     for item in items:
         room -= len(item.record)
         if room < 0:
             break
         records.append(item.record)
+
     flags = QR | question.flags & (RD | CD) | recursion | answer.code
     if answer.is_ours:
         flags |= AA
+
     extras = dict[bytes, None]()
     if answer.is_cut or len(records) < (1 if answer.takes_one else len(answer.items)):
         flags |= TC
@@ -459,6 +475,7 @@ def fit(
                 if room < 0:
                     break
                 extras[extra] = None
+
     authority = answer.authority if len(answer.authority) <= room else b""
     counts = (1, len(records), bool(authority), len(extras) + bool(opt))
     head = HEADER.pack(0, flags, *counts)[2:]

@@ -59,11 +59,13 @@ class ReplyRate:
         """
         if host.startswith("127.") or host == "::1":
             return reply
+
         network = _network_of(host)
         now_s = self._now_s()
         full_at_s = max(now_s, self._full_at_s.get(network, 0.0)) + len(reply) / BYTES_PER_S
         if full_at_s - now_s > BURST_S:
             return write_truncated(reply) if self._random() < 0.5 else b""
+
         if len(self._full_at_s) >= NETWORKS_MAX:
             self._full_at_s.clear()
         self._full_at_s[network] = full_at_s

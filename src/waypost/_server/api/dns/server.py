@@ -88,11 +88,13 @@ class DnsServer:
         self._port = port
         self._registry = registry
         self._counts = DnsMetrics()
+
         self._known = CatalogView(registry.unfiltered, address)
         self._refusals = LogLimit(_REFUSALS_PER_MINUTE, 60)
         other_sites = registry.unfiltered.site_names[1:]
         self._zone = Zone(self._known, settings, random, other_sites, self._log_refusal)
         self._forwarder = Forwarder(settings.forward) if settings.forward else None
+
         self._replies = Replies(
             self._known,
             self._zone,
@@ -102,6 +104,7 @@ class DnsServer:
             on_unknown=self._note_unknown,
             lookups=registry.connection_tracker.clients.dns_lookups,
         )
+
         self._scope: DnsScope | None = None
         """The scope of the clients on this node's own ports."""
         self._reply_rate = ReplyRate(time.monotonic, random)
@@ -135,6 +138,7 @@ class DnsServer:
             raise OSError(
                 errno.EADDRINUSE, "Could not find a port that is free for both UDP and TCP."
             )
+
         for listener in listen_on_loopback(*address):
             try:
                 self._open_udp(listener.family, listener.getsockname())
@@ -143,9 +147,10 @@ class DnsServer:
                 continue
             loop = asyncio.get_running_loop()
             self._servers.append(await loop.create_server(self._connected, sock=listener))
+
         self._zone.own_address = self._own_address(address[0])
-        for each in self._datagrams:
-            asyncio.get_running_loop().add_reader(each, each.on_readable)
+        for datagrams in self._datagrams:
+            asyncio.get_running_loop().add_reader(datagrams, datagrams.on_readable)
         self._registry.metrics.add(self._counts.metrics)
         self._registry.node.on_tick.append(self._replies.expire)
         return address
@@ -168,6 +173,7 @@ class DnsServer:
             if self._port or error.errno != errno.EADDRINUSE:
                 raise
             return None
+
         self._servers.append(server)
         host, port = server.sockets[0].getsockname()[:2]
         return host, port
@@ -181,8 +187,8 @@ class DnsServer:
         return self._replies.reply(data, over_tcp, self._scope)
 
     def _close_datagrams(self) -> None:
-        for each in self._datagrams:
-            each.close()
+        for datagrams in self._datagrams:
+            datagrams.close()
         self._datagrams.clear()
 
     def _own_address(self, host: str) -> bytes | None:
@@ -204,13 +210,15 @@ class DnsServer:
 
     async def stop(self) -> None:
         """Close all sockets and cancel the forwarded queries in progress."""
-        for each in self._datagrams:
-            asyncio.get_running_loop().remove_reader(each)
+        for datagrams in self._datagrams:
+            asyncio.get_running_loop().remove_reader(datagrams)
         self._close_datagrams()
+
         for server in self._servers:
             server.close()
         for connection in list(self._connections):
             connection.abort()
+
         await cancel_all(self._tasks)
         while self._servers:
             await self._servers.pop().wait_closed()
@@ -274,6 +282,7 @@ class DnsServer:
             built = asyncio.Queue[Reply]()
             self._large.add(reply, built.put_nowait)
             reply = await built.get()
+
         about = reply
         if isinstance(reply, Question | Alias):
             if not request.may_forward and self._forwarder_for(reply, sender):
@@ -283,6 +292,7 @@ class DnsServer:
             reply = await replies.get()
         if not reply:
             return AgentReply(b"")
+
         (self._counts.by_tcp if over_tcp else self._counts.by_udp).count(reply)
         if isinstance(about, Question) or reply[3] & 0xF not in (NOERROR, NXDOMAIN):
             source = None
@@ -292,9 +302,11 @@ class DnsServer:
             source = self._replies.source_of(data, over_tcp, scope)
         if source is None:
             return AgentReply(reply, revision)
+
         answer, digest = source
         if digest == request.digest:
             return AgentReply(reply, revision, digest)
+
         targets: dict[bytes, list[bytes]] = {}
         if isinstance(about, Alias) and not (targets := await self._targets_of(about, sender)):
             return AgentReply(reply, revision, digest)
@@ -304,7 +316,9 @@ class DnsServer:
     def _owner_of(self, services: tuple[str, ...]) -> str:
         """Return the owner of the first instance of these services, or "" if it has none."""
         catalog = self._registry.node.catalog
-        keys = ((name, each) for name in services for each in catalog.service(name) or ())
+        keys = (
+            (name, instance_id) for name in services for instance_id in catalog.service(name) or ()
+        )
         return next(map(catalog.owners.owner_of, keys), "")
 
     def _owner_of_target(self, about: Question | Alias) -> str:
@@ -335,7 +349,7 @@ class DnsServer:
                         targets[record] = read_records(reply, len(query))
 
         sample = put_in_order(chosen.answer.items, random)[:_TARGETS_MAX]
-        await asyncio.gather(*(resolve(each.record) for each in sample))
+        await asyncio.gather(*(resolve(item.record) for item in sample))
         return targets
 
     def _forward(
@@ -382,12 +396,14 @@ class DnsServer:
             else:
                 send(write_truncated(as_ours(answer)))
             return
+
         query = write_question(about.target, about.question.kind)
         answer = await forwarder.forward(query, len(query), over_tcp=over_tcp, whole=True)
         # The CNAME target could not be resolved but may exist, so report a temporary failure.
         if answer is None or has_failed(answer):
             send(self._replies.refuse(data, about.question, SERVFAIL))
             return
+
         records = read_records(answer, len(query))
         send(
             self._replies.with_alias(data, about, records, over_tcp=over_tcp, is_cut=is_cut(answer))

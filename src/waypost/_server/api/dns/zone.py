@@ -247,6 +247,7 @@ class Zone:
             return None
         if question.rr_class not in (message.IN, message.CLASS_ANY):
             return ZoneAnswer(REFUSED, is_ours=False)
+
         answer = self._answer(question, meaning, scope)
         return self._servfail_if_incomplete(answer) if isinstance(answer, ZoneAnswer) else answer
 
@@ -305,12 +306,18 @@ class Zone:
     ) -> ZoneAnswer | LargeAnswer:
         hidden: list[str] = []
         if scope is not None:
-            full = [_with_full_name(each, scope) for each in candidates]
-            hidden = [each.service for each in full if self._known.hides(each.service, scope)]
-            candidates = tuple(each for each in full if each.service not in hidden)
+            full = [_with_full_name(candidate, scope) for candidate in candidates]
+            hidden = [
+                candidate.service
+                for candidate in full
+                if self._known.hides(candidate.service, scope)
+            ]
+            candidates = tuple(candidate for candidate in full if candidate.service not in hidden)
+
         names = tuple(candidate.service for candidate in candidates)
         if self._known.awaits_providers(names):
             return ZoneAnswer(SERVFAIL, is_ours=False)
+
         for candidate in candidates:
             registered = self._known.service(candidate.service)
             if registered is not None:
@@ -320,6 +327,7 @@ class Zone:
                 self._on_hidden(hidden)
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names)
+
         steps = self._instances(question, candidate, names)
         return LargeAnswer(names, steps) if len(registered) > LARGE else at_once(steps)
 
@@ -330,15 +338,18 @@ class Zone:
         limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
         tag = candidate.tag
         rule = self._known.routing(candidate.service)
+
         rows = self._known.rows(candidate.service)
         start = int(self._random() * len(rows)) if len(rows) > SPLIT_RECORDS_MAX else 0
         rows = rows[start:] + rows[:start]
+
         records = yield from sample_of(rule, rows, tag, limit, SPLIT_RECORDS_MAX)
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = yield from self._service_answer(question, records, rule, ttl_s)
         else:
             answer = self._negative(question, NXDOMAIN)
+
         answer = msgspec.structs.replace(answer, services=names, considered=len(rows))
         return self._servfail_if_incomplete(answer)
 
@@ -348,11 +359,13 @@ class Zone:
         # The instances in the answer divide all calls, also if they are only a sample.
         candidates = list(map(candidate_of, records))
         offers = yield from offers_for(rule, candidates)
+
         if question.kind == SRV:
             items = yield from self._srv_records(
                 question, records, offers.rounded(candidates), ttl_s
             )
             return self._positive(question, items)
+
         shares: dict[bytes, float] = {}
         aliases: dict[bytes, float] = {}
         for record, candidate in zip(records, candidates, strict=True):
@@ -364,8 +377,10 @@ class Zone:
             elif host is not None:
                 name = write_name(host)
                 aliases[name] = aliases.get(name, 0) + share
+
         if shares:
             return self._positive(question, self._addresses(question, shares, ttl_s))
+
         if question.kind not in (A, message.AAAA, CNAME, ANY):
             aliases = {}
         items = tuple(
@@ -383,12 +398,14 @@ class Zone:
         at = question.offset_of(size)
         to_domain = bytes((0xC0 | at >> 8, at & 0xFF))
         own_scale = _scale_of(records)
+
         items: list[DnsRecord] = []
         for record, offer in zip(records, offers, strict=True):
             yield
             host = read_host(record.instance.host)
             if host is None or not offer.is_listed:
                 continue
+
             if isinstance(host, bytes):
                 label = hex_label(host)
                 head = b"%c%b\x04addr" % (len(label), label)
@@ -398,6 +415,7 @@ class Zone:
             else:
                 target = write_name(host)
                 extra = b""
+
             share, scale = (offer.weight, _COARSE) if offer.weight else (_share(record), own_scale)
             weight = min(max(round(share * scale), 1), WEIGHT_MAX)
             port = record.instance.port
@@ -445,6 +463,7 @@ class Zone:
         size = self.names.below(question.labels)
         if not size:  # Reverse lookup names are outside the zone, so omit the SOA record.
             return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
+
         at = question.offset_of(size)
         owner = bytes((0xC0 | at >> 8, at & 0xFF))
         return ZoneAnswer(
@@ -458,6 +477,7 @@ class Zone:
         items: tuple[DnsRecord, ...] = ()
         name_server = b"\x02ns" + TO_QUESTION
         ttl_s = self._settings.ttl_s
+
         if question.kind in (SOA, ANY):
             items += (DnsRecord(self._soa(TO_QUESTION)),)
         if question.kind in (NS, ANY):
@@ -466,6 +486,7 @@ class Zone:
                 kind = _kind_of(self.own_address)
                 glue = write_record(name_server, kind, ttl_s, self.own_address)
             items += (DnsRecord(write_record(TO_QUESTION, NS, ttl_s, name_server), glue),)
+
         return self._positive(question, items, depends_on_all=True)
 
     def _soa(self, owner: bytes) -> bytes:
@@ -484,15 +505,18 @@ class Zone:
         shares = {host: 1.0 for host in hosts if isinstance(host, bytes)}
         if not shares:
             return self._negative(question, NXDOMAIN, depends_on_all=True)
+
         ttl_s = self._settings.ttl_s
         items = self._addresses(question, shares, ttl_s)
         texts = [
             write_record(TO_QUESTION, TXT, ttl_s, write_texts(f"{key}={value}".encode()))
             for key, value in self._known.meta_of_node(name, scope).items()
         ]
+
         if question.kind in (TXT, ANY):
             items += tuple(map(DnsRecord, texts))
             texts = []
+
         answer = self._positive(question, items, depends_on_all=True)
         return msgspec.structs.replace(answer, extras=tuple(texts)) if items else answer
 
@@ -513,6 +537,7 @@ class Zone:
         ]
         if not any(names):
             return None
+
         items: tuple[DnsRecord, ...] = ()
         if question.kind in (PTR, ANY):
             items = tuple(

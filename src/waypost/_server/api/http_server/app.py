@@ -56,10 +56,12 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
         if size <= CHUNK_BYTES:
             request.respond(BufferedResponse(self.status_code, headers, b"".join(self.parts)))
             return
+
         # Responses from a cache share their parts, so the largest part identifies the memory.
         request.start_response(
             self.status_code, headers, size, (size, id(max(self.parts, key=len)))
         )
+
         async for chunk in cooperatively(joined(self.parts)):
             size -= len(chunk)
             if not size:  # With the last byte, a proxy may give the connection to another client.
@@ -132,10 +134,10 @@ class HttpApi(ABC, Generic[_Route]):
     def find(self, request: Request) -> tuple[PathRoutes[_Route], dict[str, str]]:
         """Check a request's head, and return the routes and the parameters of its path."""
         check_head(request.head)
-        found = self.router.find(path := self.path_of(request))
-        if found is None:
+        matched = self.router.find(path := self.path_of(request))
+        if matched is None:
             raise self.unknown_route(path)
-        return found
+        return matched
 
     def start(
         self, request: Request, resource: PathRoutes[_Route], parameters: dict[str, str]
@@ -143,9 +145,11 @@ class HttpApi(ABC, Generic[_Route]):
         """Call the handler of the request's method. The result may raise ``ClientGone``."""
         if request.awaited is not None:
             request.awaited.result()  # Re-raise the future's error, if any.
+
         route = resource.methods.get(request.method)
         if route is None:
             return self.other_method(request.method, resource.methods)
+
         if request.method not in _SAFE_METHODS:
             check_origin(request.headers)
         return self.call(route, request, parameters)

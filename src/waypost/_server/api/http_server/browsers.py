@@ -21,6 +21,7 @@ def refusal_page(request: Request, error: WaypostError) -> BufferedResponse | No
     """Return an error as a web page, or None unless a browser wants to display the response."""
     if not request.headers.get("accept", "").startswith(_NAVIGATION):
         return None
+
     # The link is relative, so that it also works below the path of a proxy.
     root = "../" * (request.head.raw_path.count(b"/") - 1) or "./"
     page = (
@@ -28,6 +29,7 @@ def refusal_page(request: Request, error: WaypostError) -> BufferedResponse | No
         f"<title>Waypost</title><h1>Waypost</h1><p>{escape(error.message)}</p>"
         f'<p><a href="{root}">Open the console</a></p></html>'
     )
+
     headers = [*headers_of(error), (b"content-security-policy", b"default-src 'none'")]
     return BufferedResponse.of(
         page.encode(), status_of(error), b"text/html; charset=utf-8", headers

@@ -111,6 +111,7 @@ class HttpConnection(asyncio.Protocol):
         self._dispatcher = connections.dispatcher
         self._loop = asyncio.get_running_loop()
         self._scheduler = scheduler()
+
         self._arrived = b""
         """The input that was received in this iteration of the event loop."""
         self._unparsed: deque[bytes] = deque()
@@ -118,6 +119,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_deferred = self._is_processing = self._is_paused = False
         self._parser = RequestParser(self)
         self._transport: asyncio.Transport | None = None
+
         self._operator = operator
         self._agent = agent
         self._client: HttpClient
@@ -125,6 +127,7 @@ class HttpConnection(asyncio.Protocol):
         self._network = ""
         self._waiting_account = ""
         """The account in whose turn the connection was last deferred."""
+
         self._head_timer: asyncio.TimerHandle | None = None
         self._held_bytes = 0
         self._outbox = b""
@@ -132,6 +135,7 @@ class HttpConnection(asyncio.Protocol):
         """The body that the client has not read. The reference keeps its ``id`` unique."""
         self._chunk = b""
         """The chunk that is being parsed, if it starts a request. See ``RepeatedRequests``."""
+
         self._reading: Request | None = None
         """The request whose body is still being received."""
         self._requests: deque[Request] = deque()
@@ -157,13 +161,16 @@ class HttpConnection(asyncio.Protocol):
             operator=self._operator,
             agent=self._agent,
         )
+
         self._peer = client_info.address, client_info.is_exposed
         client_info.refuse = self._refuse_input
         self._network = self._dispatcher.connection_tracker.network_of(client_info.address)
+
         # A tunnel has been admitted before its handshake was confirmed.
         if self._agent is None and not self._connections.make_room(self._network):
             self._refuse(503, FULL)
             return
+
         self._connections.open[self] = None
         self.note_activity()
         self._timer = self._loop.call_later(IDLE_MS / 1000, self._check_idle)
@@ -178,6 +185,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection, in a later slice if there is unparsed input or no time left."""
         self._take_arrived()
         self.flush()
+
         if self._transport is None or self._scheme == "https":
             return False  # A TLS transport always closes itself.
         if self._scheduler.has_time() and not self._is_deferred:
@@ -200,6 +208,7 @@ class HttpConnection(asyncio.Protocol):
         for request in self._requests:
             request.leave()
         self.resume_writing()
+
         # Break the reference cycles, because full garbage collections are rare on a busy node.
         self._requests.clear()
         self._client.info.refuse = None
@@ -215,6 +224,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection unless a request is in progress."""
         self._take_arrived()
         self.flush()
+
         if self._transport is None or self._requests:
             return
         if self._agent is None:
@@ -229,6 +239,7 @@ class HttpConnection(asyncio.Protocol):
         if self._agent is not None and not self._requests:
             self.close()  # An agent closes its side at once.
             return
+
         if self._requests or self._unparsed:
             self._refuse_input()
         self._is_discarding = True
@@ -320,6 +331,7 @@ class HttpConnection(asyncio.Protocol):
             self.pause_reading()
         for at in range(0, len(data), _PARSED_AT_ONCE):
             self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
+
         if not (self._parser.is_in_request or self._requests or self._is_deferred):
             self.note_activity()  # A request that waits for its turn must not be evicted first.
         self._defer()
@@ -360,12 +372,15 @@ class HttpConnection(asyncio.Protocol):
         self._is_deferred = False
         if self._requests:
             self._process_pending()
+
         while self._unparsed and (len(self._requests) < 2 or self._is_discarding):
             self._parse(self._unparsed.popleft())
             if not self._scheduler.has_time():
                 break
+
         if not (self._unparsed or self._is_paused or self._held_bytes):
             return  # ``_parse`` has counted the input.
+
         is_full = len(self._requests) > 1 or (self._reading is not None and self._reading.is_full)
         if self._is_discarding or not is_full:
             self.resume_reading()
@@ -377,6 +392,7 @@ class HttpConnection(asyncio.Protocol):
             if self._linger_bytes_left < 0:
                 self.abort()
             return
+
         parser = self._parser
         # The data of a request with an unknown method names a substitute, so bypass the cache.
         is_between = not (
@@ -389,6 +405,7 @@ class HttpConnection(asyncio.Protocol):
             if self._requests and self._requests[0].held_bytes > _FREE_BYTES:
                 self._count_input()
             return
+
         self._chunk = data if is_between else b""
         try:
             rewritten = parser.feed(data)
@@ -404,7 +421,9 @@ class HttpConnection(asyncio.Protocol):
             if rewritten is not None:
                 self._parse(rewritten)
                 return
+
         self._chunk = b""
+
         if self._reading is not None:  # Authenticate the client before it sends the whole body.
             self._process_pending()
         if self._parser.is_in_request and not self._is_discarding:
@@ -450,6 +469,7 @@ class HttpConnection(asyncio.Protocol):
                     size += _QUEUED_BYTES * len(self._requests) + self._requests[1].held_bytes
                 if len(self._requests) > 1 or first.is_full:
                     size += _PARSED_AT_ONCE * len(self._unparsed)
+
         if size == self._held_bytes or self._is_discarding or self._operator is not None:
             return
         try:
@@ -499,6 +519,7 @@ class HttpConnection(asyncio.Protocol):
         """
         if self._is_processing:
             return
+
         self._is_processing = True
         try:
             while self._requests and self._drained is None and not self._is_discarding:
@@ -511,6 +532,7 @@ class HttpConnection(asyncio.Protocol):
                 self._process(request)
         finally:
             self._is_processing = False
+
         if self._requests:
             self._count_lasting()
             if len(self._requests) > 1:
@@ -520,6 +542,7 @@ class HttpConnection(asyncio.Protocol):
     def _process(self, request: Request) -> None:
         if was_holding := self._held_bytes:  # The request may count toward someone else from now.
             self._hold(0)
+
         response = None if request.head.has_body else self._dispatcher.at_once(request)
         if response is None:
             serving = self._dispatcher.serve(request)
@@ -531,6 +554,7 @@ class HttpConnection(asyncio.Protocol):
             request.task = request.awaited = response
             request.awaited_since = perf_counter()
             response.add_done_callback(self._end_wait)
+
         if was_holding:
             self._count_input()
 
@@ -545,9 +569,11 @@ class HttpConnection(asyncio.Protocol):
         """Continue with the next request after a handler has ended."""
         if error is not None and not isinstance(error, ClientGone | asyncio.CancelledError):
             log.error("A request failed with an unexpected error.", exc_info=error)
+
         request.task = None  # This breaks a reference cycle.
         if not request.is_over:
             self._interrupted(request)
+
         if self._unparsed or self._is_paused:
             self.resume_reading()
         if self._requests:
@@ -560,6 +586,7 @@ class HttpConnection(asyncio.Protocol):
         """
         if self._is_discarding and not request.is_responding:
             return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
+
         if request.is_revoked and request.can_be_repeated:
             again = self._requests[0] = Request.of(self, self._client, request.head, b"")
             again.keeps = request.keeps
@@ -595,6 +622,7 @@ class HttpConnection(asyncio.Protocol):
         else:
             self._send(parts)
             return
+
         if len(self._outbox) > _OUTBOX_BYTES_MAX:
             self.flush()
 
@@ -609,10 +637,12 @@ class HttpConnection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
+
         if self._scheme == "https":
             write_to_tls(transport, b"".join(parts))
         else:
             transport.writelines([*filter(None, parts)])  # CPython 3.12 needs nonempty chunks.
+
         if self._drained is not None:
             self._count_lasting()
             # Without TLS, the transport refers to the body, which other connections may share.
@@ -629,6 +659,7 @@ class HttpConnection(asyncio.Protocol):
         self.flush()
         if self._transport is None or self._transport.is_closing():
             return
+
         # Use a high-water mark of 1 instead of 0. With a mark of 0, a TLS transport never resumes
         # writing.
         self._transport.set_write_buffer_limits(1, 0)
@@ -650,8 +681,10 @@ class HttpConnection(asyncio.Protocol):
             self._client.info.note_unread(0)
             if not self._requests or self._requests[0].task is None:
                 self._forget_user()
+
         self._drained = None
         self._unread = b""
+
         self._process_pending()
         if len(self._requests) < 2:
             self.resume_reading()
@@ -707,12 +740,14 @@ class HttpConnection(asyncio.Protocol):
         assert self._transport is not None
         self.flush()
         is_whole = not (self._parser.is_in_request or is_sending)
+
         self._is_discarding = True
         self.note_activity()
         self._parser.forget_head()
         self._stop_head_timer()
         for request in self._requests:
             request.leave()
+
         if is_whole or self._transport.is_closing():
             self._transport.close()
         else:

@@ -14,13 +14,17 @@ async def run_until_disconnect(
 
     Exceptions from ``work`` propagate to the caller.
     """
-    tasks: list[asyncio.Future[Any]] = [asyncio.create_task(each) for each in (work, *ends)]
+    tasks: list[asyncio.Future[Any]] = [
+        asyncio.create_task(coroutine) for coroutine in (work, *ends)
+    ]
     tasks.append(request.disconnected())
+
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for task in tasks:
             task.cancel()
         result, *_ = await asyncio.gather(*tasks, return_exceptions=True)
+
     if isinstance(result, Exception):
         raise result

@@ -75,6 +75,7 @@ class ApiDispatcher:
         self._hosts = hosts
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
+
         self._requests: dict[Request, _Access] = {}
         """The requests in progress."""
         self._filtered: dict[tuple[str, AnyApi], tuple[AnyApi, Principal]] = {}
@@ -94,12 +95,14 @@ class ApiDispatcher:
         """
         if request.method != "GET":
             return None
+
         api = self._api_for(request)
         try:
             if self.mode == "open":
                 self._hosts.check(request.headers)
                 request.namespace = self._namespace_of(request, None)
                 return api.at_once(request)
+
             if api.has_login or CONSOLE_HEADER in request.headers or request.path in _HEALTH_PATHS:
                 return None
             if self._proxies.networks:
@@ -115,6 +118,7 @@ class ApiDispatcher:
         api = self._api_for(request)
         if self._proxies.networks:
             self._unwrap(request)
+
         info = request.client.info
         try:
             has_login = (api.has_login or CONSOLE_HEADER in request.headers) and self.mode != "open"
@@ -124,13 +128,16 @@ class ApiDispatcher:
         except WaypostError as error:
             request.respond(await self._refusal(request, api, error))
             return
+
         if principal is None and self.mode == "enforced":
             request.respond(self._health_response(request.path))
             return
+
         self._requests[request] = access
         PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
         ACCOUNT.set(access.account)
+
         api = access.api
         started_s = request.awaited_since or perf_counter()
         resource = None
@@ -144,9 +151,11 @@ class ApiDispatcher:
                 if not isinstance(error, WaypostError):
                     log.error("A request failed with an unexpected error.", exc_info=error)
                 response = api.error_response(error)
+
             api.observe(resource, request.method, response.status_code, started_s)
             if response.status_code == 403 and principal is not None:
                 info.note("denied", f"{request.method} {request.path}")
+
             if isinstance(response, BufferedResponse):
                 request.respond(response)
             else:
@@ -196,10 +205,12 @@ class ApiDispatcher:
             or request.path in _HEALTH_PATHS
             or (query and query_token(query))
         )
+
         if has_only_headers and key == client.cached[0]:
             access: _Access = client.cached[1]
             client.info.principal, request.namespace = access.principal, access.namespace
             return access
+
         principal = self._principal_of(request, api, token_hashes)
         request.namespace = self._namespace_of(request, principal)
         access = _Access(
@@ -209,6 +220,7 @@ class ApiDispatcher:
             request.namespace,
             *self._filtered_for(principal, api),
         )
+
         # An operator's token depends on the cluster secret, and not on an identity.
         is_cacheable = type(principal) is Principal and principal.has_token
         if is_cacheable and has_only_headers and not client.info.insecure_reason:
@@ -222,11 +234,13 @@ class ApiDispatcher:
         headers = request.headers
         principal = client.operator
         info = client.info
+
         if principal is None and self.mode != "open" and request.path not in _HEALTH_PATHS:
             is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
             info.is_relayed = client.agent is not None or not is_direct
             token = api.token_of(request, is_enforced=self.mode == "enforced")
             principal = info.authenticate(token, token_hashes)
+
         # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
         # token, because an attacker's web page cannot obtain a token.
         if principal is None or not principal.has_token:
@@ -239,6 +253,7 @@ class ApiDispatcher:
         identities = self._registry.node.catalog.identities
         if CONSOLE_HEADER in request.headers:
             return ""
+
         token = ""
         if principal is None and identities.by_token_hash:
             # This token grants nothing, so it may come from a place that ``token_of`` refuses.
@@ -264,6 +279,7 @@ class ApiDispatcher:
         """Return the ``api`` and the ``reader`` of a principal's requests, cached per identity."""
         if principal is None or not principal.is_limited:
             return api, None
+
         key = principal.identity.name, api
         filtered = self._filtered.get(key)
         if filtered is None:
@@ -288,12 +304,15 @@ class ApiDispatcher:
         before = access.grants
         if principal is None or before is None:
             return self.mode != "enforced"
+
         try:
             principal.refresh()
         except Unauthenticated:
             return False
+
         if access.reader is not None:
             access.reader.identity = principal.identity
+
         grants = principal.identity.grants
         if request.can_be_repeated:
             return grants == before

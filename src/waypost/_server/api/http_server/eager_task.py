@@ -78,6 +78,7 @@ class EagerTask:
         task: Any = self
         assert coroutine is not None
         self._waiter = error = None
+
         _enter_task(loop, task)
         try:
             if self._must_cancel:
@@ -94,6 +95,7 @@ class EagerTask:
             return
         finally:
             _leave_task(loop, task)
+
         self._coroutine = None
         self._on_done(error)
         del error  # Its traceback refers to this frame, which would be a reference cycle.
@@ -102,6 +104,7 @@ class EagerTask:
         if waiter is None:  # This is ``asyncio.sleep(0)``.
             self._loop.call_soon(self._step, context=Context())
             return
+
         waiter._asyncio_future_blocking = False  # pyright: ignore[reportPrivateUsage]
         waiter.add_done_callback(self._step, context=Context())
         self._waiter = waiter

@@ -93,6 +93,7 @@ class Hosts:
                 "attempted a DNS rebinding attack.",
                 name,
             )
+
         return UnknownHost(
             f"The host {name!r} is not a known name of this registry. Use the registry's IP "
             "address, or start the server with --public-name and this name. This check keeps web "
@@ -125,20 +126,22 @@ def addresses_of_this_machine() -> set[str]:
         return {each.address for each in addresses if each.family == socket.AF_INET}
     from fcntl import ioctl
 
-    found: set[str] = set()
+    own_addresses: set[str] = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, interface in socket.if_nameindex():
             with suppress(OSError):  # Skip interfaces that have no IPv4 address.
                 result = ioctl(sock, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
-                found.add(socket.inet_ntoa(result[20:24]))
-    return found
+                own_addresses.add(socket.inet_ntoa(result[20:24]))
+    return own_addresses
 
 
 def main_address_of_this_machine() -> str:
     """Return the IPv4 address of the default route or of the only interface, or "" if unclear."""
     if address := routed_address("ipv4"):
         return address
-    addresses = [each for each in addresses_of_this_machine() if not is_loopback(each)]
+    addresses = [
+        candidate for candidate in addresses_of_this_machine() if not is_loopback(candidate)
+    ]
     return addresses[0] if len(addresses) == 1 else ""
 
 

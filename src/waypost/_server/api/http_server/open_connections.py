@@ -93,11 +93,11 @@ class HttpConnections:
             asyncio.get_running_loop().call_soon(self._update_order)
 
     def _update_order(self) -> None:
-        for each in sorted(self.changed, key=attrgetter("active_at_s")):
-            if each in self.open and (group := each.idle_group) is not None:
-                self._idle.touch(group, each)
+        for connection in sorted(self.changed, key=attrgetter("active_at_s")):
+            if connection in self.open and (group := connection.idle_group) is not None:
+                self._idle.touch(group, connection)
             else:
-                self._idle.discard(each)
+                self._idle.discard(connection)
         self.changed.clear()
 
     def make_room(self, network: str = "") -> bool:
@@ -105,9 +105,11 @@ class HttpConnections:
         tracker = self.dispatcher.connection_tracker
         idle = self._idle
         self._update_order()
+
         is_full = len(self.open) >= CONNECTIONS_MAX
         if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
             idle.pop(network).evict()
         elif idle and (is_full or len(idle) >= self._files.max // IDLE_FILES_SHARE):
             idle.pop().evict()
+
         return len(self.open) < CONNECTIONS_MAX and self._files.admit("http")

@@ -87,6 +87,7 @@ class _FirstBytes(asyncio.Protocol):
         server = self._server
         transport = self._transport
         uid = operator_at(transport.get_extra_info("socket"))
+
         if uid is not None and data.startswith(CONNECTION_STRING_REQUEST):
             if os.fsdecode(data.removeprefix(CONNECTION_STRING_REQUEST)) in ("", server.link_name):
                 transport.write(server.connection_string(uid).encode())

@@ -16,22 +16,25 @@ class Proxies:
     """The trusted proxy networks, as configured with ``serve --proxy-from``."""
 
     def __init__(self, networks: Collection[str] = ()) -> None:
-        self.networks = [ip_network(each, strict=False) for each in networks]
+        self.networks = [ip_network(network, strict=False) for network in networks]
 
     def unwrap(self, request: Request) -> None:
         """Give a request from a trusted proxy the address and scheme of the original client."""
         if not self._is_trusted(request.client.address):
             return
+
         is_tls = _values(request, "x-forwarded-proto")[-1:] == ["https"]
         client = request.client = replace(request.client, is_forwarded=True)
         if is_tls:
             client.scheme = "https"
+
         hops = _values(request, "x-forwarded-for")
         # Each proxy appends one address. Use the last address that is not a trusted proxy, because
         # the client may have forged the earlier entries.
         while len(hops) > 1 and self._is_trusted(hops[-1]):
             hops.pop()
         address = read_address(hops[-1]) if hops else None
+
         # Ignore a forwarded loopback address. Such an address refers to the proxy's machine, so the
         # client must not be treated as local to this node.
         if address is not None and not address.is_loopback:

@@ -42,11 +42,13 @@ class RepeatedRequests:
         """Return the head and the body if ``data`` is exactly one request with known headers."""
         if (head := self._by_request.get(data)) is not None:
             return head, b""
+
         start, end, body = data.partition(_HEAD_END)
         line, _, headers = start.partition(b"\r\n")
         known, body_bytes = self._by_headers.get(headers) or (None, -1)
         if known is None or body_bytes != len(body) or not end or not (found := _match_line(line)):
             return None
+
         method, path, query = found.groups(b"")
         head = RequestHead(
             method.decode(),
@@ -61,6 +63,7 @@ class RepeatedRequests:
             known.keeps,
             True,
         )
+
         if not body:
             _put(self._by_request, data, head)
         return head, body
@@ -70,8 +73,10 @@ class RepeatedRequests:
         start, end, rest = data.partition(_HEAD_END)
         if not end or len(start) > REPEATED_BYTES_MAX or head.header_count > HEADER_FIELDS_MAX:
             return
+
         if not (rest or head.has_body):
             _put(self._by_request, data, head)
+
         line, _, headers = start.partition(b"\r\n")
         length = head.headers.get("content-length", "0")
         if _match_line(line) and length.isdecimal() and "transfer-encoding" not in head.headers:

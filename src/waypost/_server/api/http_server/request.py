@@ -177,10 +177,12 @@ class Request(msgspec.Struct, eq=False):
     def feed(self, body: bytes) -> None:
         if self._gone is not None:
             return  # The handler has called ``disconnected``, so it does not need the body.
+
         self._buffer += body
         self._received += len(body)
         if self._received > BODY_BYTES_HELD and self.is_full:
             self._connection.pause_reading()
+
         if self._waiter is not None:
             _wake(self._waiter)
 
@@ -228,11 +230,13 @@ class Request(msgspec.Struct, eq=False):
         is_first = self._waiter is None and not (self._received or self.is_complete)
         if is_first and self._expects_continue():
             self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
+
         while not (self._buffer or self.is_complete or self._is_gone):
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
         if self._is_gone:
             raise ClientGone
+
         chunk = self._buffer
         self._buffer = b""
         if not self.is_complete:
@@ -259,6 +263,7 @@ class Request(msgspec.Struct, eq=False):
         """Send a complete response."""
         if self._is_gone:
             return
+
         body = response.body
         head = self._begin_response(response.status_code, response.headers, len(body))
         self.is_over = True
@@ -308,6 +313,7 @@ class Request(msgspec.Struct, eq=False):
         """Finish the response that ``start_response`` began, if there is one."""
         if self._is_gone or not self.is_responding:
             return
+
         self._send_chunk(last_chunk)
         if self._is_chunked:
             self._connection.write([b"0\r\n\r\n"])

@@ -86,12 +86,14 @@ class RequestParser(BaseRequestParser):
         url = self._url
         headers = self._headers
         parser = self._parser
+
         if not url.startswith(b"/") and url != b"*":
             url = url[url.find(b"/", url.find(b"//") + 2) :]  # Strip "http://host".
         raw_path, _, query = url.partition(b"?")
         method = self.unknown_method or parser.get_method()
         self.unknown_method = b""
         decoded = unquote_to_bytes(raw_path) if _PERCENT in raw_path else raw_path
+
         head = RequestHead(
             method.decode(),
             decoded.decode("utf-8", "replace"),

@@ -48,6 +48,7 @@ def check_head(head: RequestHead) -> None:
     """Reject a request whose URL or headers are malformed or too large."""
     if head.is_ordinary:
         return
+
     path = head.raw_path
     query = head.query_string
     if len(path) + len(query) > URL_BYTES_MAX:
@@ -55,6 +56,7 @@ def check_head(head: RequestHead) -> None:
             f"The URL has {len(path) + len(query)} bytes, but the limit is {URL_BYTES_MAX}.",
             field="url",
         )
+
     if (_PERCENT in path and _BROKEN_ESCAPE.search(path)) or (
         query and _BROKEN_ESCAPE.search(query)
     ):
@@ -65,6 +67,7 @@ def check_head(head: RequestHead) -> None:
         )
     if "\ufffd" in head.path:
         raise Invalid("The URL path is not valid UTF-8 after percent-decoding.", field="url")
+
     if head.header_count > HEADER_FIELDS_MAX:
         raise HeadTooLarge(
             f"The request has {head.header_count} headers, but the limit is {HEADER_FIELDS_MAX}.",
@@ -95,12 +98,14 @@ def check_origin(headers: Mapping[str, str]) -> None:
     """
     if "origin" not in headers and "sec-fetch-site" not in headers:
         return
+
     origin = headers.get("origin")
     site = headers.get("sec-fetch-site")
     if site is not None:
         is_own = site in ("same-origin", "none")
     else:
         is_own = origin is not None and origin.partition("://")[2] == headers.get("host")
+
     if not is_own:
         site_name = repr(origin[:100]) if origin else "another site"
         raise CrossSite(
@@ -114,9 +119,11 @@ async def read_body(request: Request, limit: int = BODY_BYTES_MAX) -> bytes:
     """Read the whole request body. Raise ``ClientGone`` if the client disconnects first."""
     if request.body is not None:
         return request.body
+
     length = request.headers.get("content-length", "0")
     if _NUMBER.fullmatch(length) and int(length) > limit:
         raise _too_large(int(length), limit)
+
     parts: list[bytes] = []
     size = 0
     try:
@@ -132,6 +139,7 @@ async def read_body(request: Request, limit: int = BODY_BYTES_MAX) -> bytes:
             "received.",
             field="body",
         ) from None
+
     request.body = b"".join(parts)
     return request.body
 

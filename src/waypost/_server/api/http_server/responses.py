@@ -22,7 +22,7 @@ ECHOED_BYTES_MAX: Final = 1_024
 nginx treats a node as failed, for all of its clients, if the head of a response exceeds 4 KB.
 """
 _NOT_IN_VALUES: Final = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)
-_STATUS_LINES: Final = {each.value: each.phrase.encode() for each in HTTPStatus}
+_STATUS_LINES: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 
 
 class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
@@ -84,12 +84,14 @@ def framed_head(
             headers.append((b"transfer-encoding", b"chunked"))
         else:
             keeps = False
+
     if (b"connection", b"close") in headers:
         keeps = False
     elif not keeps:
         headers.append((b"connection", b"close"))
     elif http_version == "1.0":
         headers.append((b"connection", b"keep-alive"))
+
     return _encode_head(status, headers) + _date(second), keeps, is_chunked
 
 

@@ -67,12 +67,15 @@ class Router(Generic[_Route]):
                 resource = self.resources[route.path] = PathRoutes(route.path)
             assert route.method not in resource.methods, route
             resource.methods[route.method] = route
+
         self._plain = {path: each for path, each in self.resources.items() if not each.names}
         others = [each for each in self.resources.values() if each.names]
         others.sort(key=lambda each: -each.path.index("{"))
+
         # One expression tries all paths. The last group that matched identifies the path.
         expression = "|".join(each.pattern(patterns) for each in others)
         self._match = re.compile(expression, re.DOTALL).fullmatch
+
         self._by_last_group: dict[int | None, tuple[PathRoutes[_Route], int]] = {}
         """The routes of each path with parameters, and the number of groups before its own."""
         before = 0
@@ -85,11 +88,12 @@ class Router(Generic[_Route]):
         resource = self._plain.get(path)
         if resource is not None:
             return resource, {}
-        found = self._match(path)
-        if found is None or found.lastindex is None:
+
+        match = self._match(path)
+        if match is None or match.lastindex is None:
             return None
-        resource, before = self._by_last_group[found.lastindex]
-        return resource, dict(zip(resource.names, found.groups()[before:]))  # noqa: B905
+        resource, before = self._by_last_group[match.lastindex]
+        return resource, dict(zip(resource.names, match.groups()[before:]))  # noqa: B905
 
 
 def with_heads(routes: Iterable[_Route]) -> list[_Route]:

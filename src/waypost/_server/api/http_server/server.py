@@ -86,8 +86,10 @@ class HttpServer:
         loop = asyncio.get_running_loop()
         address: tuple[str, int] = listeners[0].getsockname()[:2]
         self._servers = [
-            await loop.create_server(partial(self._accepted, each), sock=each, backlog=BACKLOG)
-            for each in listeners
+            await loop.create_server(
+                partial(self._accepted, listener), sock=listener, backlog=BACKLOG
+            )
+            for listener in listeners
         ]
         return address
 
@@ -139,9 +141,11 @@ class HttpServer:
         """Start listening for HTTPS on a separate port, and return the bound host and port."""
         make = partial(HttpConnection, self.connections, is_tls=True)
         self._tls_listeners = [
-            TlsListener(each, handshakes, certificate.context, make) for each in self._listen(port)
+            TlsListener(listener, handshakes, certificate.context, make)
+            for listener in self._listen(port)
         ]
         address = self._tls_listeners[0].address
+
         self.dispatcher.connection_tracker.ways_to_tls["http"] = (
             f"Use https with port {address[1]}, and configure the client to trust the certificate "
             "printed by 'waypost ca'."
@@ -155,9 +159,10 @@ class HttpServer:
                 break
             listener.close()
             listener = listen(self._host, port)
+
         listeners = [listener, *listen_on_loopback(*listener.getsockname()[:2])]
-        for each in listeners:
-            _set_options(each)
+        for bound in listeners:
+            _set_options(bound)
         return listeners
 
     async def stop(self) -> None:
@@ -167,18 +172,21 @@ class HttpServer:
         """
         if not self._servers:
             return
+
         self.connections.is_closing = True
         self.dispatcher.close()
         for server in self._servers:
             server.close()
         for listener in self._tls_listeners:
             listener.close()
+
         deadline_s = asyncio.get_running_loop().time() + STOP_S
         await asyncio.gather(*self._connecting)
         while self.connections.open and asyncio.get_running_loop().time() < deadline_s:
             for connection in list(self.connections.open):
                 connection.close()
             await asyncio.sleep(_STEP_S)
+
         self.dispatcher.abandon()
         if self.connections.open:
             log.info(
@@ -187,6 +195,7 @@ class HttpServer:
             )
         for connection in list(self.connections.open):
             connection.abort()
+
         while self._servers:
             await self._servers.pop().wait_closed()
 

@@ -22,8 +22,8 @@ _TOKEN_LINE: Final = re.compile(
 
 def unparsed_token(data: bytes) -> str:
     """Return the token in the start of a request, only to decide when to parse the request."""
-    found = _TOKEN_LINE.search(data)
-    return _token_in_header(*found.groups()) if found else ""
+    match = _TOKEN_LINE.search(data)
+    return _token_in_header(*match.groups()) if match else ""
 
 
 @lru_cache(64)  # A busy node defers most requests, and they come from few identities.

@@ -48,19 +48,22 @@ class Backup:
                 "start a backup, or '' for the next chunk.",
                 field="backup",
             )
+
         if self._chunks is None:
             raise Invalid(
                 "No backup is in progress on this connection. Send 'default' or "
                 "'linearizable' to start one."
             )
-        taken = bytearray()
+
+        data = bytearray()
         for chunk in self._chunks:
-            taken += chunk
-            if len(taken) >= CHUNK_BYTES:
+            data += chunk
+            if len(data) >= CHUNK_BYTES:
                 break
-        if not taken:
+
+        if not data:
             self.end()
-        return bytes(taken)
+        return bytes(data)
 
     def end(self) -> None:
         """Discard the backup. Dropping the iterator releases its catalog snapshot."""

@@ -63,6 +63,7 @@ def prepare_commands(
             f"{COMMANDS_PER_WRITE_MAX} per frame.",
             field="commands",
         )
+
     is_registering = False
     catalog = node.catalog
     for place, command in enumerate(commands):
@@ -90,7 +91,9 @@ def prepare_commands(
             is_registering |= not isinstance(command, Deregister)
             commands[place] = canonical = _with_canonical_service(command)
             _validate(canonical, node, session)
+
         validate_fields(commands[place])
+
     return is_registering
 
 
@@ -122,6 +125,7 @@ def _registration(command: Register, own: ConnectionSession) -> Register:
         validate_why(command.why)
     if command.cause:
         raise _reserved_cause()
+
     session = _attached(command.session, own)
     if instance is command.instance and session is command.session:
         return command
@@ -144,6 +148,7 @@ def _attached(session: str, own: ConnectionSession) -> str:
     if own.principal is not None:
         is_attached = own.id and session == own.name
         session = own.id if is_attached else own.id_of(session)
+
     if session and session not in (own.id, own.attaching):
         if own.refusal is not None:
             raise own.refusal.with_traceback(None)
@@ -164,6 +169,7 @@ def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckComma
     if isinstance(command, ReportCheck):
         # Only the registry can observe a silence or a timeout.
         command = replace(command, is_silent=False, has_timed_out=False, is_answered=True)
+
     if isinstance(command, PutNode | DropNode) or not command.service:
         return command
     return _with_canonical_service(command)

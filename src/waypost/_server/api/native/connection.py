@@ -97,12 +97,14 @@ class NativeConnection(FramedConnection):
         """Decode the received data and handle every complete frame."""
         if not self._is_open:
             return  # The connection is closing, so further input is ignored.
+
         self.last_contact_ns = self._node.clock()
         try:
             frames = self._reader.feed(data)
         except ProtocolViolation as violation:
             self.hang_up(violation)
             return
+
         if not self._is_reading:
             self._held_back += frames
         elif self._held_back:
@@ -113,6 +115,7 @@ class NativeConnection(FramedConnection):
             self.transport.pause_reading()
         elif self.handler.is_handshake_done or not self._divert_first_frames(frames):
             self._take(frames)
+
         if (
             self._reader.unfinished_bytes != self._unfinished_bytes
             and self.handler.is_handshake_done
@@ -172,6 +175,7 @@ class NativeConnection(FramedConnection):
         coming = iter(frames)
         take = self.handler.take
         has_time = self._scheduler.has_time
+
         try:
             for frame in coming:
                 if not has_time():
@@ -199,6 +203,7 @@ class NativeConnection(FramedConnection):
                 )
             )
             return True
+
         return bool(frames) and (
             self._hand_over_peer(frames) or self._reject_if_full() or self._open_tunnel(frames[0])
         )
@@ -237,16 +242,19 @@ class NativeConnection(FramedConnection):
         transport = self.transport
         if transport is None:
             return False
+
         kind, frame_id, body = frames[0]
         if kind == PEER_HELLO:
             self._leave()
             peers.accept(transport, body)
             return True
+
         if kind == CLAIM:
             with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
                 peers.handle_claim(transport, body)
             self.abort()
             return True
+
         if kind == BOOTSTRAP:
             try:
                 response = peers.handle_bootstrap(transport, body)
@@ -257,6 +265,7 @@ class NativeConnection(FramedConnection):
             else:
                 self.send(BOOTSTRAP_RESPONSE, frame_id, response)
             return True
+
         return False
 
     def _reject_if_full(self) -> bool:
@@ -298,8 +307,10 @@ class NativeConnection(FramedConnection):
             if now_ns - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
                 self.abort()
                 return
+
         if not self._is_reading:
             self._extend_idle_deadline()
+
         silent_ns = now_ns - self.last_contact_ns
         if silent_ns > (SILENT_MS + wire.DEADLINE_MS) * 1_000_000 and not self.handler.session.id:
             log.info("Closing a connection that has been idle for %.1f s.", silent_ns / 1e9)
@@ -326,6 +337,7 @@ class NativeConnection(FramedConnection):
         """
         self.is_going_away = True
         self._is_leaving = is_stopping
+
         body = wire.encode(to) if to else b""
         if self.handler.is_handshake_done:
             self.send(wire.GOING, 0, body)

@@ -162,6 +162,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self._is_resuming = False
         if self.transport is None or self._needs_backpressure:
             return
+
         frames = self._held_back
         self._held_back = []
         if not self._is_reading:
@@ -218,6 +219,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         """
         if self._is_reading or self.transport is None:
             return
+
         unsent = self.transport.get_write_buffer_size()
         if not self.is_slow or unsent < self._unsent:
             self.last_contact_ns = self._clock()
@@ -230,6 +232,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         transport = self.transport
         if transport is None or not self._is_open:
             return
+
         # With TLS, only the response to the last pending write is unlikely to share its record.
         is_alone = not self.is_tls or (
             kind == wire.OUTCOMES and not self._writes_in_flight and len(body) < _RECORD_BYTES
@@ -239,6 +242,7 @@ class FramedConnection(asyncio.Protocol, ABC):
             if self.is_slow:
                 self._count_unread()
             return
+
         # Buffer the frame so that several frames are sent in one write. Writing to the transport is
         # more expensive than building a typical response, especially with TLS.
         if not self._outbox:
@@ -284,11 +288,13 @@ class FramedConnection(asyncio.Protocol, ABC):
         transport = self.transport
         if not self._is_open or transport is None:
             return
+
         self.fault(0, why)
         self.flush()
         self._is_open = False
         self.client_info.is_dropped = True
         self._held_back.clear()
+
         try:
             transport.write_eof()
         except (OSError, NotImplementedError):

@@ -212,6 +212,7 @@ class RequestHandler:
             raise ProtocolViolation(
                 "The first frame must be HELLO. Complete the handshake before sending requests."
             )
+
         try:
             if kind == wire.WRITE and not self.session.attaching:
                 self._write(frame_id, body)
@@ -254,6 +255,7 @@ class RequestHandler:
         principal = self._principal
         if not self.is_handshake_done:
             return
+
         try:
             self._connection.client_info.require_tls(principal)
             if principal is None:
@@ -262,6 +264,7 @@ class RequestHandler:
                         "This registry now requires authentication. Reconnect with a token."
                     )
                 return
+
             principal.refresh()
             self._update_views()
             if principal.identity.grants.admin != (principal.usage is None):
@@ -272,6 +275,7 @@ class RequestHandler:
                 raise Unavailable(
                     "The certificate of this client was revoked. Reconnect to renew it."
                 )
+
             if self.session.id:
                 principal.require([Detach(self.session.id)])
             self._watches.reconsider(principal, self._reads)
@@ -295,12 +299,14 @@ class RequestHandler:
                 "A write cannot be deduplicated if its frame id is 0. Start frame ids at 1.",
                 field="id",
             )
+
         commands = provider_wire.decode_write(body)
         is_registering = prepare_commands(commands, node, session, self._checks_from)
         node.admit("register" if is_registering else "deregister")
         write: list[Command] = [*commands]
         if principal is not None:
             principal.require(write)
+
         self._connection.write_began()
         if principal is None:
             origin = Origin(self.client, frame_id) if self.client else None
@@ -331,6 +337,7 @@ class RequestHandler:
     def _request(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind not in _PER_SERVICE_REQUESTS:
             self._require(kind, _ADMIN_ACTIONS.get(kind, "send this request"))
+
         match kind:
             case wire.SEEN:
                 seen = wire.decode_seen(body)
@@ -430,6 +437,7 @@ class RequestHandler:
                 f"The request has {len(body)} bytes. Send at most {MESSAGE_BYTES_MAX}.",
                 field="body",
             )
+
         protection = self._features.protection
         work: Callable[[], Coroutine[Any, Any, object]]
         if kind == wire.SIGN:
@@ -445,6 +453,7 @@ class RequestHandler:
             request = _bounded(decode_protection_request(body))
             request = replace(request, service=validate_service(request.service))
             work = partial(protection.handle, request)
+
         self._respond_later(frame_id, wire.PIECE, work, len(body))
 
     def _checks(self, frame_id: int, service: str) -> None:
@@ -508,6 +517,7 @@ class RequestHandler:
                 f"The report has {len(body)} bytes. Send at most {REPORT_BYTES_MAX} per frame.",
                 field="services",
             )
+
         report = decode_report(body)
         principal = self._principal
         traffic = self._features.traffic
@@ -545,6 +555,7 @@ class RequestHandler:
             raise ProtocolViolation(
                 "The token cannot be changed after the first HELLO. Open a new connection."
             )
+
         try:
             self._principal = self._connection.client_info.identify(hello.token)
         except TokenExpired:
@@ -553,14 +564,17 @@ class RequestHandler:
         # a new token.
         except (Denied, Unauthenticated) as error:
             raise not_admitted(self._node, error.message) from None
+
         self.session.principal = self._principal
         self._update_views()
         self.is_handshake_done = True
+
         if len(hello.client) > CLIENT_CHARS_MAX:
             raise ProtocolViolation(
                 f"The client id has {len(hello.client)} characters, but the limit is "
                 f"{CLIENT_CHARS_MAX}. Use a shorter random id."
             )
+
         self.client = self._connection.client_info.client_id = hello.client
         self._connection.addresses = self._node.client_addresses
         welcome = wire.Welcome(
@@ -581,7 +595,9 @@ class RequestHandler:
             self._node.catalog.identities.has_namespaces,
             self._node.settings.site,
         )
+
         self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
+
         going = self._connection.unsent_going
         self._connection.unsent_going = None
         if going is not None:
@@ -628,6 +644,7 @@ class RequestHandler:
                 "An invite must be sent over TLS to a node with a data directory, with no "
                 "other request in progress."
             )
+
         self._respond_later(
             frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address)
         )
@@ -641,6 +658,7 @@ class RequestHandler:
                 self._connection.client_info.note(
                     f"cluster-{request.operation}", request.name or request.engine
                 )
+
         self._respond_later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(request))
 
     def _certificate(self, body: bytes) -> bytes:
@@ -651,6 +669,7 @@ class RequestHandler:
         """
         if not body:
             return self._node.certificate
+
         principal = self._principal
         secret = self._node.keys.present
         if secret is None or principal is None or not principal.identity.credentials:
@@ -658,6 +677,7 @@ class RequestHandler:
                 "A client certificate can only be issued for a token. Set $WAYPOST to the "
                 "connection string that 'waypost allow' printed for this client."
             )
+
         key = requested_key(wire.decode_bytes(body), principal.sha256)
         return client_certificate(principal.sha256, key, secret.clients_key).public_bytes(
             Encoding.PEM
@@ -682,6 +702,7 @@ class RequestHandler:
             request = replace(request, service=service)
         if not request.query.is_plain:
             validate_query(request.query)
+
         reads = self._across
         is_behind = request.min_revision and request.min_revision > reads.revision
         is_fresh = request.consistency == "default" and not is_behind
@@ -723,6 +744,7 @@ class RequestHandler:
                 f"{DRAIN_MS_MAX} ms.",
                 field="deadline",
             )
+
         if (why := drain.why) is not None:
             overrides = self._features.overrides
             key = (service, drain.id)
@@ -730,6 +752,7 @@ class RequestHandler:
                 frame_id, wire.DRAINED, lambda: overrides.drain(key, why, drain.deadline_ms)
             )
             return
+
         registry = self._registry
         self._respond_later(
             frame_id,
@@ -746,10 +769,12 @@ class RequestHandler:
     def _verify(self, frame_id: int, verify: provider_wire.Verify) -> None:
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "test the reachability of", service)
+
         instance = self._reads.record(service, verify.id).instance
         reachability = self._features.reachability
         account = self.session.account
         reachability.require_room(account)  # A refusal needs no task.
+
         test = partial(
             reachability.test_instance, (service, verify.id), instance.host, instance.port
         )
@@ -785,6 +810,7 @@ class RequestHandler:
                 f"This connection already has {TASKS_MAX} slow requests in progress. Wait for "
                 "some of them to finish."
             )
+
         client_info = holder or self._connection.client_info
         size = _TASK_BYTES + size
         if is_urgent and len(self._tasks) < _URGENT_TASKS_MAX:

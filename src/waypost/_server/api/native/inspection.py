@@ -70,7 +70,14 @@ def _whoami(node: Node) -> Whoami:
         return Whoami("", Grants(), node.catalog.mode)
     identity = principal.identity
     mode = node.catalog.mode
-    holder = next((p.holder for p in identity.credentials if p.sha256 == principal.sha256), "")
+    holder = next(
+        (
+            credential.holder
+            for credential in identity.credentials
+            if credential.sha256 == principal.sha256
+        ),
+        "",
+    )
     return Whoami(identity.name, identity.grants, mode, left_ms(node, principal.until_ms), holder)
 
 
@@ -87,6 +94,7 @@ async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict
                     "them through the Consul API, which the nodes serve with --with consul."
                 )
             texts[pair.key] = pair.value.decode(errors="replace")
+
     features.keys.note_read(prefix, PRINCIPAL.get())
     return texts
 
@@ -97,12 +105,16 @@ async def checked_of(reads: ReadView, service: str) -> provider_wire.Checked:
     revision = reads.revision
     checks = catalog.checks
     states = list[CheckState]()
+
     node_by_id = {
-        r.instance.id: r.instance.node async for r in cooperatively(catalog.records(service))
+        record.instance.id: record.instance.node
+        async for record in cooperatively(catalog.records(service))
     }
+
     async for key in cooperatively(await sorted_cooperatively(node_by_id)):
         states += checks.own((service, key))
     async for node in cooperatively(await sorted_cooperatively({*node_by_id.values()} - {""})):
         states += checks.of_node(node)
+
     states.sort(key=lambda state: -SEVERITIES[state.status])
     return provider_wire.Checked(revision, states[: wire.CHECKS_PER_RESPONSE_MAX], len(states))

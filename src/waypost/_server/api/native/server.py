@@ -105,10 +105,12 @@ class NativeServer:
         """
         loop = asyncio.get_running_loop()
         address = (self._host, self._port)
+
         if port is None:
             port = NativePort(*address)
             port.enter(self._enter)
             address = await port.open()
+
         port.enter(self._enter)
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)
@@ -140,14 +142,17 @@ class NativeServer:
         """
         if self._is_stopping:
             return
+
         self._to_notify = []  # The node is ready again, so its remaining clients can stay.
         if len(self._sent) > _SENT_HISTORY_MAX:
             for connection in self._sent.popleft():
                 connection.is_going_away = False
-        leaving = sum(each in self._connections for sent in self._sent for each in sent)
+
+        leaving = sum(connection in self._connections for sent in self._sent for connection in sent)
         staying = [connection for connection in self._connections if connection.can_move]
         # In a fixed order, a few clients that never move would get all the requests.
         sent = random.sample(staying, min(len(staying), max(0, len(places) - leaving)))
+
         for connection, place in zip(sent, places, strict=False):
             connection.going(is_stopping=False, to=place)
         self._sent.append(sent)
@@ -159,6 +164,7 @@ class NativeServer:
             self._idle_checker.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._idle_checker
+
         self.shut()
         peers = self._node.peers
         self._to_notify = self.connections
@@ -167,10 +173,12 @@ class NativeServer:
         else:
             self._send_going(len(self._to_notify))
             await self._until_left(_GOING_S)
+
         for connection in self.connections:
             connection.client_info.is_dropped = True
             connection.close()
         await self._until_left(_FLUSHING_S)
+
         self._has_stopped = True
         for connection in self.connections:
             # Abort the connection, because the client did not read its remaining data in time.
@@ -183,14 +191,18 @@ class NativeServer:
         """
         loop = asyncio.get_running_loop()
         end = loop.time() + _LEAVING_S_MAX
-        alone = 0
+        idle_steps = 0
+
         self._send_going(LEAVING_MAX)
-        while self._connections and alone < _IDLE_STEPS_MAX and loop.time() < end:
+        while self._connections and idle_steps < _IDLE_STEPS_MAX and loop.time() < end:
             before = len(self._connections)
             await self._until_left(_STEP_S)
-            alone = alone + 1 if len(self._connections) == before and not self._to_notify else 0
+            idle_steps = (
+                idle_steps + 1 if len(self._connections) == before and not self._to_notify else 0
+            )
             if len(self._connections) == before:
                 self._send_going(LEAVING_MAX)
+
         self._send_going(len(self._to_notify))
 
     def _send_going(self, count: int) -> None:
@@ -230,15 +242,19 @@ class NativeServer:
         has_time = scheduler().has_time
         addresses = self._node.client_addresses
         unchanged = 0
+
         while True:
             due = loop.time() + _IDLE_CHECK_S
             await wakeups().sleep(_IDLE_CHECK_S)
+
             # If clients are being moved to other nodes, notify the next batch now. Otherwise,
             # clients that fail to move would hold up the rest.
             self._send_going(LEAVING_MAX)
+
             before = addresses
             addresses = self._node.client_addresses
             unchanged = unchanged + 1 if addresses == before and not self._node.is_cut_off else 0
+
             unchecked = self.connections
             while unchecked:
                 await pause(Priority.URGENT)
@@ -247,6 +263,7 @@ class NativeServer:
                     # The event loop was blocked, so frames from active clients may still be unread.
                     # End this check to avoid mistaking those clients for idle ones.
                     break
+
                 due = loop.time()
                 while unchecked and has_time():
                     if (connection := unchecked.pop()) in self._connections:

@@ -67,6 +67,7 @@ class ConnectionSession:
                 "not contain ':'. Use a random string.",
                 field="session",
             )
+
         session = self.id_of(attach.session)
         if self.id not in ("", session) or self.attaching:
             raise Invalid(
@@ -74,6 +75,7 @@ class ConnectionSession:
                 "connection.",
                 field="session",
             )
+
         command = Attach(session, self._node.name, attach.ttl_ms, attach.grace_ms)
         try:
             self._node.admit("register")
@@ -82,6 +84,7 @@ class ConnectionSession:
         except WaypostError as error:
             self.refusal = error
             raise
+
         self.attaching, self.name = session, attach.session
         self._connection.write_began()
         offer = partial(self._offer, command, _Attaching(self, command), frame_id)
@@ -113,6 +116,7 @@ class ConnectionSession:
         node = self._node
         connection = self._connection
         connection.write_ended()
+
         (outcome,) = outcomes
         if isinstance(outcome, int):
             self.id = attach.session
@@ -125,6 +129,7 @@ class ConnectionSession:
             # The client disconnected during the request, so start the session's grace period.
             if connection.transport is None:
                 self.disconnected()
+
         holds = self._features.registry.holdings(attach.session)
         can_verify = self._features.reachability.has_room(self.account)
         attached = provider_wire.Attached(revision, outcomes, holds, can_verify)
@@ -144,6 +149,7 @@ class ConnectionSession:
                 "Only the session that is attached to this connection can be detached.",
                 field="session",
             )
+
         self._connection.write_began()
         self._offer(Detach(session), _Detaching(self, session, self._handler), frame_id)
 

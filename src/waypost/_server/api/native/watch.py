@@ -134,6 +134,7 @@ class NativeWatch:
         if self._unsent_rules is not None and self._send_rules(self._unsent_rules):
             self._catch_up_soon()
             return
+
         revision, left, rows = self._unsent
         part: list[msgspec.Raw] = []
         size = 0
@@ -142,9 +143,11 @@ class NativeWatch:
             size += len(row)
             if size >= SNAPSHOT_PART_BYTES:
                 break
+
         left -= len(part)
         self._unsent = (revision, left, rows) if left else None
         self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
+
         if left:
             self._catch_up_soon()
         elif self._unsent_request:
@@ -166,9 +169,11 @@ class NativeWatch:
             names = iter({*batch.rerouted, *(c.record.instance.service for c in batch.changes)})
             while self._send_rules(names, batch.rerouted):
                 pass
+
         if not batch.changes:
             self.send_bookmark(batch.revision)
             return
+
         if batch.rerouted or self._rule is msgspec.UNSET:
             self._send_rule(batch.revision)
         body = batch.encoded.get("native")
@@ -188,6 +193,7 @@ class NativeWatch:
         """
         if not self._ruled:
             return
+
         catalog = self.reads.catalog
         is_shown = catalog.shows(self._ruled)
         if revision <= self.reads.revision:
@@ -195,6 +201,7 @@ class NativeWatch:
             if rule != self._rule:
                 self._rule = rule
                 self._connection.send(wire.RULE, self._id, wire.encode(_for_consumers(rule)))
+
             calls = catalog.call_settings(self._ruled) if is_shown else NO_CALL_SETTINGS
             if calls != self._calls:
                 self._calls = calls
@@ -205,14 +212,15 @@ class NativeWatch:
     ) -> bool:
         """Send one frame with the rules of the next services. Return True if more may remain."""
         catalog = self.reads.catalog
-        some = list(islice(names, RULES_PER_FRAME))
-        rules = {name: catalog.routing(name) for name in some if catalog.shows(name)}
+        frame_names = list(islice(names, RULES_PER_FRAME))
+        rules = {name: catalog.routing(name) for name in frame_names if catalog.shows(name)}
         sent = {
             name: _for_consumers(rule) for name, rule in rules.items() if rule or name in rerouted
         }
+
         if sent:
             self._connection.send(wire.RULES, self._id, wire.encode(sent))
-        return len(some) == RULES_PER_FRAME
+        return len(frame_names) == RULES_PER_FRAME
 
     def request_sample(self) -> None:
         self._connection.send(wire.WHICH, self._id)
@@ -258,7 +266,7 @@ class NativeWatches:
         """Ask the client to confirm all updates that were sent. Return True if it has done so."""
         for native in self._open.values():
             native.watcher.request_confirmation()
-        return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
+        return all(native.watcher.seen >= native.watcher.sent for native in self._open.values())
 
     def reconsider(self, principal: Principal, reads: ReadView) -> None:
         """Recheck the open watches after the client's permissions may have changed.
@@ -269,6 +277,7 @@ class NativeWatches:
             raise Unavailable(
                 "The registry's authentication mode has changed. Reconnect to continue watching."
             )
+
         for native in self._open.values():
             if native.grants is None:
                 _require_watching(reads, principal, native.watcher.service)
@@ -288,11 +297,13 @@ class NativeWatches:
         is_partial = service == ALL and (watch.partial or _sees_own_namespace(limited))
         if not is_partial:
             _require_watching(reads, principal, service)
+
         self._node.admit("watch")
         since = self._resume_at(watch)
         # A resuming client without remote instances has nothing to lose.
         if service != ALL and (watch.holds_other_sites or not watch.since):
             _require_sites(reads.across_sites(), service, watch)
+
         if watch_id in self._open:
             raise Invalid(
                 f"A watch with id {watch_id} is already open. Use a different id.", field="id"
@@ -302,9 +313,11 @@ class NativeWatches:
                 f"This connection already has {wire.WATCHES_PER_CONNECTION_MAX} open watches. Use "
                 "a single watch for all services, or open another connection."
             )
+
         usage = self._usage = identity_usage(principal)
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
+
         ruled = service if watch.rule else None
         # A watch of all services has only local instances, so it needs the local rules.
         watched = reads if service == ALL else reads.across_sites()
@@ -320,6 +333,7 @@ class NativeWatches:
         native.size = size
         if limited is not None and is_partial:
             native.grants = limited.identity.grants
+
         options = WatchOptions(
             confirms=True,
             send_request=native.send_request,
@@ -328,6 +342,7 @@ class NativeWatches:
             holds_other_sites=watch.holds_other_sites,
         )
         native.watcher = native.reads.begin_watch(service, native, since, options)
+
         # Check a separate permission before sending weights. The name 'orders.b' can mean the
         # service 'orders' at site b or the unrelated service 'orders.b'. A grant for 'orders'
         # allows watching that name, but must not expose the load data of 'orders.b'.
@@ -335,6 +350,7 @@ class NativeWatches:
             limited is None or may_request(limited.identity, wire.WATCH, service)
         ):
             self._features.load_rounds.listen(service, native.send_weights)
+
         if watch.consumer and service:
             name = partial(self.consumer_name, principal, watch.consumer[:CONSUMER_CHARS_MAX])
             native.consumer = Consumer(identity_name(principal), name, native.request_sample)

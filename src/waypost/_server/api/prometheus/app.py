@@ -56,15 +56,20 @@ class PrometheusApi(HttpApi[Route[Handler]]):
             meta=params.pairs("meta."),
         )
         validate_query(query)
+
         services = (service_in(name, request.namespace) for name in params.all("service"))
         names = list(dict.fromkeys(services))
+
         # List the instances of only one site, without falling back to other sites. Otherwise, the
         # Prometheus servers of two sites would scrape the same instance.
         reads = self.reads.at_site(params.one("site"))
         await reads.make_fresh(Resolve(""))
         if not names:
             reads.admit("list")
-            names = [n for n in reads.catalog.service_names() if is_listed(n, request.namespace)]
+            names = [
+                name for name in reads.catalog.service_names() if is_listed(name, request.namespace)
+            ]
+
         rows: list[Row] = []
         async for name in cooperatively(names):
             rows += await reads.select_rows(name, query)

@@ -49,6 +49,7 @@ def group_of(record: Record, namespace: str = "") -> Group:
         "__meta_waypost_health": record.health,
         "__meta_waypost_suspect": "true" if record.suspect else "false",
     }
+
     if scheme := scheme_of(instance):
         labels["__meta_waypost_scheme"] = scheme
     if record.site:
@@ -57,12 +58,14 @@ def group_of(record: Record, namespace: str = "") -> Group:
         # Add leading and trailing commas, so that a relabeling rule can match any tag with the
         # pattern ",tag,".
         labels["__meta_waypost_tags"] = f",{','.join(instance.tags)},"
+
     for tag in instance.tags:
         labels.setdefault(f"__meta_waypost_tag_{_in_label(tag)}", "true")
     for name, port in sorted(instance.ports.items()):
         labels.setdefault(f"__meta_waypost_port_{_in_label(name)}", str(port))
     for key, value in sorted(instance.meta.items()):
         labels.setdefault(f"__meta_waypost_meta_{_in_label(key)}", value)
+
     return Group([address_of(instance)], labels)
 
 

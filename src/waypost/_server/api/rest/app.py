@@ -79,9 +79,9 @@ class RestApi(HttpApi[Operation]):
         contains no health check data, so the entry is identical for all clients that may access the
         service.
         """
-        seen = copy.copy(self)
-        seen.reads = reads
-        return seen
+        filtered = copy.copy(self)
+        filtered.reads = reads
+        return filtered
 
     def at_once(self, request: Request) -> AtOnce:
         """Handle an unfiltered service lookup without creating a task.
@@ -96,20 +96,24 @@ class RestApi(HttpApi[Operation]):
         name = path.removeprefix(_SERVICES_PREFIX)
         if name == path or (query and query != _LINEARIZABLE):
             return None
+
         started = time.perf_counter()
         if request.namespace:
             name = full_name(name, request.namespace)
         if self._has_sites and not self.reads.is_local(name):
             return None
+
         service = self._encoded_service(name)
         if service is None:
             return None
+
         if query:
             if request.awaited is None:
                 return self.reads.barrier()
             if request.awaited.exception() is not None:
                 return None
             started = request.awaited_since
+
         response = self._resolve_response(service, request)
         self.state.metrics.observe(
             _RESOLVE, "GET", response.status_code, time.perf_counter() - started
@@ -139,6 +143,7 @@ class RestApi(HttpApi[Operation]):
         revision = catalog.service_revision(service)
         if revision is None:
             return None
+
         cached = self._encoded.get(service)
         if cached is None or cached.revision != revision:
             if is_large(catalog.rows(service)):
@@ -172,11 +177,13 @@ class RestApi(HttpApi[Operation]):
         route, parameters = self._route_of(request)
         if route is None or not isinstance(error, Unauthenticated | Denied):
             return None
+
         if route.handler in (console.page, console.console_file):
             try:
                 return await console.file_response(request, parameters.get("file", ""))
             except UnknownRoute:
                 return None
+
         if route.handler is login.log_in:
             return error_response(login.failed(request, error))
         if route.handler is login.get_session:
@@ -189,7 +196,11 @@ class RestApi(HttpApi[Operation]):
     ) -> Awaitable[Response]:
         """Validate the request's parameters and body, then call the operation's handler."""
         text = request.query_string
-        query = Parameters(text, [each.name for each in route.parameters]) if text else _NO_QUERY
+        query = (
+            Parameters(text, [parameter.name for parameter in route.parameters])
+            if text
+            else _NO_QUERY
+        )
         call = Call.of(self.state, self.reads, request, parameters, query)
         if request.body is None:
             return _call_after_body(route, call)
@@ -224,6 +235,7 @@ def _call_handler(route: Operation, call: Call, body: bytes) -> Awaitable[Respon
                 field="body",
             )
         return route.handler(call)
+
     if body:
         return route.handler(call, decode(body, route.body))
     if route.is_body_optional:

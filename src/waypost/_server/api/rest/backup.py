@@ -41,6 +41,7 @@ class BackupStream:
             (b"waypost-revision", str(self._revision).encode()),
         ]
         request.start_response(self.status_code, headers)
+
         for chunk in self._chunks:
             await request.write(chunk)
             await asyncio.sleep(0)  # Yield to the event loop between chunks.

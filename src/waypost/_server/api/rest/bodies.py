@@ -260,6 +260,7 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
                     "Remove the field.",
                     field=f"check.{field}",
                 )
+
         return Check(
             check_id,
             self.name,
@@ -639,6 +640,7 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
                 "Split it into several batches.",
                 field="items",
             )
+
         for position, item in enumerate(self.items):
             yield
             try:
@@ -824,9 +826,11 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
 def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
     text, _, path = message.partition(" - at `$")
     path = path.rstrip("`").lstrip(".")
+
     if (match := _MISSING.fullmatch(text)) is not None:
         field = f"{path}.{match[1]}".lstrip(".")
         return Invalid(f"The field {field!r} is required.", field=field)
+
     if (match := _UNKNOWN.fullmatch(text)) is not None:
         field = f"{path}.{match[1][:80]}".lstrip(".")
         known: tuple[str, ...] = getattr(_type_at(path, kind), "__struct_fields__", ())
@@ -836,6 +840,7 @@ def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
         return Invalid(
             f"Unknown field {field!r}. The valid fields are: {listed(known)}.{hint}", field=field
         )
+
     field = path or "body"
     if (match := _WRONG_VALUE.fullmatch(text)) and (allowed := get_args(_type_at(path, kind))):
         why = none_of(match[1], sorted(allowed))
@@ -850,5 +855,7 @@ def _type_at(path: str, kind: Any) -> Any:
             return None
         kind = get_type_hints(kind)[name]
         while get_origin(kind) not in (None, Literal):  # Unwrap unions and collections.
-            kind = [each for each in get_args(kind) if each not in (type(None), ...)][-1]
+            kind = [argument for argument in get_args(kind) if argument not in (type(None), ...)][
+                -1
+            ]
     return kind

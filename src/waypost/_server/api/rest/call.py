@@ -76,6 +76,7 @@ class Call(msgspec.Struct):
     ) -> "Call":
         """Create a call. Raise ``Invalid`` if a name or an id in the path is malformed."""
         call = Call(state, state.features, state.features.registry, reads, request, query)
+
         if "service" in parameters:
             call.name = name = full_name(parameters["service"], request.namespace)
             call.service = validate_service(name)
@@ -87,6 +88,7 @@ class Call(msgspec.Struct):
             validate_instance_id(call.check)
         if "file" in parameters:
             call.file = parameters["file"]
+
         return call
 
     def service_of(self, name: str) -> ServiceName:

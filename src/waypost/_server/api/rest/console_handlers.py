@@ -139,9 +139,9 @@ def _files(folder: str) -> dict[str, bytes]:
     from importlib import resources
 
     return {
-        each.name: each.read_bytes()
-        for each in resources.files("waypost._server.api.rest").joinpath(folder).iterdir()
-        if each.name.rpartition(".")[2] in _TYPES
+        file.name: file.read_bytes()
+        for file in resources.files("waypost._server.api.rest").joinpath(folder).iterdir()
+        if file.name.rpartition(".")[2] in _TYPES
     }
 
 
@@ -170,6 +170,7 @@ async def file_response(request: Request, name: str) -> BufferedResponse:
             headers = headers | {"content-encoding": "gzip"}
     else:
         raise UnknownRoute(f"The console has no file named {name[:80]!r}. Reload the page.")
+
     content_type = f"{_TYPES[name.rpartition('.')[2]]}; charset=utf-8".encode()
     return BufferedResponse.of(content, 200, content_type, encode_headers(headers))
 
@@ -227,9 +228,11 @@ async def service_at(call: Call) -> Response:
     past = await call.features.diagnostics.service_at(call.service, at_ms)
     rows = await select_in_slices(map(pack, past.records), query, past.rule)
     views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
+
     failures: list[Failure] = []
     if at_ms == NOW_MS:
-        failures = [each async for each in failures_of(call.reads.catalog, call.service)]
+        failures = [failure async for failure in failures_of(call.reads.catalog, call.service)]
+
     middle = b'],"uncertain":%b,"details":%b,"failures":[' % (
         msgspec.json.encode(past.uncertain),
         msgspec.json.encode(await call.features.diagnostics.details(call.service)),
@@ -321,6 +324,7 @@ async def list_keys(call: Call) -> Response:
     call.features.keys.note_read(prefix)
     after = call.query.one("after")
     limit = _limit(call)
+
     views = list[KeyView]()
     async for chunk in cooperatively(catalog.keys.chunks_under(prefix)):
         for pair in (each for each in chunk if short_key(each.key) > after):
@@ -331,6 +335,7 @@ async def list_keys(call: Call) -> Response:
             key = short_key(pair.key)
             holder = short_key(pair.holder)
             views.append(KeyView(key, value, len(pair.value), pair.revision, holder))
+
     return json_response(KeysResponse(views, has_more=False))
 
 
@@ -343,6 +348,7 @@ async def change_key(call: Call, body: KeyBody) -> Response:
         before = call.reads.catalog.keys.find(key)
         flags = 0 if before is None else before.flags
         revision, is_done = await keys.put(PutKey(key, body.value.encode(), flags, body.revision))
+
     if not is_done:
         raise Rejected(
             f"The key {body.key!r} has changed since it was read. Read it again and retry."
@@ -379,8 +385,10 @@ async def audit(call: Call) -> Response:
             "entries.",
             field="offset",
         )
+
     if not call.registry.status().data_dir:
         return json_response(AuditResponse([]))
+
     lines = (
         line for chunk in call.features.identities.audit(86_400_000) for line in chunk.splitlines()
     )

@@ -92,12 +92,14 @@ async def register(call: Call, body: Registration) -> Response:
         why=body.why,
         checks=call.checks_of(body),
     )
+
     tests = call.state.address_tests
     if done.has_new_address:
         tests.add(done.instance, lambda: call.sender, ACCOUNT.get())
         warnings: tuple[str, ...] = ()
     else:
         warnings = tests.take_warnings(done.instance.service, call.id)
+
     response = Registered(done.revision, done.incarnation, body.ttl, warnings)
     return json_response(response, 201 if done.is_new else 200)
 
@@ -155,6 +157,7 @@ async def batch(call: Call, body: Batch) -> Response:
     share one log entry.
     """
     await in_slices(body.check())
+
     tasks = list[asyncio.Task[BatchResult]]()
     started = 0
     async with asyncio.TaskGroup() as group:
@@ -165,14 +168,18 @@ async def batch(call: Call, body: Batch) -> Response:
                 await pause()
             tasks.append(group.create_task(_result(call, item)))
             started += 1 + (len(item.checks or ()) if isinstance(item, RegisterItem) else 0)
+
     results = [task.result() for task in tasks]
-    revision = max((r.revision for r in results if isinstance(r.revision, int)), default=0)
+    revision = max(
+        (result.revision for result in results if isinstance(result.revision, int)), default=0
+    )
     return json_response(BatchReport(revision or call.reads.revision, results))
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
     registry = call.registry
     service = call.service_of(item.service)
+
     match item:
         case RegisterItem():
             instance = item.instance(full_name(item.service, call.request.namespace), item.id)
@@ -193,6 +200,7 @@ async def _perform(call: Call, item: BatchItem) -> BatchResult:
             revision = await registry.set_health(
                 service, item.id, item.health, item.why, item.incarnation
             )
+
     return BatchResult(200, revision)
 
 
@@ -218,9 +226,15 @@ async def list_services(call: Call) -> Response:
     """Return a summary of every service."""
     listed = await call.reads.at_site(call.query.one("site")).list_from()
     views = [
-        ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
-        async for s in cooperatively(listed.services)
-        if is_listed(s.service, call.request.namespace)
+        ServiceView(
+            summary.shown_service,
+            summary.instances,
+            summary.pickable,
+            summary.revision,
+            summary.since_ms,
+        )
+        async for summary in cooperatively(listed.services)
+        if is_listed(summary.service, call.request.namespace)
     ]
     return json_response(ServicesResponse(listed.revision, listed.age_ms, listed.source, views))
 
@@ -235,6 +249,7 @@ async def resolve(call: Call) -> Response:
     resolved = await reads.resolve(
         Resolve(call.service, conditions, consistency, query.duration_ms("max_stale", -1))
     )
+
     if not resolved.known or reads.catalog.service(call.service) is None:
         kind = call.registry.node.catalog.declarations.program_kind(call.service)
         if kind and call.reads.catalog.shows(call.service):
@@ -243,11 +258,13 @@ async def resolve(call: Call) -> Response:
             f"The service {call.service!r} has no registered instances. Check the name, or "
             "register an instance."
         )
+
     shown = (await reads.summarize(call.service)).shown_service
     parts, tag = await _encoded_instances(call, resolved.rows)
     headers = [(b"etag", tag.encode())]
     if has_current(call.request.headers, tag):
         return BufferedResponse(304, headers, b"")
+
     head = service_response(shown, resolved.revision, resolved.age_ms, resolved.source, b"")[:-1]
     return response_of(compacted([head, *parts, b"}"]), b"application/json", headers)
 
@@ -308,16 +325,18 @@ async def watch(call: Call) -> EventStream:
     services = frozenset(map(call.service_of, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
+
     streams = call.state.streams
     streams.admit()
+
     # To watch several services, open one watch on all services and filter its events. Separate
     # watches would each be at a different revision, so the client would have no single event id to
     # resume from.
-    alone = next(iter(services)) if len(services) == 1 else ""
-    items = follow(call.reads.across_sites(), PRINCIPAL.get(), alone, since, services)
+    only_service = next(iter(services)) if len(services) == 1 else ""
+    items = follow(call.reads.across_sites(), PRINCIPAL.get(), only_service, since, services)
     first = await anext(items)
     missed = since, call.reads.revision
-    return EventStream(streams, items, first, frozenset() if alone else services, missed)
+    return EventStream(streams, items, first, frozenset() if only_service else services, missed)
 
 
 # Node

@@ -72,6 +72,7 @@ async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -
         token_hash = _NO_TOKEN_HASH if login is None else login.token_hash
     else:
         return []
+
     # A proxy with its own authentication may have added a header, which would take precedence.
     request.headers = request.headers | {"authorization": "", TOKEN_HEADER: ""}
     return [token_hash]
@@ -85,10 +86,12 @@ async def log_in(call: Call, body: LoginBody) -> Response:
     features = call.features
     request = call.request
     principal = PRINCIPAL.get()
+
     if refusal := _login_refusal(features, request):
         raise failed(request, Rejected(refusal))
     if principal is None or principal.sha256 != _hash_of(body):
         raise failed(request, Unauthenticated(UNKNOWN_TOKEN))
+
     text = features.logins.begin(principal.identity.name, principal.sha256)
     request.client.info.note("console-log-in", request.client.address)
     view = _view(features, request, principal, features.logins.find(text))
@@ -98,6 +101,7 @@ async def log_in(call: Call, body: LoginBody) -> Response:
 async def log_out(call: Call) -> Response:
     logins = call.features.logins
     login = logins.find(_cookie_of(logins, call.request))
+
     try:
         revision = call.reads.revision if login is None else await logins.end(login)
     except WaypostError as error:
@@ -105,6 +109,7 @@ async def log_out(call: Call) -> Response:
         response = error_response(error)
         response.headers.append(_set_cookie(logins, ""))
         return response
+
     return _response(Done(revision), _set_cookie(logins, ""))
 
 
@@ -180,6 +185,7 @@ def _cookie_of(logins: Logins, request: Request) -> str:
     """Return the text of the request's session, or "" if it has none or may not use one."""
     if CONSOLE_HEADER not in request.headers or request.client.is_exposed:
         return ""
+
     # ``http.cookies`` drops every cookie if another application on the host has set an unusual one.
     # Any other separator or white space would let a subdomain imitate a ``__Host-`` cookie.
     pairs = (pair.strip(" ") for pair in request.headers.get("cookie", "").split(";"))

@@ -35,6 +35,7 @@ class HttpMetrics:
             ({"route": route, "method": method, "status": str(status)}, float(count))
             for (route, method, status), count in self._requests.items()
         ]
+
         latencies: Samples = []
         for route, counts in self._latencies.items():
             buckets = zip(
@@ -42,6 +43,7 @@ class HttpMetrics:
             )
             latencies += (({"route": route, "le": bound}, n) for bound, n in buckets)
             latencies.append(({"route": route}, self._seconds[route]))
+
         return [
             metric("waypost_http_requests_total", requests),
             metric("waypost_http_request_seconds", latencies),

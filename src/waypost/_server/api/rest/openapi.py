@@ -97,11 +97,13 @@ def document(operations: Iterable[Operation]) -> bytes:
         structs, ref_template="#/components/schemas/{name}"
     )
     by_struct = dict(zip(structs, references, strict=True))
+
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
         paths.setdefault(operation.path, {})[operation.method.lower()] = _operation_schema(
             operation, by_struct
         )
+
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -142,6 +144,7 @@ def _operation_schema(operation: Operation, by_struct: dict[Any, Any]) -> dict[s
             },
         },
     }
+
     if operation.body is not None:
         schema["requestBody"] = {
             "required": not operation.is_body_optional,

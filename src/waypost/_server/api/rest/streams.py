@@ -129,6 +129,7 @@ class EventStream:
         ]
         request.start_response(self.status_code, headers)
         await request.write(b"retry: %d\n\n" % RECONNECT_MS)
+
         item = self._first
         while True:
             if isinstance(item, FeedSnapshot):
@@ -137,6 +138,7 @@ class EventStream:
                 await self._write_batch(request, item)
             else:
                 await self._add(request, _bookmark(item))
+
             self._sent = item if isinstance(item, int) else item.revision
             if not self._chunk and asyncio.get_running_loop().time() >= self._bookmark_at:
                 await self._add(request, _bookmark(self._sent))
@@ -160,6 +162,7 @@ class EventStream:
     async def _write_snapshot(self, request: Request, snapshot: FeedSnapshot) -> None:
         head = b'event: snapshot\nid: %d\ndata: {"revision":%d,"instances":['
         await self._add(request, head % (snapshot.revision, snapshot.revision))
+
         separator = b""
         for name, rows in snapshot.records.by_service():
             if name in snapshot.remote:
@@ -167,27 +170,30 @@ class EventStream:
                 await roles.update()
             else:
                 roles = await self._streams.roles.current(name)
-            for some in batches(rows):
-                views = [instance_view(each, roles.of(each)) for each in map(unpack, some)]
+            for batch in batches(rows):
+                views = [instance_view(record, roles.of(record)) for record in map(unpack, batch)]
                 await self._add(request, separator + _encode(views)[1:-1])
                 separator = b","
                 await pause()
+
         await self._add(request, b"]}\n\n")
 
     async def _write_batch(self, request: Request, batch: ChangeBatch) -> None:
         index = self._streams.roles
         services = self._services
         changes = batch.changes
-        names = {*batch.rerouted, *(each.record.instance.service for each in changes)}
+        names = {*batch.rerouted, *(change.record.instance.service for change in changes)}
         if services:
             names.intersection_update(services)
-            changes = [each for each in changes if each.record.instance.service in services]
+            changes = [change for change in changes if change.record.instance.service in services]
+
         roles = dict[ServiceName, ServiceRoles]()
         rows = list[Row]()
         for name in sorted(names):
             roles[name] = await index.current(name)
             rows += index.reassigned(name, roles[name], batch, self._sent, self._resumed_at)
             await pause()
+
         if rows:
             await self._write_with_roles(request, batch.revision, changes, rows, roles)
         elif services:
@@ -208,15 +214,17 @@ class EventStream:
         at_ms = changes[-1].at_ms if changes else 0
         # A newer record gets its role with its own change.
         others = (
-            Change(revision, "changed", each, at_ms) if each.revision <= self._sent else None
-            for each in map(unpack, rows)
+            Change(revision, "changed", record, at_ms) if record.revision <= self._sent else None
+            for record in map(unpack, rows)
         )
+
         last: Change | None = None
         for change in chain(changes, others):
             if change and last:
                 await self._add(request, _change(last, roles, None))
             last = change or last
             await pause()
+
         if last:
             await self._add(request, _change(last, roles, revision))
 

@@ -43,8 +43,10 @@ async def traefik_configuration(call: Call) -> Response:
             "service, with only letters, digits and the characters '_./-'.",
             field="service",
         )
+
     reads = call.reads.across_sites()
     await reads.make_fresh(Resolve(""))
+
     parts = [b'{"http":{"services":{']
     async for name in cooperatively(names):
         parts.append(b'%b"%b":{"loadBalancer":{' % (b"," * (name != names[0]), name.encode()))
