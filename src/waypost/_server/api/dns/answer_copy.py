@@ -28,7 +28,8 @@ class AnswerCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the reply to a query, with the records in a new weighted random order."""
         answer = self.answer
         items = put_in_order(answer.items, random)
-        if alias := next((item for item in items if item.record in self.targets), None):
+        alias = next((item for item in items if item.record in self.targets), None)
+        if alias is not None:
             items = (alias, *map(DnsRecord, self.targets[alias.record]))
             answer = ZoneAnswer(NOERROR, items)
 

@@ -35,13 +35,18 @@ class CatalogView:
         self._reads = reads
         self._across = reads.across_sites()
         self._by_address = InstanceIndex(reads, _address_of)
-        self._servers: tuple[int, dict[str, str]] = (0, {})
-        """A synthetic revision for the built-in ``consul`` service, and the current members.
+        self._own_revision = 0
+        """A synthetic revision for the built-in ``consul`` service.
 
         The ``consul`` service is not stored in the catalog, so it has no real revision. The
-        synthetic revision is decremented on every membership change.
+        synthetic revision is decremented on every membership change, so it never equals a real one.
         """
-        self._nodes: tuple[object, dict[bytes, list[str]]] = (None, {})
+        self._own_members: dict[str, str] = {}
+        """The cluster members at that revision."""
+
+        self._nodes_by_address: dict[bytes, list[str]] = {}
+        self._indexed_state: object = None
+        """The revision of the nodes, and the members, from which that index was built."""
 
     @property
     def revision(self) -> int:
@@ -55,7 +60,8 @@ class CatalogView:
     @property
     def advertised_host(self) -> str:
         """The host that this node advertises, or "" if it is unknown."""
-        return split_host_port(self._members().get(self._reads.name, ""))[0]
+        host, _ = split_host_port(self._members().get(self._reads.name, ""))
+        return host
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         """Return a service's instances, keyed by id.
@@ -98,11 +104,10 @@ class CatalogView:
         """
         if name == OWN_SERVICE:
             members = self._members()
-            if members != self._servers[1]:
-                # Synthetic revisions are negative, so that they never equal a real catalog
-                # revision.
-                self._servers = self._servers[0] - 1, members
-            return self._servers[0]
+            if members != self._own_members:
+                self._own_revision -= 1
+                self._own_members = members
+            return self._own_revision
         return self._across.catalog.service_revision(name)
 
     def hosts_of_node(self, name: str, scope: DnsScope | None) -> list[str]:
@@ -113,51 +118,64 @@ class CatalogView:
         different address. Only the service that came first counts, because any service may name the
         node.
         """
-        reads = self._reads
-        written = self._registered_name(name, scope)
-        if written:
-            entry = reads.catalog.nodes.entries.get(written)
+        registered_name = self._registered_name(name, scope)
+        if registered_name:
+            entry = self._reads.catalog.nodes.entries.get(registered_name)
             if entry is not None and entry.address:
                 return [entry.address]
 
-        own = [
-            split_host_port(address)[0]
-            for node, address in self._members().items()
-            if node.lower() == name
+        member_hosts = [
+            host for member, host in _hosts_of(self._members()).items() if member.lower() == name
         ]
+        return member_hosts or self._instance_hosts(registered_name, scope)
 
-        nodes = _seen(reads, scope).nodes
-        ranks = {key: nodes.rank(written, key[0]) for key in nodes.each_on(written)}
-        best = min(ranks.values(), default=0)
-        return own or sorted(
-            {reads.record(*key).instance.host for key in ranks if ranks[key] == best}
-        )
+    def _instance_hosts(self, node: str, scope: DnsScope | None) -> list[str]:
+        """Return the hosts of the instances of the service that came first on a node."""
+        nodes = _seen(self._reads, scope).nodes
+        ranks = {
+            (service, instance_id): nodes.rank(node, service)
+            for service, instance_id in nodes.each_on(node)
+        }
+        best_rank = min(ranks.values(), default=0)
+
+        first_keys = [key for key, rank in ranks.items() if rank == best_rank]
+        return sorted({self._reads.record(*key).instance.host for key in first_keys})
 
     def meta_of_node(self, name: str, scope: DnsScope | None) -> Mapping[str, str]:
         """Return the metadata of a node."""
         entry = self._reads.catalog.nodes.entries.get(self._registered_name(name, scope))
-        if entry is None or not entry.meta:
-            return OWN_META if any(name == member.lower() for member in self._members()) else {}
-        return entry.meta
+        if entry is not None and entry.meta:
+            return entry.meta
+
+        is_member = any(name == member.lower() for member in self._members())
+        return OWN_META if is_member else {}
 
     def nodes_at(self, address: bytes, scope: DnsScope | None) -> list[str]:
         """Return the names of the machines and cluster members that have this address."""
         catalog = self._reads.catalog
         members = self._members()
         state = catalog.nodes.revision, members
-        if self._nodes[0] != state:
-            places = {name: split_host_port(each)[0] for name, each in members.items()}
-            places |= {name: e.address for name, e in catalog.nodes.entries.items() if e.address}
-            found: dict[bytes, list[str]] = {}
-            for name, host in sorted(places.items()):
-                there = read_host(host)
-                if isinstance(there, bytes):
-                    found.setdefault(there, []).append(name)
-            self._nodes = state, found
+        if self._indexed_state != state:
+            self._nodes_by_address = self._index_nodes(members)
+            self._indexed_state = state
 
         shown = _seen(self._reads, scope).nodes.entries
-        names = self._nodes[1].get(address, [])
+        names = self._nodes_by_address.get(address, [])
         return [name for name in names if name in members or name in shown]
+
+    def _index_nodes(self, members: dict[str, str]) -> dict[bytes, list[str]]:
+        """Return the sorted names of the machines and members at each packed IP address."""
+        hosts = _hosts_of(members)
+        for name, entry in self._reads.catalog.nodes.entries.items():
+            if entry.address:
+                hosts[name] = entry.address
+
+        names_by_address: dict[bytes, list[str]] = {}
+        for name, host in sorted(hosts.items()):
+            address = read_host(host)
+            if isinstance(address, bytes):
+                names_by_address.setdefault(address, []).append(name)
+        return names_by_address
 
     def services_at(self, address: bytes) -> list[str]:
         """Return the names of the services that have a usable instance at this address."""
@@ -180,6 +198,11 @@ class CatalogView:
     def _registered_name(self, name: str, scope: DnsScope | None) -> str:
         """Return the node's name in its registered letter case, or "" if it is unknown."""
         return next(iter(_seen(self._reads, scope).nodes.spellings(name)), "")
+
+
+def _hosts_of(members: dict[str, str]) -> dict[str, str]:
+    """Return the members' addresses without their ports."""
+    return {name: split_host_port(address)[0] for name, address in members.items()}
 
 
 def _seen(reads: ReadView, scope: DnsScope | None) -> CatalogReader:

@@ -48,7 +48,8 @@ class DnsConnection(asyncio.Protocol):
         self._answer = answer
         self._counts = counts
         self._buffer = bytearray()
-        self._is_write_paused = self._is_held = False
+        self._is_write_paused = False
+        self._is_held = False
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
         self.peer: tuple[Any, ...] = ()
@@ -69,9 +70,12 @@ class DnsConnection(asyncio.Protocol):
 
     def _choose_to_close(self) -> "DnsConnection":
         """Return the connection of the largest network that has been idle for the longest time."""
-        ((network, _),) = Counter(connection._network for connection in self._all).most_common(1)
-        theirs = (connection for connection in self._all if connection._network == network)
-        oldest = min(theirs, key=lambda connection: connection._timer.when())
+        counts = Counter(connection._network for connection in self._all)
+        largest_network, _ = counts.most_common(1)[0]
+        candidates = [
+            connection for connection in self._all if connection._network == largest_network
+        ]
+        oldest = min(candidates, key=lambda connection: connection._timer.when())
 
         self._all.remove(oldest)
         return oldest
@@ -112,12 +116,12 @@ class DnsConnection(asyncio.Protocol):
 
         data = self._buffer
         slices = scheduler()
-        at = count = 0
-        while (
-            not (self._is_write_paused or self._is_held)
-            and (query := _query_at(data, at)) is not None
-            and slices.has_time()
-        ):
+        at = 0
+        count = 0
+        while not (self._is_write_paused or self._is_held):
+            query = _query_at(data, at)
+            if query is None or not slices.has_time():
+                break
             if len(query) < HEADER.size:
                 self._counts.ignored += 1
                 self.abort()
@@ -140,7 +144,7 @@ class DnsConnection(asyncio.Protocol):
             return
         if self._is_held:
             self._transport.pause_reading()
-        elif _query_at(data, 0) is not None:
+        elif _query_at(data, 0) is not None:  # The time slice has ended before this query.
             self._transport.pause_reading()
             slices.defer(self._answer_all, Priority.INPUT)
         else:

@@ -47,6 +47,7 @@ Finish = Callable[[bytes, _Pending, Address, Send], None]
 It takes the raw query, the pending work, the client's address and a function that sends the reply.
 """
 
+# Linux's socket options, which not every supported version of Python defines.
 _IP_PKTINFO: Final = 8
 _IPV6_RECVPKTINFO: Final = 49
 _IPV6_PKTINFO: Final = 50
@@ -85,19 +86,23 @@ class Datagrams(Generic[_Pending]):
 
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         try:
-            self._socket.setblocking(False)
-            _enlarge_receive_buffer(self._socket)
             self._is_wildcard = sys.platform == "linux" and address[0] in ("0.0.0.0", "::")
-            if family == socket.AF_INET6:
-                self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, True)
-                if self._is_wildcard:
-                    self._socket.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, True)
-            elif self._is_wildcard:
-                self._socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, True)
+            self._set_options(family)
             self._socket.bind(address)
         except BaseException:
             self._socket.close()
             raise
+
+    def _set_options(self, family: int) -> None:
+        self._socket.setblocking(False)
+        _enlarge_receive_buffer(self._socket)
+
+        if family == socket.AF_INET6:
+            self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, True)
+            if self._is_wildcard:
+                self._socket.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, True)
+        elif self._is_wildcard:
+            self._socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, True)
 
     def fileno(self) -> int:
         """Return the socket's file descriptor, for ``loop.add_reader``."""
@@ -156,8 +161,11 @@ class Datagrams(Generic[_Pending]):
         return has_more
 
     def _send(self, source: Source, sender: Address, reply: bytes) -> None:
-        if sender[0][:4] != _LOCAL and not (reply := self._allowed(sender, reply)):
-            return
+        is_local = sender[0][:4] == _LOCAL
+        if not is_local:
+            reply = self._allowed(sender, reply)
+            if not reply:
+                return
 
         self._count(reply)
         try:

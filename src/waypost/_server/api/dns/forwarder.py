@@ -26,10 +26,14 @@ from waypost._server.api.dns.message import (
     FORMERR,
     HEADER,
     IN,
+    LABEL_BYTES_MAX,
     NAME_BYTES_MAX,
     NOTIMP,
+    POINTER,
+    QR,
     QUESTION_AT,
     RA,
+    RCODE,
     RD,
     REFUSED,
     SERVFAIL,
@@ -54,7 +58,6 @@ AT_ONCE_MAX: Final = 1_024
 Each query opens a socket, so the limit prevents the node from running out of file descriptors.
 """
 _LENGTH: Final = struct.Struct("!H")
-_CODE: Final = 0xF
 _FAILURES: Final = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
 
 
@@ -71,10 +74,15 @@ class Forwarder:
         ``owner`` has registered the host name that the query resolves, and may have chosen a slow
         one. A network has a second share for such queries, whose subjects are the owners' tenants.
         """
-        account = account_at(network := network_of(sender), is_tenant=True)
+        network = network_of(sender)
+        account = account_at(network, is_tenant=True)
         if owner:
-            account = f"{tenant_of(owner).replace('@', '+')}@{network}"
-        return partial(self._waiting.add, account, -1) if self._waiting.take(account) else None
+            tenant = tenant_of(owner).replace("@", "+")
+            account = f"{tenant}@{network}"
+
+        if not self._waiting.take(account):
+            return None
+        return partial(self._waiting.add, account, -1)
 
     async def forward(
         self, data: bytes, end: int, *, over_tcp: bool, whole: bool = False
@@ -107,30 +115,35 @@ def has_failed(reply: bytes) -> bool:
 
     In both cases, the caller should try the next upstream server.
     """
-    flags = _flags(reply)
-    _, _, _, answers, _, extras = HEADER.unpack_from(reply)
-    is_referral = not (flags & (AA | RA | _CODE) or answers or extras)
-    return flags & _CODE in _FAILURES or is_referral
+    _, flags, _, answers, _, extras = HEADER.unpack_from(reply)
+    code = flags & RCODE
+    is_empty = not (code or answers or extras)
+    is_referral = is_empty and not flags & (AA | RA)
+    return code in _FAILURES or is_referral
 
 
 def _flags(reply: bytes) -> int:
-    return int(HEADER.unpack_from(reply)[1])
+    _, flags, *_ = HEADER.unpack_from(reply)
+    return int(flags)
 
 
 async def _forward_to(
     server: tuple[str, int], data: bytes, end: int, *, over_tcp: bool
 ) -> bytes | None:
+    # The first two bytes are the id. Send a random one, and restore the client's in the reply.
     query = secrets.token_bytes(2) + data[2:]
     exchange = _by_tcp if over_tcp else _by_udp
     with contextlib.suppress(TimeoutError, OSError, asyncio.IncompleteReadError):
         async with asyncio.timeout(WAIT_S):
-            return data[:2] + (await exchange(*server, query, end))[2:]
+            reply = await exchange(*server, query, end)
+            return data[:2] + reply[2:]
     return None
 
 
 def as_ours(reply: bytes) -> bytes:
     """Clear the authoritative answer flag and set the recursion available flag in a reply."""
-    return reply[:2] + _LENGTH.pack(_flags(reply) & ~AA | RA) + reply[4:]
+    flags = (_flags(reply) & ~AA) | RA
+    return reply[:2] + _LENGTH.pack(flags) + reply[4:]
 
 
 def _answers(reply: bytes, query: bytes, end: int) -> bool:
@@ -138,7 +151,7 @@ def _answers(reply: bytes, query: bytes, end: int) -> bool:
     return (
         len(reply) >= end
         and reply[:2] == query[:2]
-        and bool(reply[2] & 0x80)
+        and bool(_flags(reply) & QR)
         and reply[QUESTION_AT:end].lower() == query[QUESTION_AT:end].lower()
     )
 
@@ -197,16 +210,19 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
 
     ``end`` is the offset at which the question ends. A malformed reply yields no records.
     """
-    count = HEADER.unpack_from(reply)[3]
+    _, _, _, count, _, _ = HEADER.unpack_from(reply)
     records: list[bytes] = []
     at = end
     for _ in range(count):
         owner = _read_name(reply, at)
-        if owner is None or owner[1] + _RECORD_TAIL.size > len(reply):
+        if owner is None:
+            return []
+        owner_name, owner_end = owner
+        begin = owner_end + _RECORD_TAIL.size
+        if begin > len(reply):
             return []
 
-        kind, rr_class, ttl_s, length = _RECORD_TAIL.unpack_from(reply, owner[1])
-        begin = owner[1] + _RECORD_TAIL.size
+        kind, rr_class, ttl_s, length = _RECORD_TAIL.unpack_from(reply, owner_end)
         at = begin + length
         if at > len(reply):
             return []
@@ -216,10 +232,11 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
             target = _read_name(reply, begin)
             if target is None:
                 return []
-            data = target[0]
+            data, _ = target
 
-        if rr_class == IN and (kind == CNAME or _ADDRESS_BYTES.get(kind) == length):
-            records.append(write_record(owner[0], kind, ttl_s, data))
+        is_address = _ADDRESS_BYTES.get(kind) == length
+        if rr_class == IN and (kind == CNAME or is_address):
+            records.append(write_record(owner_name, kind, ttl_s, data))
 
     return records
 
@@ -227,22 +244,26 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
 def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
     """Return the decompressed name at ``at`` and the offset after it, or None if malformed."""
     name = bytearray()
-    after = 0
-    least = at
+    after_first_pointer = 0
+    lowest_offset = at
     while at < len(reply) and len(name) < NAME_BYTES_MAX:
         length = reply[at]
         if length == 0:
-            return bytes(name) + b"\0", after or at + 1
+            end = after_first_pointer or at + 1
+            return bytes(name) + b"\0", end
 
-        if length >= 0xC0:
+        if length >= POINTER:
             if at + 2 > len(reply):
                 return None
-            after = after or at + 2
-            at = (length & 0x3F) << 8 | reply[at + 1]
-            if at >= least:
+            if not after_first_pointer:
+                after_first_pointer = at + 2
+
+            # The other 14 bits of a pointer are the offset at which the name continues.
+            at = ((length & ~POINTER) << 8) | reply[at + 1]
+            if at >= lowest_offset:
                 return None
-            least = at
-        elif length > 63 or at + 1 + length > len(reply):
+            lowest_offset = at
+        elif length > LABEL_BYTES_MAX or at + 1 + length > len(reply):
             return None
         else:
             name += reply[at : at + 1 + length]

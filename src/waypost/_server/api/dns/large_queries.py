@@ -43,7 +43,8 @@ class LargeQueries:
             deliver(self._failure(query))
             return
 
-        if not self._bytes:
+        is_task_running = self._bytes > 0
+        if not is_task_running:
             # The task must not count toward the account of the first query.
             task = asyncio.create_task(self._answer_all(), context=Context())
             self._tasks.add(task)
@@ -54,23 +55,27 @@ class LargeQueries:
 
     async def _answer_all(self) -> None:
         while self._waiting:
-            queries = self._waiting.pop(next(iter(self._waiting)))
-            answer: DatedAnswer | None = None
-            has_looked_up = False
-            async for query, deliver in cooperatively(queries):
-                reply: bytes | Alias | None = None
-                with _logging_errors():
-                    reply = self._replies.cached_reply(query)
-                    if reply is None and not has_looked_up:
-                        has_looked_up = True
-                        answer = await in_slices(self._replies.look_up(query))
-                    if reply is None and answer is not None:
-                        reply = self._replies.reply_with(query, answer)
-
-                with _logging_errors():
-                    deliver(reply or self._failure(query))
-
+            oldest_key = next(iter(self._waiting))
+            queries = self._waiting.pop(oldest_key)
+            await self._answer_together(queries)
             self._bytes -= sum(_size_of(query) for query, _ in queries)
+
+    async def _answer_together(self, queries: list[tuple[LargeQuery, Deliver]]) -> None:
+        """Reply to queries that have the same answer, which is looked up at most once."""
+        answer: DatedAnswer | None = None
+        has_looked_up = False
+        async for query, deliver in cooperatively(queries):
+            reply: bytes | Alias | None = None
+            with _logging_errors():
+                reply = self._replies.cached_reply(query)
+                if reply is None and not has_looked_up:
+                    has_looked_up = True
+                    answer = await in_slices(self._replies.look_up(query))
+                if reply is None and answer is not None:
+                    reply = self._replies.reply_with(query, answer)
+
+            with _logging_errors():
+                deliver(reply or self._failure(query))
 
     def _failure(self, query: LargeQuery) -> bytes:
         return self._replies.refuse(query.data, query.question, SERVFAIL)

@@ -52,6 +52,11 @@ RD: Final = 0x0100
 RA: Final = 0x0080
 CD: Final = 0x0010
 _OPCODE: Final = 0x7800
+RCODE: Final = 0x000F
+"""The bits of the flags that hold the response code."""
+
+POINTER: Final = 0xC0
+"""The bits that mark a length byte as the start of a compression pointer."""
 
 QUESTION_AT: Final = 12
 TO_QUESTION: Final = b"\xc0\x0c"
@@ -103,9 +108,8 @@ class Question(msgspec.Struct, frozen=True, gc=False):
 
     def offset_of(self, suffix: int) -> int:
         """Return the message offset of the last ``suffix`` labels of the question's name."""
-        return QUESTION_AT + sum(
-            len(label) + 1 for label in self.labels[: len(self.labels) - suffix]
-        )
+        preceding = self.labels[: len(self.labels) - suffix]
+        return QUESTION_AT + sum(len(label) + 1 for label in preceding)
 
 
 class Bad(msgspec.Struct, frozen=True, gc=False):
@@ -131,10 +135,12 @@ def read_query(data: bytes) -> Question | Bad | None:
         return Bad(FORMERR)
 
     name = _read_name(data)
-    if name is None or name[1] + _TYPE_CLASS.size > len(data):
+    if name is None:
+        return Bad(FORMERR)
+    labels, at = name
+    if at + _TYPE_CLASS.size > len(data):
         return Bad(FORMERR)
 
-    labels, at = name
     kind, rr_class = _TYPE_CLASS.unpack_from(data, at)
     end = at + _TYPE_CLASS.size
 
@@ -183,12 +189,12 @@ def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
     at = end
     edns: int | None = None
     for _ in range(count):
-        start = at
+        # Skip the record's name, which is labels followed by a zero byte or a two-byte pointer.
+        name_at = at
         while at < len(data) and 0 < data[at] <= LABEL_BYTES_MAX:
             at += data[at] + 1
-        if at < len(data) and data[at] >= 0xC0:
-            at += 1
-        at += 1
+        ends_in_pointer = at < len(data) and data[at] >= POINTER
+        at += 2 if ends_in_pointer else 1
 
         if at + _RECORD_TAIL.size > len(data):
             return Bad(FORMERR, end)
@@ -197,9 +203,11 @@ def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
 
         if kind == OPT:
             # RFC 6891 allows at most one OPT record, and its name must be the root domain.
-            if data[start] or edns is not None:
+            is_root = data[name_at] == 0
+            if not is_root or edns is not None:
                 return Bad(FORMERR, end)
-            if ttl >> 16 & 0xFF:
+            version = (ttl >> 16) & 0xFF  # EDNS stores it in the second byte of the TTL.
+            if version != 0:
                 return Bad(BADVERS, end, has_edns=True)
             edns = size
 
@@ -242,7 +250,9 @@ def write_texts(text: bytes) -> bytes:
 
 def write_opt(code: int) -> bytes:
     """Encode a reply's OPT record, with the maximum query size and the extended RCODE bits."""
-    return b"\x00" + _RECORD_TAIL.pack(OPT, QUERY_BYTES_MAX, code >> 4 << 24, 0)
+    extended_code = code >> 4
+    ttl = extended_code << 24  # EDNS stores it in the first byte of the TTL.
+    return b"\x00" + _RECORD_TAIL.pack(OPT, QUERY_BYTES_MAX, ttl, 0)
 
 
 def write_truncated(reply: bytes) -> bytes:
@@ -260,17 +270,21 @@ def write_truncated(reply: bytes) -> bytes:
     opt = write_opt(0)
     # Detect EDNS by inspecting the end of the reply instead of parsing it. This assumes that the
     # OPT record is the last record and has no options.
-    has_edns = reply[-len(opt) :][:3] == opt[:3]
+    last_record = reply[-len(opt) :]
+    has_edns = last_record.startswith(opt[:3])  # The root name and the record type.
 
-    header = HEADER.pack(query_id, flags & ~0xF | TC, bool(questions), 0, 0, has_edns)
+    flags = (flags & ~RCODE) | TC
+    header = HEADER.pack(query_id, flags, bool(questions), 0, 0, has_edns)
     return header + reply[QUESTION_AT:end] + (opt if has_edns else b"")
 
 
 def write_bad(data: bytes, bad: Bad) -> bytes:
     """Encode the error reply to an invalid or unsupported query."""
-    flags = HEADER.unpack_from(data)[1]
-    flags = QR | flags & (_OPCODE | RD | CD) | bad.code & 0xF
-    opt = write_opt(bad.code) if bad.has_edns else b""
-    counts = struct.pack("!HHHHH", flags, bool(bad.end), 0, 0, bool(opt))
+    query_id, query_flags, *_ = HEADER.unpack_from(data)
+    flags = QR | (query_flags & (_OPCODE | RD | CD)) | (bad.code & RCODE)
     question = data[QUESTION_AT : bad.end] if bad.end else b""
-    return data[:2] + counts + question + opt
+    opt = write_opt(bad.code) if bad.has_edns else b""
+
+    question_count = 1 if bad.end else 0
+    extra_count = 1 if opt else 0
+    return HEADER.pack(query_id, flags, question_count, 0, 0, extra_count) + question + opt

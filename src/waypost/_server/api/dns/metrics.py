@@ -1,8 +1,8 @@
 """Metrics for the DNS API.
 
-Replies are counted when they are sent, using two header bytes, so counting costs one increment and
-also covers forwarded replies. Totals are computed at scrape time. Only the four RCODE bits in the
-header are used, so the extended code BADVERS is counted as NOERROR.
+Replies are counted when they are sent, using two header bytes, so counting is cheap and also covers
+forwarded replies. Only the four RCODE bits in the header are used, so the extended code BADVERS is
+counted as NOERROR.
 """
 
 from typing import Final
@@ -20,39 +20,37 @@ _NAMES: Final = {
 }
 """The response codes that this server generates. Other codes only come from upstream servers."""
 _CODES: Final = 16
+_RCODE_BITS: Final = 0x0F
+"""The response code in the fourth byte of a header."""
+_TC_BIT: Final = 0x02
+"""The truncation flag in the third byte of a header."""
 
 
 class ReplyCounts:
     """The reply counters for one transport (UDP or TCP)."""
 
-    __slots__ = ("_counted",)
+    __slots__ = ("_by_code", "truncated")
 
     def __init__(self) -> None:
-        self._counted = [0] * (2 * _CODES)
-        """The number of replies, indexed by response code.
-
-        The first half of the list counts complete replies, and the second half counts truncated
-        replies.
-        """
+        self._by_code = [0] * _CODES
+        """The number of replies, indexed by response code."""
+        self.truncated = 0
+        """The number of those replies that were truncated."""
 
     def count(self, reply: bytes) -> None:
         """Count a reply that is being sent."""
-        self._counted[reply[3] & 0x0F | (reply[2] & 0x02) << 3] += 1
-
-    @property
-    def truncated(self) -> int:
-        """The number of truncated replies."""
-        return sum(self._counted[_CODES:])
+        code = reply[3] & _RCODE_BITS
+        self._by_code[code] += 1
+        if reply[2] & _TC_BIT:
+            self.truncated += 1
 
     def by_code(self) -> dict[str, int]:
         """Return the number of replies for each response code."""
-        counted = self._counted
-        sums = {code: counted[code] + counted[_CODES + code] for code in range(_CODES)}
-        return {
-            _NAMES.get(code, str(code)): count
-            for code, count in sums.items()
-            if count or code in _NAMES
-        }
+        counts: dict[str, int] = {}
+        for code, count in enumerate(self._by_code):
+            if count or code in _NAMES:
+                counts[_NAMES.get(code, str(code))] = count
+        return counts
 
 
 class DnsMetrics:
@@ -66,12 +64,11 @@ class DnsMetrics:
         self.limited = 0
 
     def metrics(self) -> list[Metric]:
-        ways = {"udp": self.by_udp, "tcp": self.by_tcp}
-        replies: list[tuple[dict[str, str], float]] = [
-            ({"transport": way, "code": code}, float(count))
-            for way, replied in ways.items()
-            for code, count in replied.by_code().items()
-        ]
+        replies: list[tuple[dict[str, str], float]] = []
+        for transport, counts in (("udp", self.by_udp), ("tcp", self.by_tcp)):
+            for code, count in counts.by_code().items():
+                replies.append(({"transport": transport, "code": code}, float(count)))
+
         return [
             metric("waypost_dns_replies_total", replies),
             metric("waypost_dns_truncated_total", self.by_udp.truncated),

@@ -65,9 +65,12 @@ def read_host(host: str) -> bytes | Labels | None:
 
 def _read_name(host: str) -> Labels | None:
     labels = tuple(host.lower().removesuffix(".").encode().split(b"."))
-    if any(not 0 < len(each) <= LABEL_BYTES_MAX or b":" in each or b"%" in each for each in labels):
-        return None
-    return labels if sum(len(each) + 1 for each in labels) < NAME_BYTES_MAX else None
+    for label in labels:
+        if not 0 < len(label) <= LABEL_BYTES_MAX or b":" in label or b"%" in label:
+            return None
+
+    encoded_bytes = sum(len(label) + 1 for label in labels)
+    return labels if encoded_bytes < NAME_BYTES_MAX else None
 
 
 class OfService(msgspec.Struct, frozen=True, gc=False):
@@ -175,10 +178,15 @@ class Names:
 
     def _ours(self, parts: Labels) -> Meaning:
         """Interpret the labels that precede the registry's domain."""
-        if parts in ((), (b"ns",)):
-            return OfServer() if parts else Apex()
+        if not parts:
+            return Apex()
+        if parts == (b"ns",):
+            return OfServer()
 
-        *rest, site = parts[:-1] if parts[-1] == b"dc" and parts[:-1] else parts
+        # The name may end in "SITE" or "SITE.dc". Otherwise, it refers to this site.
+        has_dc_label = len(parts) > 1 and parts[-1] == b"dc"
+        rest = list(parts[:-1] if has_dc_label else parts)
+        site = rest.pop()
         if not self._is_site(site):
             rest = list(parts)
             site = self._datacenter
@@ -202,7 +210,8 @@ class Names:
 
     def _service(self, labels: str) -> Meaning:
         candidates, site = parse_service_host(labels)
-        if not candidates or (site and not self._is_site(site.encode())):
+        is_unknown_site = site and not self._is_site(site.encode())
+        if not candidates or is_unknown_site:
             return Nothing()
 
         suffix = AT_SITE + site if site and self._sites else ""
@@ -210,9 +219,10 @@ class Names:
         for name, tag in candidates:
             is_own = name == OWN_SERVICE and site.encode() == self._datacenter
             try:
-                valid.append(Candidate(name if is_own else validate_service(name) + suffix, tag))
+                service = name if is_own else validate_service(name) + suffix
             except Invalid:
                 continue
+            valid.append(Candidate(service, tag))
         return OfService(tuple(valid))
 
     def written(self, name: str) -> bytes:
@@ -230,10 +240,13 @@ class Names:
 
 def _reverse(labels: Labels) -> Meaning:
     """Parse an ``in-addr.arpa`` or ``ip6.arpa`` name (RFC 1035, 3.5; RFC 3596, 2.5)."""
-    if labels[-2:] == (b"in-addr", b"arpa") and len(labels) == 6:
-        text = b".".join(reversed(labels[:4])).decode("latin-1")
-    elif labels[-2:] == (b"ip6", b"arpa") and len(labels) == 34:
-        digits = b"".join(reversed(labels[:32])).decode("latin-1")
+    # The labels are the 4 bytes or the 32 hex digits of the address, in reverse order.
+    parts = labels[:-2]
+    domain = labels[-2:]
+    if domain == (b"in-addr", b"arpa") and len(parts) == 4:
+        text = b".".join(reversed(parts)).decode("latin-1")
+    elif domain == (b"ip6", b"arpa") and len(parts) == 32:
+        digits = b"".join(reversed(parts)).decode("latin-1")
         text = ":".join(digits[at : at + 4] for at in range(0, len(digits), 4))
     else:
         return ForeignName()

@@ -90,6 +90,12 @@ same way limits the fraction of CPU time that is spent on rebuilding answers.
 """
 TCP_BYTES_MAX: Final = 65_535
 """The maximum size of a DNS message over TCP. The length prefix is a 16-bit integer."""
+_SMALL_REPLY_BYTES: Final = 512
+"""The estimated size of a cached reply with at most one record."""
+_RECORD_BYTES: Final = 80
+"""The estimated size of one record in a cached reply."""
+_ID_BYTES: Final = 2
+"""The size of the query id, with which every message starts."""
 _TYPE_AND_CLASS: Final = 4
 _ALIAS_DATA_AT: Final = 12
 """The offset of the target name in an encoded CNAME record.
@@ -103,7 +109,8 @@ _Key = bytes | tuple[DnsScope, bytes]
 
 
 def _key_of(data: bytes, scope: DnsScope | None) -> _Key:
-    return data[2:].lower() if scope is None else (scope, data[2:].lower())
+    query = data[_ID_BYTES:].lower()
+    return query if scope is None else (scope, query)
 
 
 class _CachedReply:
@@ -131,6 +138,7 @@ class _CachedReply:
         self.revision = revision
         """The latest revision at which the reply is known to be correct."""
         self.revisions: tuple[int | None, ...] = ()
+        """The revision of each service that the answer depends on."""
         self.good_until_s = 0.0
         """The monotonic time until which the reply may be served even if it is stale."""
         self.end = question.end
@@ -140,23 +148,32 @@ class _CachedReply:
         Each entry holds the header without the query id, and the bytes that follow the question.
         """
         self.turn = 0
+        """The number of times that the reply has been served."""
 
         items = answer.items
-        holds = limit // len(items[0].record) + 1 if items else 0
+        records_that_fit = limit // len(items[0].record) + 1 if items else 0
         self.cumulative: list[float] = []
-        if len(items) > MANY and 2 * holds < len(items):
+        """The running total of the weights, if sampling is cheaper than shuffling all records."""
+        if len(items) > MANY and 2 * records_that_fit < len(items):
             self.cumulative = list(itertools.accumulate(item.weight for item in items))
         self.is_cheap = len(items) <= MANY or bool(self.cumulative)
         """True if generating another permutation of the records is inexpensive."""
-        self.mask = (_RESHUFFLE_EVERY if self.is_cheap else _RESHUFFLE_EVERY_IF_COSTLY) - 1
-        self.size = 512 if len(items) < 2 else ORDERS * min(limit, len(items) * 80)
+        reshuffle_every = _RESHUFFLE_EVERY if self.is_cheap else _RESHUFFLE_EVERY_IF_COSTLY
+        self.mask = reshuffle_every - 1
+        """The bits of ``turn`` that are all zero when the next shuffle is due."""
+
+        if len(items) < 2:
+            self.size = _SMALL_REPLY_BYTES
+        else:
+            self.size = ORDERS * min(limit, len(items) * _RECORD_BYTES)
 
     @property
     def wants_order(self) -> bool:
         """True if a new permutation of the records should be generated for this reply."""
         if len(self.answer.items) < 2:
             return not self.orders
-        return not self.turn & self.mask or (self.is_cheap and len(self.orders) < ORDERS)
+        is_due = (self.turn & self.mask) == 0
+        return is_due or (self.is_cheap and len(self.orders) < ORDERS)
 
 
 class Alias(msgspec.Struct, frozen=True, gc=False):
@@ -231,6 +248,7 @@ class Replies:
         """The RA flag of all replies."""
         self._forwards = forwards
         self._cache: tuple[dict[_Key, _CachedReply], dict[_Key, _CachedReply]] = ({}, {})
+        """The replies for UDP and for TCP, so ``over_tcp`` is the index."""
         self._cache_bytes = 0
         self._cleared_s = now_s()
         self._generation = 0
@@ -267,10 +285,10 @@ class Replies:
         return self._build_reply(data, question, over_tcp, scope, dated)
 
     def _note(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
+        """Record that a client has looked up the services of an answer."""
+        is_positive = isinstance(answer, LargeAnswer) or not answer.is_negative
         # One lookup above the limit makes ``Needs`` count all services as used.
-        if len(self._lookups) <= NEEDS_MAX and (
-            isinstance(answer, LargeAnswer) or not answer.is_negative
-        ):
+        if is_positive and len(self._lookups) <= NEEDS_MAX:
             self._lookups[answer.services] = "" if scope is None else scope.namespace
 
     def look_up(self, query: LargeQuery) -> Steps[DatedAnswer]:
@@ -293,14 +311,18 @@ class Replies:
         return self._build_reply(query.data, query.question, query.over_tcp, query.scope, answer)
 
     def _state_of(self, services: tuple[str, ...]) -> tuple[int, tuple[int | None, ...], int]:
-        return self._known.revision, tuple(map(self._service_revision, services)), self._generation
+        """Return the fields of a ``DatedAnswer`` that follow the answer."""
+        service_revisions = tuple(map(self._service_revision, services))
+        return self._known.revision, service_revisions, self._generation
 
     def _find(self, data: bytes, over_tcp: bool, scope: DnsScope | None) -> _CachedReply | None:
         """Return the cached reply to a query if it may be served."""
         cached = self._cache[over_tcp].get(_key_of(data, scope))
-        if cached is None or not (
-            cached.revision == self._known.revision or self._is_valid(cached)
-        ):
+        if cached is None:
+            return None
+
+        is_current = cached.revision == self._known.revision
+        if not is_current and not self._is_valid(cached):
             return None
         if cached.answer.is_negative and not self._zone.may_deny:
             return None
@@ -330,7 +352,8 @@ class Replies:
     def _clear(self) -> None:
         for replies in self._cache:
             replies.clear()
-        self._cache_bytes, self._cleared_s = 0, self._now_s()
+        self._cache_bytes = 0
+        self._cleared_s = self._now_s()
 
     def refuse(self, data: bytes, question: Question, code: int = REFUSED) -> bytes:
         """Return an error reply without records."""
@@ -338,14 +361,16 @@ class Replies:
 
     def _next(self, data: bytes, cached: _CachedReply) -> bytes:
         """Return the cached reply to a query, using the next permutation of its records."""
-        if not cached.answer.considered and cached.answer.services:
+        is_unknown_service = cached.answer.services and not cached.answer.considered
+        if is_unknown_service:
             self._on_unknown(cached.answer.services)
+
         cached.turn += 1
         if cached.wants_order:
             self._reshuffle(cached)
         orders = cached.orders
         head, tail = orders[cached.turn % len(orders)]
-        return data[:2] + head + data[QUESTION_AT : cached.end] + tail
+        return data[:_ID_BYTES] + head + data[QUESTION_AT : cached.end] + tail
 
     def with_alias(
         self,
@@ -386,7 +411,8 @@ class Replies:
             return self._render(data, question, answer)
 
         if answer.takes_one and self._forwards and question.kind in (A, AAAA):
-            alias = Alias(question, put_in_order(answer.items, self._random)[0].record, answer)
+            chosen = put_in_order(answer.items, self._random)[0]
+            alias = Alias(question, chosen.record, answer)
             if question.wants_recursion and not alias.target.endswith(self._ours):
                 return alias
 
@@ -407,10 +433,8 @@ class Replies:
         if replaced is not None:
             self._cache_bytes -= replaced.size
 
-        if (
-            sum(map(len, self._cache)) >= CACHE_ENTRIES_MAX
-            or self._cache_bytes + cached.size > CACHE_BYTES_MAX
-        ):
+        entry_count = sum(map(len, self._cache))
+        if entry_count >= CACHE_ENTRIES_MAX or self._cache_bytes + cached.size > CACHE_BYTES_MAX:
             self._clear()
 
         self._cache[over_tcp][key] = cached
@@ -421,25 +445,28 @@ class Replies:
 
         If ``ORDERS`` permutations are already cached, replace the oldest one.
         """
-        items = sampled = cached.answer.items
+        items = cached.answer.items
         if cached.cumulative:
             count = cached.limit // len(items[0].record) + 1
             sampled = sample_first(items, cached.cumulative, count, self._random)
         elif len(items) > 1:
             sampled = put_in_order(items, self._random)
+        else:
+            sampled = items
 
         encoded = fit(cached.question, cached.answer, sampled, cached.limit, self.recursion)
         if len(cached.orders) < ORDERS:
             cached.orders.append(encoded)
         else:
-            cached.orders[cached.turn // (cached.mask + 1) % ORDERS] = encoded
+            shuffle_count = cached.turn // (cached.mask + 1)
+            cached.orders[shuffle_count % ORDERS] = encoded
 
     def _render(
         self, data: bytes, question: Question, answer: ZoneAnswer, *, over_tcp: bool = False
     ) -> bytes:
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         head, tail = fit(question, answer, answer.items, limit, self.recursion)
-        return data[:2] + head + data[QUESTION_AT : question.end] + tail
+        return data[:_ID_BYTES] + head + data[QUESTION_AT : question.end] + tail
 
 
 def fit(
@@ -461,12 +488,13 @@ def fit(
             break
         records.append(item.record)
 
-    flags = QR | question.flags & (RD | CD) | recursion | answer.code
+    flags = QR | (question.flags & (RD | CD)) | recursion | answer.code
     if answer.is_ours:
         flags |= AA
 
     extras = dict[bytes, None]()
-    if answer.is_cut or len(records) < (1 if answer.takes_one else len(answer.items)):
+    records_needed = 1 if answer.takes_one else len(answer.items)
+    if answer.is_cut or len(records) < records_needed:
         flags |= TC
     else:
         for extra in (*answer.extras, *(item.extra for item in items)):
@@ -477,8 +505,10 @@ def fit(
                 extras[extra] = None
 
     authority = answer.authority if len(answer.authority) <= room else b""
-    counts = (1, len(records), bool(authority), len(extras) + bool(opt))
-    head = HEADER.pack(0, flags, *counts)[2:]
+    authority_count = 1 if authority else 0
+    extra_count = len(extras) + 1 if opt else len(extras)
+    header = HEADER.pack(0, flags, 1, len(records), authority_count, extra_count)
+    head = header[_ID_BYTES:]
     return head, b"".join([*records, authority, *extras, opt])
 
 
@@ -493,9 +523,9 @@ def put_in_order(items: Sequence[DnsRecord], random: Callable[[], float]) -> tup
     Each record gets an exponentially distributed key with its weight as the rate, and the records
     are sorted by key (Efraimidis and Spirakis, "Weighted random sampling with a reservoir", 2006).
     """
-    waiting = [(-math.log(1.0 - random()) / item.weight, at) for at, item in enumerate(items)]
-    waiting.sort()
-    return tuple(items[at] for _, at in waiting)
+    keyed = [(-math.log(1.0 - random()) / item.weight, at) for at, item in enumerate(items)]
+    keyed.sort()
+    return tuple(items[at] for _, at in keyed)
 
 
 def sample_first(
@@ -512,7 +542,9 @@ def sample_first(
     sampled: dict[int, None] = {}
     last = len(items) - 1
     for _ in range(2 * count):
-        sampled[min(bisect.bisect(cumulative, random() * cumulative[-1]), last)] = None
+        point = random() * cumulative[-1]
+        at = min(bisect.bisect(cumulative, point), last)
+        sampled[at] = None
         if len(sampled) == count:
             break
     return tuple(items[at] for at in sampled)

@@ -62,7 +62,8 @@ class ReplyRate:
 
         network = _network_of(host)
         now_s = self._now_s()
-        full_at_s = max(now_s, self._full_at_s.get(network, 0.0)) + len(reply) / BYTES_PER_S
+        cost_s = len(reply) / BYTES_PER_S
+        full_at_s = max(now_s, self._full_at_s.get(network, 0.0)) + cost_s
         if full_at_s - now_s > BURST_S:
             return write_truncated(reply) if self._random() < 0.5 else b""
 
@@ -74,5 +75,6 @@ class ReplyRate:
 
 def _network_of(host: str) -> str | bytes:
     if ":" in host:
-        return socket.inet_pton(socket.AF_INET6, host.partition("%")[0])[:_IPV6_NETWORK_BYTES]
+        address, _, _zone = host.partition("%")
+        return socket.inet_pton(socket.AF_INET6, address)[:_IPV6_NETWORK_BYTES]
     return host.rpartition(".")[0]

@@ -32,6 +32,7 @@ from waypost._server.api.dns.message import (
     NOERROR,
     NXDOMAIN,
     PAYLOAD_MAX,
+    RCODE,
     REFUSED,
     SERVFAIL,
     Question,
@@ -49,7 +50,7 @@ from waypost._server.api.dns.replies import (
 )
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.api.dns.zone import Zone
+from waypost._server.api.dns.zone import Zone, ZoneAnswer
 from waypost._server.registry.namespaces import DnsScope, scope_of_node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.tasks import cancel_all
@@ -293,13 +294,10 @@ class DnsServer:
         if not reply:
             return AgentReply(b"")
 
-        (self._counts.by_tcp if over_tcp else self._counts.by_udp).count(reply)
-        if isinstance(about, Question) or reply[3] & 0xF not in (NOERROR, NXDOMAIN):
-            source = None
-        elif isinstance(about, Alias):
-            source = about.answer, digest_of(about.answer)
-        else:
-            source = self._replies.source_of(data, over_tcp, scope)
+        counts = self._counts.by_tcp if over_tcp else self._counts.by_udp
+        counts.count(reply)
+
+        source = self._source_of(reply, about, request, scope)
         if source is None:
             return AgentReply(reply, revision)
 
@@ -308,18 +306,36 @@ class DnsServer:
             return AgentReply(reply, revision, digest)
 
         targets: dict[bytes, list[bytes]] = {}
-        if isinstance(about, Alias) and not (targets := await self._targets_of(about, sender)):
-            return AgentReply(reply, revision, digest)
+        if isinstance(about, Alias):
+            targets = await self._targets_of(about, sender)
+            if not targets:
+                return AgentReply(reply, revision, digest)
+
         copy = msgspec.msgpack.encode(AnswerCopy(answer, self._replies.recursion, targets))
         return AgentReply(reply, revision, digest, copy, self._owner_of(answer.services))
+
+    def _source_of(
+        self, reply: bytes, about: Reply, request: AgentQuery, scope: DnsScope | None
+    ) -> tuple[ZoneAnswer, bytes] | None:
+        """Return the answer behind a reply and its digest, or None if an agent may not keep it."""
+        was_forwarded = isinstance(about, Question)
+        if was_forwarded:
+            return None
+        code = reply[3] & RCODE
+        if code not in (NOERROR, NXDOMAIN):
+            return None
+
+        if isinstance(about, Alias):
+            return about.answer, digest_of(about.answer)
+        return self._replies.source_of(request.query, request.over_tcp, scope)
 
     def _owner_of(self, services: tuple[str, ...]) -> str:
         """Return the owner of the first instance of these services, or "" if it has none."""
         catalog = self._registry.node.catalog
-        keys = (
-            (name, instance_id) for name in services for instance_id in catalog.service(name) or ()
-        )
-        return next(map(catalog.owners.owner_of, keys), "")
+        for name in services:
+            for instance_id in catalog.service(name) or ():
+                return catalog.owners.owner_of((name, instance_id))
+        return ""
 
     def _owner_of_target(self, about: Question | Alias) -> str:
         return self._owner_of(about.answer.services) if isinstance(about, Alias) else ""
@@ -337,8 +353,10 @@ class DnsServer:
         async def resolve(record: bytes) -> None:
             if forwarder is None:
                 return
-            if (release := forwarder.reserve(sender, self._owner_of_target(chosen))) is None:
+            release = forwarder.reserve(sender, self._owner_of_target(chosen))
+            if release is None:
                 return
+
             alias = Alias(chosen.question, record, chosen.answer)
             query = write_question(alias.target, alias.question.kind)
             with contextlib.suppress(TimeoutError), contextlib.ExitStack() as at_end:
@@ -363,20 +381,25 @@ class DnsServer:
     ) -> None:
         """Resolve an external name upstream, or reply locally if forwarding is not allowed."""
         question = about.question if isinstance(about, Alias) else about
-        if (forwarder := self._forwarder_for(about, sender[0])) is None:
+        forwarder = self._forwarder_for(about, sender[0])
+        if forwarder is None:
             if isinstance(about, Alias):
                 send(self._replies.with_alias(data, about, (), over_tcp=over_tcp))
             else:
                 send(self._replies.refuse(data, question, REFUSED))
-        elif (release := forwarder.reserve(sender[0], self._owner_of_target(about))) is None:
+            return
+
+        release = forwarder.reserve(sender[0], self._owner_of_target(about))
+        if release is None:
             send(self._replies.refuse(data, question, SERVFAIL))
-        else:
-            self._counts.forwarded += 1
-            pending = self._answer_elsewhere(forwarder, data, about, send, over_tcp=over_tcp)
-            task = asyncio.get_running_loop().create_task(pending)
-            task.add_done_callback(lambda _: release())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            return
+
+        self._counts.forwarded += 1
+        pending = self._answer_elsewhere(forwarder, data, about, send, over_tcp=over_tcp)
+        task = asyncio.get_running_loop().create_task(pending)
+        task.add_done_callback(lambda _: release())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _answer_elsewhere(
         self,

@@ -264,7 +264,9 @@ class Zone:
             return False
         # A DNS name can have several meanings, and the first registered one decides the answer.
         registered = next((name for name in names if self._known.service(name)), None)
-        return any(map(self._known.awaits_site, names if registered is None else [registered]))
+        if registered is not None:
+            return self._known.awaits_site(registered)
+        return any(map(self._known.awaits_site, names))
 
     @property
     def may_deny(self) -> bool:
@@ -340,6 +342,7 @@ class Zone:
         rule = self._known.routing(candidate.service)
 
         rows = self._known.rows(candidate.service)
+        # A sample takes the first rows, so start at a random one.
         start = int(self._random() * len(rows)) if len(rows) > SPLIT_RECORDS_MAX else 0
         rows = rows[start:] + rows[:start]
 
@@ -381,6 +384,7 @@ class Zone:
         if shares:
             return self._positive(question, self._addresses(question, shares, ttl_s))
 
+        # No instance has an IP address, so offer their host names as aliases.
         if question.kind not in (A, message.AAAA, CNAME, ANY):
             aliases = {}
         items = tuple(
@@ -395,8 +399,7 @@ class Zone:
         """Build an SRV record for each instance, with its address as an additional record."""
         size = self.names.below(question.labels)
         domain = write_name(question.labels[-size:])
-        at = question.offset_of(size)
-        to_domain = bytes((0xC0 | at >> 8, at & 0xFF))
+        to_domain = _pointer_to(question.offset_of(size))
         own_scale = _scale_of(records)
 
         items: list[DnsRecord] = []
@@ -408,7 +411,7 @@ class Zone:
 
             if isinstance(host, bytes):
                 label = hex_label(host)
-                head = b"%c%b\x04addr" % (len(label), label)
+                head = b"%c%b\x04addr" % (len(label), label)  # "HEX.addr", in wire format.
                 kind = _kind_of(host)
                 target = head + domain
                 extra = write_record(head + to_domain, kind, ttl_s, host)
@@ -416,14 +419,18 @@ class Zone:
                 target = write_name(host)
                 extra = b""
 
-            share, scale = (offer.weight, _COARSE) if offer.weight else (_share(record), own_scale)
+            share: float
+            scale: float
+            if offer.weight:
+                share = offer.weight
+                scale = _COARSE
+            else:
+                share = _share(record)
+                scale = own_scale
             weight = min(max(round(share * scale), 1), WEIGHT_MAX)
-            port = record.instance.port
-            items.append(
-                DnsRecord(
-                    write_srv(TO_QUESTION, ttl_s, PRIORITY, weight, port, target), extra, share
-                )
-            )
+
+            srv = write_srv(TO_QUESTION, ttl_s, PRIORITY, weight, record.instance.port, target)
+            items.append(DnsRecord(srv, extra, share))
         return tuple(items)
 
     # Helpers for all kinds of names
@@ -464,8 +471,7 @@ class Zone:
         if not size:  # Reverse lookup names are outside the zone, so omit the SOA record.
             return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
 
-        at = question.offset_of(size)
-        owner = bytes((0xC0 | at >> 8, at & 0xFF))
+        owner = _pointer_to(question.offset_of(size))
         return ZoneAnswer(
             code,
             authority=self._soa(owner),
@@ -520,6 +526,19 @@ class Zone:
         answer = self._positive(question, items, depends_on_all=True)
         return msgspec.structs.replace(answer, extras=tuple(texts)) if items else answer
 
+    def _service_names_at(self, address: bytes, scope: DnsScope | None) -> list[bytes]:
+        """Return the encoded names of the services at an address that the client can look up."""
+        names: list[bytes] = []
+        for service in self._known.services_at(address):
+            if self._known.hides(service, scope):
+                continue
+            if scope is not None and full_name(service, scope.namespace) != service:
+                continue
+
+            name = dotted_name(service) if "/" in service else f"{service}.service"
+            names.append(self.names.written(name))
+        return names
+
     def _reverse(
         self, question: Question, address: bytes, scope: DnsScope | None
     ) -> ZoneAnswer | None:
@@ -527,14 +546,11 @@ class Zone:
 
         Return None if the address is unknown, so that the query can be forwarded.
         """
-        names = [
-            self.names.written(f"{node}.node") for node in self._known.nodes_at(address, scope)
-        ] or [
-            self.names.written(dotted_name(service) if "/" in service else f"{service}.service")
-            for service in self._known.services_at(address)
-            if not self._known.hides(service, scope)
-            and (scope is None or full_name(service, scope.namespace) == service)
-        ]
+        nodes = self._known.nodes_at(address, scope)
+        if nodes:
+            names = [self.names.written(f"{node}.node") for node in nodes]
+        else:
+            names = self._service_names_at(address, scope)
         if not any(names):
             return None
 
@@ -546,6 +562,11 @@ class Zone:
                 if name
             )
         return self._positive(question, items, depends_on_all=True)
+
+
+def _pointer_to(offset: int) -> bytes:
+    """Encode a compression pointer to an offset in the message."""
+    return bytes((message.POINTER | (offset >> 8), offset & 0xFF))
 
 
 def _kind_of(address: bytes) -> int:
