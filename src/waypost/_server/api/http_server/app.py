@@ -58,9 +58,8 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
             return
 
         # Responses from a cache share their parts, so the largest part identifies the memory.
-        request.start_response(
-            self.status_code, headers, size, (size, id(max(self.parts, key=len)))
-        )
+        retained = size, id(max(self.parts, key=len))
+        request.start_response(self.status_code, headers, size, retained)
 
         async for chunk in cooperatively(joined(self.parts)):
             size -= len(chunk)
@@ -134,7 +133,8 @@ class HttpApi(ABC, Generic[_Route]):
     def find(self, request: Request) -> tuple[PathRoutes[_Route], dict[str, str]]:
         """Check a request's head, and return the routes and the parameters of its path."""
         check_head(request.head)
-        matched = self.router.find(path := self.path_of(request))
+        path = self.path_of(request)
+        matched = self.router.find(path)
         if matched is None:
             raise self.unknown_route(path)
         return matched

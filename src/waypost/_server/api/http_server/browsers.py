@@ -23,7 +23,8 @@ def refusal_page(request: Request, error: WaypostError) -> BufferedResponse | No
         return None
 
     # The link is relative, so that it also works below the path of a proxy.
-    root = "../" * (request.head.raw_path.count(b"/") - 1) or "./"
+    depth = request.head.raw_path.count(b"/") - 1
+    root = "../" * depth if depth > 0 else "./"
     page = (
         '<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">'
         f"<title>Waypost</title><h1>Waypost</h1><p>{escape(error.message)}</p>"

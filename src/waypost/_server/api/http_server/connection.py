@@ -116,7 +116,10 @@ class HttpConnection(asyncio.Protocol):
         """The input that was received in this iteration of the event loop."""
         self._unparsed: deque[bytes] = deque()
         """The input that is waiting for a time slice or for earlier requests to finish."""
-        self._is_deferred = self._is_processing = self._is_paused = False
+        self._is_deferred = False
+        """True while ``_continue`` is waiting for a time slice."""
+        self._is_processing = False
+        self._is_paused = False
         self._parser = RequestParser(self)
         self._transport: asyncio.Transport | None = None
 
@@ -124,12 +127,14 @@ class HttpConnection(asyncio.Protocol):
         self._agent = agent
         self._client: HttpClient
         self._peer: tuple[str, bool]
+        """The address of the socket's other end, and whether it is exposed."""
         self._network = ""
         self._waiting_account = ""
         """The account in whose turn the connection was last deferred."""
 
         self._head_timer: asyncio.TimerHandle | None = None
         self._held_bytes = 0
+        """The memory of unfinished input that counts toward the client's limit."""
         self._outbox = b""
         self._unread = b""
         """The body that the client has not read. The reference keeps its ``id`` unique."""
@@ -144,6 +149,7 @@ class HttpConnection(asyncio.Protocol):
         """True if the connection is closing and further input is discarded."""
         self._linger_bytes_left = LINGER_BYTES
         self._drained: asyncio.Future[None] | None = None
+        """A future that exists while the write buffer is full."""
         self.active_at_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -317,10 +323,12 @@ class HttpConnection(asyncio.Protocol):
         data = self._arrived
         self._arrived = b""
         try:
+            if not data:
+                return
             is_next = len(data) <= _PARSED_AT_ONCE and not self._unparsed
-            if data and (self._is_discarding or (is_next and self._scheduler.has_time())):
+            if self._is_discarding or (is_next and self._scheduler.has_time()):
                 self._parse(data)
-            elif data:
+            else:
                 self._parse_later(data)
         except Exception:
             self.abort()  # The transport would do this if it had called the method.
@@ -339,7 +347,9 @@ class HttpConnection(asyncio.Protocol):
     def _defer(self) -> None:
         if not self._is_deferred:
             self._is_deferred = True
-            self._waiting_account = account = self._account()
+            account = self._account()
+            self._waiting_account = account
+            # A valid token changes the connection's ``idle_group``.
             if account and self not in self._connections.changed and not is_address(account):
                 self.note_activity()
             self._scheduler.defer(self._continue, self._priority(), account)
@@ -362,9 +372,8 @@ class HttpConnection(asyncio.Protocol):
             is_read = first.method == "GET" and first.path not in ("/healthz", "/readyz")
         else:
             start = self._unparsed[0] if self._unparsed else b""
-            is_read = start.startswith(b"GET") and not start.startswith(
-                (b"/healthz", b"/readyz"), 4
-            )
+            is_probe = start.startswith((b"GET /healthz", b"GET /readyz"))
+            is_read = start.startswith(b"GET") and not is_probe
         return Priority.INPUT if is_read else Priority.URGENT
 
     def _continue(self) -> None:
@@ -381,8 +390,9 @@ class HttpConnection(asyncio.Protocol):
         if not (self._unparsed or self._is_paused or self._held_bytes):
             return  # ``_parse`` has counted the input.
 
-        is_full = len(self._requests) > 1 or (self._reading is not None and self._reading.is_full)
-        if self._is_discarding or not is_full:
+        has_backlog = len(self._requests) > 1
+        has_full_body = self._reading is not None and self._reading.is_full
+        if self._is_discarding or not (has_backlog or has_full_body):
             self.resume_reading()
         self._count_input()
 
@@ -398,7 +408,8 @@ class HttpConnection(asyncio.Protocol):
         is_between = not (
             parser.is_in_request or self._requests or self._drained or parser.unknown_method
         )
-        if is_between and (repeated := self._connections.repeated.find(data)) is not None:
+        repeated = self._connections.repeated.find(data) if is_between else None
+        if repeated is not None:
             head, body = repeated
             self._requests.append(Request.of(self, self._client, head, body))
             self._process_pending()
@@ -464,11 +475,14 @@ class HttpConnection(asyncio.Protocol):
         if self._requests:
             first = self._requests[0]
             size += max(first.held_bytes - _FREE_BYTES, 0)
-            if first.task is not None or self._drained is not None:
-                if len(self._requests) > 1:
-                    size += _QUEUED_BYTES * len(self._requests) + self._requests[1].held_bytes
-                if len(self._requests) > 1 or first.is_full:
-                    size += _PARSED_AT_ONCE * len(self._unparsed)
+
+            # Later input only counts if it waits for the first request, and not for a time slice.
+            is_blocked = first.task is not None or self._drained is not None
+            has_backlog = len(self._requests) > 1
+            if is_blocked and has_backlog:
+                size += _QUEUED_BYTES * len(self._requests) + self._requests[1].held_bytes
+            if is_blocked and (has_backlog or first.is_full):
+                size += _PARSED_AT_ONCE * len(self._unparsed)
 
         if size == self._held_bytes or self._is_discarding or self._operator is not None:
             return
@@ -540,18 +554,21 @@ class HttpConnection(asyncio.Protocol):
                 self._count_input()
 
     def _process(self, request: Request) -> None:
-        if was_holding := self._held_bytes:  # The request may count toward someone else from now.
+        was_holding = self._held_bytes > 0
+        if was_holding:  # The request may count toward someone else from now on.
             self._hold(0)
 
         response = None if request.head.has_body else self._dispatcher.at_once(request)
         if response is None:
             serving = self._dispatcher.serve(request)
-            request.task = task = EagerTask(self._loop, serving, partial(self._served, request))
+            task = EagerTask(self._loop, serving, partial(self._served, request))
+            request.task = task
             task.start()
         elif isinstance(response, BufferedResponse):
             request.respond(response)
         else:
-            request.task = request.awaited = response
+            request.task = response
+            request.awaited = response
             request.awaited_since = perf_counter()
             response.add_done_callback(self._end_wait)
 
@@ -588,7 +605,8 @@ class HttpConnection(asyncio.Protocol):
             return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
 
         if request.is_revoked and request.can_be_repeated:
-            again = self._requests[0] = Request.of(self, self._client, request.head, b"")
+            again = Request.of(self, self._client, request.head, b"")
+            self._requests[0] = again
             again.keeps = request.keeps
             again.is_repeated = True
             self._hold(0)
@@ -675,9 +693,9 @@ class HttpConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         """Resume handling requests now that the write buffer has drained."""
-        if self._drained is not None and not self._drained.done():
-            self._drained.set_result(None)
         if self._drained is not None:
+            if not self._drained.done():
+                self._drained.set_result(None)
             self._client.info.note_unread(0)
             if not self._requests or self._requests[0].task is None:
                 self._forget_user()

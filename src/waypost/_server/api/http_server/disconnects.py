@@ -24,7 +24,7 @@ async def run_until_disconnect(
     finally:
         for task in tasks:
             task.cancel()
-        result, *_ = await asyncio.gather(*tasks, return_exceptions=True)
+        work_result, *_ = await asyncio.gather(*tasks, return_exceptions=True)
 
-    if isinstance(result, Exception):
-        raise result
+    if isinstance(work_result, Exception):
+        raise work_result

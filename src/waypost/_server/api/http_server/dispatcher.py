@@ -124,7 +124,8 @@ class ApiDispatcher:
             has_login = (api.has_login or CONSOLE_HEADER in request.headers) and self.mode != "open"
             token_hashes = await api.token_hashes_of(request) if has_login else ()
             access = self._authenticate(request, api, token_hashes)
-            info.count_toward(principal := access.principal)
+            principal = access.principal
+            info.count_toward(principal)
         except WaypostError as error:
             request.respond(await self._refusal(request, api, error))
             return
@@ -178,7 +179,8 @@ class ApiDispatcher:
         if not request.client.is_forwarded:
             self._proxies.unwrap(request)
             client = request.client
-            client.info.address, client.info.is_exposed = client.address, client.is_exposed
+            client.info.address = client.address
+            client.info.is_exposed = client.is_exposed
 
     def _authenticate(
         self, request: Request, api: AnyApi, token_hashes: Sequence[bytes] = ()
@@ -191,6 +193,7 @@ class ApiDispatcher:
         client = request.client
         headers = request.headers
         query = request.query_string
+        # Everything that the result depends on, if the credentials are in the headers.
         key = (
             self._access_version,
             api,
@@ -206,20 +209,19 @@ class ApiDispatcher:
             or (query and query_token(query))
         )
 
-        if has_only_headers and key == client.cached[0]:
-            access: _Access = client.cached[1]
-            client.info.principal, request.namespace = access.principal, access.namespace
+        cached_key, cached_access = client.cached
+        if has_only_headers and key == cached_key:
+            access: _Access = cached_access
+            client.info.principal = access.principal
+            request.namespace = access.namespace
             return access
 
         principal = self._principal_of(request, api, token_hashes)
         request.namespace = self._namespace_of(request, principal)
-        access = _Access(
-            principal,
-            None if principal is None else principal.identity.grants,
-            identity_account(principal),
-            request.namespace,
-            *self._filtered_for(principal, api),
-        )
+        grants = None if principal is None else principal.identity.grants
+        account = identity_account(principal)
+        filtered_api, reader = self._filtered_for(principal, api)
+        access = _Access(principal, grants, account, request.namespace, filtered_api, reader)
 
         # An operator's token depends on the cluster secret, and not on an identity.
         is_cacheable = type(principal) is Principal and principal.has_token
@@ -269,9 +271,9 @@ class ApiDispatcher:
         if path == "/healthz":
             return BufferedResponse.of(b"alive\n", 200, TEXT)
         is_ready, _ = self._registry.node.is_ready()
-        return BufferedResponse.of(
-            b"ready\n" if is_ready else b"busy\n", 200 if is_ready else 503, TEXT
-        )
+        if is_ready:
+            return BufferedResponse.of(b"ready\n", 200, TEXT)
+        return BufferedResponse.of(b"busy\n", 503, TEXT)
 
     def _filtered_for(
         self, principal: Principal | None, api: AnyApi
@@ -286,7 +288,8 @@ class ApiDispatcher:
             if len(self._filtered) >= SEEN_MAX:
                 self._filtered.clear()
             reader = principal.copy()
-            filtered = self._filtered[key] = api.filtered_for(self._registry.view(reader)), reader
+            filtered = api.filtered_for(self._registry.view(reader)), reader
+            self._filtered[key] = filtered
         return filtered
 
     def set_auth_mode(self, mode: AuthMode) -> None:
@@ -318,8 +321,10 @@ class ApiDispatcher:
             return grants == before
         if not (request.is_responding or request.can_be_refused):
             return True  # A write is authorized again when it is applied.
-        # A handler checks these two only at its start.
-        return grants.namespace == before.namespace and (grants.admin or not before.admin)
+
+        # A handler checks the namespace and the admin grant only at its start.
+        has_lost_admin = before.admin and not grants.admin
+        return grants.namespace == before.namespace and not has_lost_admin
 
     def close(self) -> None:
         """Complete the long-polling requests and close the event streams of every API."""
@@ -332,4 +337,5 @@ class ApiDispatcher:
             request.cancel()
 
     def _api_for(self, request: Request) -> AnyApi:
-        return self.mounted.get(request.path.lstrip("/").partition("/")[0], self._main)
+        first_segment, _, _ = request.path.lstrip("/").partition("/")
+        return self.mounted.get(first_segment, self._main)

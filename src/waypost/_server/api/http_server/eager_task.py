@@ -68,7 +68,8 @@ class EagerTask:
 
     def uncancel(self) -> int:
         self._cancels = max(0, self._cancels - 1)
-        self._must_cancel &= self._cancels > 0
+        if self._cancels == 0:
+            self._must_cancel = False
         return self._cancels
 
     def _step(self, _: object = None) -> None:
@@ -77,7 +78,8 @@ class EagerTask:
         coroutine = self._coroutine
         task: Any = self
         assert coroutine is not None
-        self._waiter = error = None
+        self._waiter = None
+        error = None
 
         _enter_task(loop, task)
         try:
@@ -105,6 +107,7 @@ class EagerTask:
             self._loop.call_soon(self._step, context=Context())
             return
 
+        # A future sets this flag when it is awaited, and expects its task to clear it.
         waiter._asyncio_future_blocking = False  # pyright: ignore[reportPrivateUsage]
         waiter.add_done_callback(self._step, context=Context())
         self._waiter = waiter

@@ -45,6 +45,7 @@ class EvictionOrder(Generic[_T]):
 
     def pop(self, key: Hashable = None) -> _T:
         """Remove and return the oldest item of a group, by default of the largest group."""
-        item = next(iter(max(self._groups.values(), key=len) if key is None else self._groups[key]))
+        group = max(self._groups.values(), key=len) if key is None else self._groups[key]
+        item = next(iter(group))
         self.discard(item)
         return item

@@ -18,6 +18,7 @@ import socket
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -34,8 +35,12 @@ The sources are RFC 6761, 6762 and 8375, and ICANN's 2024 resolution on ``intern
 uses ``svc`` in short service names.
 """
 _NO_TOP_LEVEL: Final = re.compile(r"(?!xn--)[a-z]*[0-9_-][a-z0-9_-]*")
+"""Matches a label that cannot be a top-level domain. See ``_is_public``."""
 _SIOCGIFADDR: Final = 0x8915
 """The ioctl that returns an interface's IPv4 address. See netdevice(7)."""
+_IFREQ_BYTES: Final = 40
+_IFREQ_ADDRESS: Final = slice(20, 24)
+"""The position of the IPv4 address in the ioctl's ``struct ifreq``."""
 _CACHE_MAX: Final = 1_024
 """The maximum number of Host header values whose check result is cached.
 
@@ -63,7 +68,8 @@ class Hosts:
 
         Requests without a Host header (HTTP/1.0) are allowed, because browsers always send one.
         """
-        if not self._is_known(host := headers.get("host", "")):
+        host = headers.get("host", "")
+        if not self._is_known(host):
             raise self._refusal(host)
 
     def is_fixed(self, headers: Mapping[str, str]) -> bool:
@@ -75,13 +81,17 @@ class Hosts:
         name = _bare(host)
         # No DNS name starts with the bracket of an IPv6 address.
         is_address = name.startswith("[") or read_address(name) is not None
-        return "," not in host and (is_address or name in ("", "localhost") or name in self._names)
+        is_fixed_name = name in ("", "localhost") or name in self._names
+        is_repeated = "," in host
+        return not is_repeated and (is_address or is_fixed_name)
 
     def _is_allowed(self, hosts: str) -> bool:
-        return all(
-            name in self._names or name.endswith(self._ends) or not _is_public(name)
-            for name in map(_bare, hosts.split(","))
-        )
+        """Check a Host header, whose values are joined with commas if it was repeated."""
+        for name in map(_bare, hosts.split(",")):
+            is_known = name in self._names or name.endswith(self._ends)
+            if not is_known and _is_public(name):
+                return False
+        return True
 
     def _refusal(self, host: str) -> UnknownHost:
         name = _bare(host)[:253]
@@ -111,9 +121,10 @@ def names_of_this_machine() -> set[str]:
     names = {own}
     with suppress(OSError, UnicodeDecodeError):
         for line in Path("/etc/hosts").read_text("utf-8").lower().splitlines():
-            words = line.partition("#")[0].split()[1:]
-            if own in words:
-                names.update(words)
+            entry, _, _comment = line.partition("#")
+            aliases = entry.split()[1:]  # The first word is the address.
+            if own in aliases:
+                names.update(aliases)
     return names
 
 
@@ -122,16 +133,18 @@ def addresses_of_this_machine() -> set[str]:
     if sys.platform != "linux":
         import psutil
 
-        addresses = [each for some in psutil.net_if_addrs().values() for each in some]
-        return {each.address for each in addresses if each.family == socket.AF_INET}
+        addresses = chain.from_iterable(psutil.net_if_addrs().values())
+        return {address.address for address in addresses if address.family == socket.AF_INET}
+
     from fcntl import ioctl
 
     own_addresses: set[str] = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, interface in socket.if_nameindex():
             with suppress(OSError):  # Skip interfaces that have no IPv4 address.
-                result = ioctl(sock, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
-                own_addresses.add(socket.inet_ntoa(result[20:24]))
+                ifreq = interface.encode().ljust(_IFREQ_BYTES, b"\0")
+                result = ioctl(sock, _SIOCGIFADDR, ifreq)
+                own_addresses.add(socket.inet_ntoa(result[_IFREQ_ADDRESS]))
     return own_addresses
 
 

@@ -94,7 +94,8 @@ class HttpConnections:
 
     def _update_order(self) -> None:
         for connection in sorted(self.changed, key=attrgetter("active_at_s")):
-            if connection in self.open and (group := connection.idle_group) is not None:
+            group = connection.idle_group if connection in self.open else None
+            if group is not None:
                 self._idle.touch(group, connection)
             else:
                 self._idle.discard(connection)
@@ -107,9 +108,10 @@ class HttpConnections:
         self._update_order()
 
         is_full = len(self.open) >= CONNECTIONS_MAX
+        has_too_many_idle = len(idle) >= self._files.max // IDLE_FILES_SHARE
         if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
             idle.pop(network).evict()
-        elif idle and (is_full or len(idle) >= self._files.max // IDLE_FILES_SHARE):
+        elif idle and (is_full or has_too_many_idle):
             idle.pop().evict()
 
         return len(self.open) < CONNECTIONS_MAX and self._files.admit("http")

@@ -51,7 +51,8 @@ class OperatorServer:
         self._server = await asyncio.get_running_loop().create_unix_server(
             lambda: _FirstBytes(self), sock=bind_socket(data_dir)
         )
-        if is_default and (link := link_socket(data_dir, self._host)):
+        link = link_socket(data_dir, self._host) if is_default else None
+        if link:
             self._files.append(link)
             self.link_name = link.name
 
@@ -89,7 +90,8 @@ class _FirstBytes(asyncio.Protocol):
         uid = operator_at(transport.get_extra_info("socket"))
 
         if uid is not None and data.startswith(CONNECTION_STRING_REQUEST):
-            if os.fsdecode(data.removeprefix(CONNECTION_STRING_REQUEST)) in ("", server.link_name):
+            link_name = os.fsdecode(data.removeprefix(CONNECTION_STRING_REQUEST))
+            if link_name in ("", server.link_name):
                 transport.write(server.connection_string(uid).encode())
             transport.close()
         elif uid is not None and server.http is not None:

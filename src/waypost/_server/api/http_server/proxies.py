@@ -23,8 +23,10 @@ class Proxies:
         if not self._is_trusted(request.client.address):
             return
 
-        is_tls = _values(request, "x-forwarded-proto")[-1:] == ["https"]
-        client = request.client = replace(request.client, is_forwarded=True)
+        schemes = _values(request, "x-forwarded-proto")
+        is_tls = bool(schemes) and schemes[-1] == "https"
+        client = replace(request.client, is_forwarded=True)
+        request.client = client
         if is_tls:
             client.scheme = "https"
 
@@ -38,7 +40,8 @@ class Proxies:
         # Ignore a forwarded loopback address. Such an address refers to the proxy's machine, so the
         # client must not be treated as local to this node.
         if address is not None and not address.is_loopback:
-            client.address, client.is_exposed = str(address), not is_tls
+            client.address = str(address)
+            client.is_exposed = not is_tls
             headers = request.headers.items()
             request.headers = {name: value for name, value in headers if name not in _PROXY_HEADERS}
 

@@ -45,11 +45,17 @@ class RepeatedRequests:
 
         start, end, body = data.partition(_HEAD_END)
         line, _, headers = start.partition(b"\r\n")
-        known, body_bytes = self._by_headers.get(headers) or (None, -1)
-        if known is None or body_bytes != len(body) or not end or not (found := _match_line(line)):
+        entry = self._by_headers.get(headers)
+        if entry is None or not end:
+            return None
+        known, body_bytes = entry
+        if body_bytes != len(body):
+            return None
+        match = _match_line(line)
+        if match is None:
             return None
 
-        method, path, query = found.groups(b"")
+        method, path, query = match.groups(b"")
         head = RequestHead(
             method.decode(),
             path.decode(),
@@ -61,7 +67,7 @@ class RepeatedRequests:
             known.has_body,
             "1.1",
             known.keeps,
-            True,
+            is_ordinary=True,
         )
 
         if not body:
@@ -79,7 +85,8 @@ class RepeatedRequests:
 
         line, _, headers = start.partition(b"\r\n")
         length = head.headers.get("content-length", "0")
-        if _match_line(line) and length.isdecimal() and "transfer-encoding" not in head.headers:
+        has_known_length = length.isdecimal() and "transfer-encoding" not in head.headers
+        if has_known_length and _match_line(line):
             _put(self._by_headers, headers, (head, int(length)))
 
 

@@ -140,10 +140,10 @@ class Request(msgspec.Struct, eq=False):
             head.query_string,
             head.headers,
             head.keeps,
-            body if head.has_body else b"",
-            body is not None,
-            body or b"",
-            len(body) if body else 0,
+            body if head.has_body else b"",  # body
+            body is not None,  # is_complete
+            body or b"",  # _buffer
+            len(body) if body else 0,  # _received
         )
 
     def __repr__(self) -> str:
@@ -171,8 +171,10 @@ class Request(msgspec.Struct, eq=False):
     def held_bytes(self) -> int:
         """The approximate memory that the request uses until it has a response."""
         head = self.head
-        url = 2 * len(head.raw_path) + _QUERY_FACTOR * len(head.query_string)
-        return url + head.header_bytes + HEADER_BYTES * head.header_count + self._received
+        path_bytes = 2 * len(head.raw_path)  # The raw path and the decoded one.
+        query_bytes = _QUERY_FACTOR * len(head.query_string)
+        header_bytes = head.header_bytes + HEADER_BYTES * head.header_count
+        return path_bytes + query_bytes + header_bytes + self._received
 
     def feed(self, body: bytes) -> None:
         if self._gone is not None:
@@ -188,7 +190,8 @@ class Request(msgspec.Struct, eq=False):
 
     def complete(self) -> None:
         self.is_complete = True
-        if len(self._buffer) == self._received <= BODY_BYTES_HELD:
+        is_all_buffered = len(self._buffer) == self._received
+        if is_all_buffered and self._received <= BODY_BYTES_HELD:
             self.body = self._buffer
         if self._waiter is not None:
             _wake(self._waiter)

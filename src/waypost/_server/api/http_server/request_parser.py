@@ -29,7 +29,8 @@ class RequestParser(BaseRequestParser):
         super().__init__()
         self._receiver = receiver
         self._headers: dict[str, str] = {}
-        self.header_count = self._header_bytes = 0
+        self.header_count = 0
+        self._header_bytes = 0
         self._is_in_body = False
         self.unfinished_bytes = 0
         """The approximate size of the unfinished head, chunk header or trailers.
@@ -41,7 +42,8 @@ class RequestParser(BaseRequestParser):
         """Free the part of a head that has been parsed."""
         self._url = b""
         self._headers = {}
-        self.header_count = self._header_bytes = 0
+        self.header_count = 0
+        self._header_bytes = 0
 
     def close(self) -> None:
         """Break the reference cycles with llhttp and the receiver."""
@@ -52,13 +54,18 @@ class RequestParser(BaseRequestParser):
         self.unfinished_bytes = 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if not self._is_in_body:  # The parser also reports trailers through this callback.
-            self.header_count += 1
-            self._header_bytes += len(name) + len(value)
-            key = name.decode().lower()
-            text = value.rstrip(b" \t").decode("latin-1")
-            if self._headers.setdefault(key, text) != text:  # RFC 9110, section 5.3
-                self._headers[key] += f"; {text}" if key == "cookie" else f", {text}"
+        if self._is_in_body:  # The parser also reports trailers through this callback.
+            return
+
+        self.header_count += 1
+        self._header_bytes += len(name) + len(value)
+
+        key = name.decode().lower()
+        text = value.rstrip(b" \t").decode("latin-1")
+        stored = self._headers.setdefault(key, text)
+        if stored != text:  # Join the values of a repeated header (RFC 9110, section 5.3).
+            separator = "; " if key == "cookie" else ", "
+            self._headers[key] = f"{stored}{separator}{text}"
 
     def on_headers_complete(self) -> None:
         self.unfinished_bytes = 0
@@ -71,7 +78,8 @@ class RequestParser(BaseRequestParser):
         self._receiver.body_received(body)
 
     def on_message_complete(self) -> None:
-        self.is_in_request = self._is_in_body = False
+        self.is_in_request = False
+        self._is_in_body = False
         self._parsed_count += 1
         self._receiver.message_ended()
 
@@ -88,12 +96,14 @@ class RequestParser(BaseRequestParser):
         parser = self._parser
 
         if not url.startswith(b"/") and url != b"*":
-            url = url[url.find(b"/", url.find(b"//") + 2) :]  # Strip "http://host".
+            host_at = url.find(b"//") + 2
+            url = url[url.find(b"/", host_at) :]  # Strip "http://host".
         raw_path, _, query = url.partition(b"?")
         method = self.unknown_method or parser.get_method()
         self.unknown_method = b""
         decoded = unquote_to_bytes(raw_path) if _PERCENT in raw_path else raw_path
 
+        has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
         head = RequestHead(
             method.decode(),
             decoded.decode("utf-8", "replace"),
@@ -102,7 +112,7 @@ class RequestParser(BaseRequestParser):
             headers,
             self.header_count,
             self._header_bytes,
-            headers.get("content-length", "0") != "0" or "transfer-encoding" in headers,
+            has_body,
             parser.get_http_version(),
             parser.should_keep_alive(),
         )

@@ -57,9 +57,9 @@ def check_head(head: RequestHead) -> None:
             field="url",
         )
 
-    if (_PERCENT in path and _BROKEN_ESCAPE.search(path)) or (
-        query and _BROKEN_ESCAPE.search(query)
-    ):
+    is_path_broken = _PERCENT in path and _BROKEN_ESCAPE.search(path)
+    is_query_broken = query and _BROKEN_ESCAPE.search(query)
+    if is_path_broken or is_query_broken:
         raise Invalid(
             "The URL contains a '%' that is not followed by two hexadecimal digits. Encode a "
             "literal '%' as %25.",
@@ -161,8 +161,12 @@ class Parameters:
 
     def __init__(self, query: bytes, known: Collection[str]) -> None:
         self._values: dict[str, list[str]] = {}
-        for name, value in query_pairs(query) if query else ():
-            if name not in known and not (name.startswith("meta.") and "meta.*" in known):
+        if not query:
+            return
+
+        for name, value in query_pairs(query):
+            is_known = name in known or (name.startswith("meta.") and "meta.*" in known)
+            if not is_known:
                 raise Invalid(
                     f"Unknown parameter {name[:80]!r}. The valid parameters are: {listed(known)}."
                     + did_you_mean(name, known),

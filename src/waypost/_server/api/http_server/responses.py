@@ -21,7 +21,8 @@ ECHOED_BYTES_MAX: Final = 1_024
 
 nginx treats a node as failed, for all of its clients, if the head of a response exceeds 4 KB.
 """
-_NOT_IN_VALUES: Final = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)
+_CONTROL_BYTES: Final = bytes([*range(0x20), 0x7F])
+_CONTROLS_TO_SPACES: Final = bytes.maketrans(_CONTROL_BYTES, b" " * len(_CONTROL_BYTES))
 _STATUS_LINES: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 
 
@@ -76,7 +77,8 @@ def framed_head(
     headers = list(given)
     is_chunked = False
     has_length = any(name == b"content-length" for name, _ in headers)
-    if not has_length and status >= 200 and status not in (204, 304):
+    may_have_body = status >= 200 and status not in (204, 304)
+    if may_have_body and not has_length:
         if length is not None:
             headers.append((b"content-length", b"%d" % length))
         elif http_version == "1.1":
@@ -99,7 +101,8 @@ class _Names(dict[bytes, bytes]):
     """A cache that maps lowercase header names to their capitalized wire form."""
 
     def __missing__(self, name: bytes) -> bytes:
-        written = self[name] = name.title() + b": "
+        written = name.title() + b": "
+        self[name] = written
         return written
 
 
@@ -120,7 +123,7 @@ def _encode_head(status: int, headers: Iterable[Header]) -> bytes:
     """Encode the status line and headers, without the Date header and the final blank line."""
     lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_LINES.get(status, b""))]
     # A value may repeat the request, and must not have control characters (RFC 9110, section 5.5).
-    lines += [
-        _names[name] + value[:ECHOED_BYTES_MAX].translate(_NOT_IN_VALUES) for name, value in headers
-    ]
+    for name, value in headers:
+        safe_value = value[:ECHOED_BYTES_MAX].translate(_CONTROLS_TO_SPACES)
+        lines.append(_names[name] + safe_value)
     return b"\r\n".join([*lines, b""])

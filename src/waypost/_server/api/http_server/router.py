@@ -43,10 +43,14 @@ class PathRoutes(Generic[_Route]):
         """Return the regular expression for the path, with one group for each parameter."""
         # The items at odd positions are parameter names, and the others are literal text.
         parts = _PARAMETER.split(self.path)
-        return "".join(
-            f"({patterns.get(part, _SEGMENT)})" if position % 2 else re.escape(part)
-            for position, part in enumerate(parts)
-        )
+        expression = ""
+        for position, part in enumerate(parts):
+            is_parameter = position % 2 == 1
+            if is_parameter:
+                expression += f"({patterns.get(part, _SEGMENT)})"
+            else:
+                expression += re.escape(part)
+        return expression
 
 
 class Router(Generic[_Route]):
@@ -62,26 +66,31 @@ class Router(Generic[_Route]):
         """Create a router. ``patterns`` maps parameter names to expressions without groups."""
         self.resources: dict[str, PathRoutes[_Route]] = {}
         for route in routes:
-            resource = self.resources.get(route.path)
-            if resource is None:
-                resource = self.resources[route.path] = PathRoutes(route.path)
+            resource = self.resources.setdefault(route.path, PathRoutes(route.path))
             assert route.method not in resource.methods, route
             resource.methods[route.method] = route
 
-        self._plain = {path: each for path, each in self.resources.items() if not each.names}
-        others = [each for each in self.resources.values() if each.names]
-        others.sort(key=lambda each: -each.path.index("{"))
+        self._plain: dict[str, PathRoutes[_Route]] = {}
+        with_parameters: list[PathRoutes[_Route]] = []
+        for path, resource in self.resources.items():
+            if resource.names:
+                with_parameters.append(resource)
+            else:
+                self._plain[path] = resource
+        # The longest literal prefix comes first.
+        with_parameters.sort(key=lambda resource: -resource.path.index("{"))
 
         # One expression tries all paths. The last group that matched identifies the path.
-        expression = "|".join(each.pattern(patterns) for each in others)
+        expression = "|".join(resource.pattern(patterns) for resource in with_parameters)
         self._match = re.compile(expression, re.DOTALL).fullmatch
 
         self._by_last_group: dict[int | None, tuple[PathRoutes[_Route], int]] = {}
         """The routes of each path with parameters, and the number of groups before its own."""
-        before = 0
-        for each in others:
-            self._by_last_group[before + len(each.names)] = each, before
-            before += len(each.names)
+        groups_before = 0
+        for resource in with_parameters:
+            last_group = groups_before + len(resource.names)
+            self._by_last_group[last_group] = resource, groups_before
+            groups_before = last_group
 
     def find(self, path: str) -> tuple[PathRoutes[_Route], dict[str, str]] | None:
         """Return the routes that match a path and the path parameters, or None if none match."""
@@ -92,8 +101,9 @@ class Router(Generic[_Route]):
         match = self._match(path)
         if match is None or match.lastindex is None:
             return None
-        resource, before = self._by_last_group[match.lastindex]
-        return resource, dict(zip(resource.names, match.groups()[before:]))  # noqa: B905
+        resource, groups_before = self._by_last_group[match.lastindex]
+        values = match.groups()[groups_before:]
+        return resource, dict(zip(resource.names, values))  # noqa: B905
 
 
 def with_heads(routes: Iterable[_Route]) -> list[_Route]:

@@ -107,7 +107,8 @@ class HttpServer:
         return HttpConnection(self.connections)
 
     def _accept_backlog(self, listener: socket.socket) -> None:
-        self._is_accepting, loop = False, asyncio.get_running_loop()
+        self._is_accepting = False
+        loop = asyncio.get_running_loop()
         for _ in range(_ACCEPTED_AT_ONCE):
             if self.connections.is_closing:
                 return
@@ -155,7 +156,8 @@ class HttpServer:
     def _listen(self, port: int) -> list[socket.socket]:
         listener = listen(self._host, port)
         for _ in range(_BIND_ATTEMPTS):
-            if port or self._suits is None or self._suits(listener.getsockname()[1]):
+            _, bound_port, *_ = listener.getsockname()
+            if port or self._suits is None or self._suits(bound_port):
                 break
             listener.close()
             listener = listen(self._host, port)

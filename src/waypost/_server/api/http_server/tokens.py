@@ -35,19 +35,26 @@ def query_token(query: bytes) -> str:
     """Return the value of the ``token`` parameter in a query string, or "" if there is none."""
     if b"token" not in query and b"%" not in query:
         return ""
-    return next(
-        (value for name, value in parse_qsl(query.decode("latin-1")) if name == "token"), ""
-    )
+
+    for name, value in parse_qsl(query.decode("latin-1")):
+        if name == "token":
+            return value
+    return ""
 
 
 def sent_token(headers: Mapping[str, str]) -> str:
     """Return the token from HTTP headers or gRPC metadata, or "" if there is none."""
-    found = _CREDENTIALS.fullmatch(headers.get("authorization", ""))
-    if found is None:
+    match = _CREDENTIALS.fullmatch(headers.get("authorization", ""))
+    if match is None:
         return headers.get(TOKEN_HEADER, "")
-    if found[1].lower().strip() != "basic":
-        return found[2]
+
+    scheme, credentials = match.groups()
+    if scheme.lower().strip() != "basic":
+        return credentials
+
     try:
-        return b64decode(found[2], validate=True).decode("latin-1").partition(":")[2]
+        user_and_password = b64decode(credentials, validate=True).decode("latin-1")
     except ValueError:
         return ""
+    _, _, password = user_and_password.partition(":")
+    return password
