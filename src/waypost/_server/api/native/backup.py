@@ -33,15 +33,7 @@ class Backup:
         pass an empty string.
         """
         if what in ("default", "linearizable"):
-            self.end()
-            self._registry.backups.admit()
-            is_linearizable = what == "linearizable"
-            _, chunks = await self._registry.backup(
-                "linearizable" if is_linearizable else "default"
-            )
-            self.end()  # Discard any other backup that was started during the await.
-            self._chunks = chunks
-            self._registry.backups.open += 1
+            await self._start(is_linearizable=what == "linearizable")
         elif what:
             raise Invalid(
                 f"The backup request {what!r} is invalid. Send 'default' or 'linearizable' to "
@@ -64,6 +56,15 @@ class Backup:
         if not data:
             self.end()
         return bytes(data)
+
+    async def _start(self, *, is_linearizable: bool) -> None:
+        self.end()
+        self._registry.backups.admit()
+        _, chunks = await self._registry.backup("linearizable" if is_linearizable else "default")
+
+        self.end()  # Discard any other backup that was started during the await.
+        self._chunks = chunks
+        self._registry.backups.open += 1
 
     def end(self) -> None:
         """Discard the backup. Dropping the iterator releases its catalog snapshot."""

@@ -54,42 +54,40 @@ def prepare_commands(
     client's checks, and records its address in them.
     """
     # The error for a single command names the field that is too large.
-    if (
-        len(commands) != 1
-        and not 0 < (cost := sum(map(cost_of, commands))) <= COMMANDS_PER_WRITE_MAX
-    ):
-        raise Invalid(
-            f"The write has {cost} commands and check definitions. Send 1 to "
-            f"{COMMANDS_PER_WRITE_MAX} per frame.",
-            field="commands",
-        )
+    if len(commands) != 1:
+        cost = sum(map(cost_of, commands))
+        if not 0 < cost <= COMMANDS_PER_WRITE_MAX:
+            raise Invalid(
+                f"The write has {cost} commands and check definitions. Send 1 to "
+                f"{COMMANDS_PER_WRITE_MAX} per frame.",
+                field="commands",
+            )
 
     is_registering = False
     catalog = node.catalog
     for place, command in enumerate(commands):
+        if not isinstance(command, Deregister):
+            is_registering = True
+
         if isinstance(command, Register):
-            is_registering = True
             commands[place] = prepare_takeover(catalog, _registration(command, session))
-            continue
+            continue  # ``_registration`` has validated all fields.
+
         if isinstance(command, RegisterChecked):
-            is_registering = True
             validate_checks(command.checks)
             checks = checks_from(command.checks)
             checked = RegisterChecked(_registration(command.register, session), checks)
             commands[place] = prepare_takeover(catalog, checked)
         elif isinstance(command, CheckCommand):
-            is_registering = True
             validate_check_command(command)
             commands[place] = _check_command(command, checks_from)
         elif isinstance(command, DrainHost):
-            is_registering = True
             commands[place] = validate_host_drain(command)
         elif isinstance(command, RecordRun):
-            is_registering = True
             commands[place] = _run_record(command, session)
         else:
-            is_registering |= not isinstance(command, Deregister)
-            commands[place] = canonical = _with_canonical_service(command)
+            canonical = _with_canonical_service(command)
+            commands[place] = canonical
             _validate(canonical, node, session)
 
         validate_fields(commands[place])

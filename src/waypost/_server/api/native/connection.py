@@ -116,10 +116,8 @@ class NativeConnection(FramedConnection):
         elif self.handler.is_handshake_done or not self._divert_first_frames(frames):
             self._take(frames)
 
-        if (
-            self._reader.unfinished_bytes != self._unfinished_bytes
-            and self.handler.is_handshake_done
-        ):
+        has_size_changed = self._reader.unfinished_bytes != self._unfinished_bytes
+        if has_size_changed and self.handler.is_handshake_done:
             self._count_unfinished()
 
     def _count_unfinished(self) -> None:
@@ -138,7 +136,8 @@ class NativeConnection(FramedConnection):
         """Close the connection within a time slice, after the frames that are waiting for one."""
         if self.transport is None or self.is_tls:
             return False  # A TLS transport always closes itself.
-        if self._scheduler.has_time() and not (self._held_back and self._is_resuming):
+        has_waiting_frames = self._held_back and self._is_resuming
+        if self._scheduler.has_time() and not has_waiting_frames:
             return False
         self._scheduler.defer(self._close_when_handled, Priority.INPUT)
         return True
@@ -195,7 +194,11 @@ class NativeConnection(FramedConnection):
         This is the case if the connection is rejected, or if the frames come from another cluster
         node.
         """
-        first_bytes = len(frames[0][2]) if frames else self._reader.unfinished_bytes
+        if frames:
+            _, _, body = frames[0]
+            first_bytes = len(body)
+        else:
+            first_bytes = self._reader.unfinished_bytes
         if first_bytes > HANDSHAKE_BYTES_MAX:
             self.hang_up(
                 ProtocolViolation(
@@ -204,23 +207,24 @@ class NativeConnection(FramedConnection):
             )
             return True
 
-        return bool(frames) and (
-            self._hand_over_peer(frames) or self._reject_if_full() or self._open_tunnel(frames[0])
-        )
+        if not frames:
+            return False
+        if self._hand_over_peer(frames):
+            return True
+        if self._reject_if_full():
+            return True
+        return self._open_tunnel(frames[0])
 
     def _open_tunnel(self, frame: Frame) -> bool:
         """Pass the connection to another API if the frame is from an agent, and return True."""
-        (kind, frame_id, body), transport = frame, self.transport
+        kind, frame_id, body = frame
+        transport = self.transport
         if kind != wire.AGENT_TUNNEL or transport is None:
             return False
+
         try:
             tunnel = agent_wire.decode_agent_tunnel(body)
-            validate_node(NodeEntry(tunnel.name, tunnel.address))
-            principal = self.client_info.identify(tunnel.token)
-            namespace = tunnel.namespace and validate_namespace(tunnel.namespace)
-            default = AgentDefault(namespace or identity_namespace(principal), tunnel.default_hash)
-            agent = ForwardingAgent(tunnel.name, tunnel.address, principal, default)
-            agent.require_grant()
+            agent = self._authorize_agent(tunnel)
             protocol = self._agent_apis.accept_tunnel(tunnel.api, agent, self.is_tls)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             self.abort()
@@ -232,6 +236,18 @@ class NativeConnection(FramedConnection):
             transport.set_protocol(protocol)
             protocol.connection_made(transport)
         return True
+
+    def _authorize_agent(self, tunnel: agent_wire.AgentTunnel) -> ForwardingAgent:
+        """Return the agent that asks for a tunnel. Raise an error if it may not open one."""
+        validate_node(NodeEntry(tunnel.name, tunnel.address))
+        principal = self.client_info.identify(tunnel.token)
+
+        namespace = validate_namespace(tunnel.namespace) if tunnel.namespace else ""
+        default = AgentDefault(namespace or identity_namespace(principal), tunnel.default_hash)
+
+        agent = ForwardingAgent(tunnel.name, tunnel.address, principal, default)
+        agent.require_grant()
+        return agent
 
     def _hand_over_peer(self, frames: list[Frame]) -> bool:
         """Pass the connection to the peer protocol if the first frame is from another cluster node.
@@ -294,7 +310,8 @@ class NativeConnection(FramedConnection):
         if not self.handler.is_handshake_done:
             if self._reject_if_full():
                 return
-            if (asked_ns := self.handler.standing_asked_ns) is not None:
+            asked_ns = self.handler.standing_asked_ns
+            if asked_ns is not None:
                 if now_ns - asked_ns > _STANDING_IDLE_NS:
                     self.abort()
                 return
@@ -312,7 +329,8 @@ class NativeConnection(FramedConnection):
             self._extend_idle_deadline()
 
         silent_ns = now_ns - self.last_contact_ns
-        if silent_ns > (SILENT_MS + wire.DEADLINE_MS) * 1_000_000 and not self.handler.session.id:
+        is_unresponsive = silent_ns > (SILENT_MS + wire.DEADLINE_MS) * 1_000_000
+        if is_unresponsive and not self.handler.session.id:
             log.info("Closing a connection that has been idle for %.1f s.", silent_ns / 1e9)
             self.abort()
         elif silent_ns > SILENT_MS * 1_000_000 and self.handler.is_handshake_done:

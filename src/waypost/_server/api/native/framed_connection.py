@@ -154,8 +154,11 @@ class FramedConnection(asyncio.Protocol, ABC):
     def _resume_soon(self) -> None:
         if not self._is_resuming:
             self._is_resuming = True
-            is_read = bool(self._held_back) and self._held_back[0][0] not in _URGENT_KINDS
-            priority = Priority.INPUT if is_read else Priority.URGENT
+            priority = Priority.URGENT
+            if self._held_back:
+                next_kind, _, _ = self._held_back[0]
+                if next_kind not in _URGENT_KINDS:
+                    priority = Priority.INPUT
             self._scheduler.defer(self._resume, priority, self.client_info.account)
 
     def _resume(self) -> None:
@@ -206,8 +209,9 @@ class FramedConnection(asyncio.Protocol, ABC):
         """
         self._extend_idle_deadline()
         now_ns = self._clock()
-        is_pending = self._pinged_ns > max(self.last_contact_ns, now_ns - SILENT_MS * 1_000_000)
-        if ping_id or not is_pending:
+        is_unanswered = self._pinged_ns > self.last_contact_ns
+        is_recent = self._pinged_ns > now_ns - SILENT_MS * 1_000_000
+        if ping_id or not (is_unanswered and is_recent):
             self._pinged_ns = now_ns
             self.send(wire.PING, ping_id)
 
@@ -255,7 +259,9 @@ class FramedConnection(asyncio.Protocol, ABC):
         """Write the buffered frames to the transport."""
         # A fan-out calls this for every watcher. Python code is slow between system calls, so the
         # usual case calls no other Python function.
-        frames, self._outbox, transport = self._outbox, bytearray(), self.transport
+        frames = self._outbox
+        self._outbox = bytearray()
+        transport = self.transport
         if frames and transport is not None and not transport.is_closing():
             if len(frames) > WRITE_BUFFER_BYTES and self.is_tls:
                 write_to_tls(transport, frames)
@@ -271,12 +277,10 @@ class FramedConnection(asyncio.Protocol, ABC):
             self.client_info.note("denied", operation)
         elif isinstance(error, Unauthenticated):
             self.client_info.note_refusal(error)
-        fault = wire.Fault(
-            error.code,
-            error.message,
-            error.cluster if isinstance(error, Unauthenticated) else getattr(error, "field", ""),
-            getattr(error, "retry_after", 0.0),
-        )
+
+        field = error.cluster if isinstance(error, Unauthenticated) else getattr(error, "field", "")
+        retry_after = getattr(error, "retry_after", 0.0)
+        fault = wire.Fault(error.code, error.message, field, retry_after)
         self.send(wire.FAULT, frame_id, wire.encode(fault))
 
     def hang_up(self, why: WaypostError) -> None:

@@ -100,6 +100,8 @@ _TASK_BYTES: Final = 1_024
 """The approximate memory that a waiting task uses."""
 _TAG_BYTES: Final = 64
 """The approximate memory that a decoded tag uses in addition to its text."""
+_ATTEMPTS_FACTOR: Final = 4
+"""The approximate memory that a decoded report of attempts uses per byte of its frame."""
 _LISTED_AT_ONCE: Final = 2_000
 """The largest instance count for which the service list is built synchronously.
 
@@ -177,7 +179,7 @@ class RequestHandler:
         self._agent_apis = agent_apis
         self._node = node
         self._features = features
-        self._registry = registry = features.registry
+        self._registry = features.registry
         self._reads: ReadView
         """A view of the local site's data, filtered by the client's permissions.
 
@@ -188,14 +190,14 @@ class RequestHandler:
         self._tasks: set[asyncio.Task[None]] = set()
         self.session = ConnectionSession(connection, node, features, self)
         self._watches = NativeWatches(connection, self.session, node, features)
-        self._backup = Backup(registry)
+        self._backup = Backup(features.registry)
         self._audit_chunks: Iterator[bytes] = iter(())
         self._principal: Principal | None = None
-        self._signed_stamp: str | None = None
-        """The stamp in the latest certificate for mutual TLS that this connection has requested."""
         """The authenticated principal, or None if the client is anonymous and authentication is not
         enforced.
         """
+        self._signed_stamp: str | None = None
+        """The stamp in the latest certificate for mutual TLS that this connection has requested."""
         self.is_handshake_done = False
         self.standing_asked_ns: int | None = None
         """The time of the latest STANDING request that has preceded HELLO."""
@@ -267,7 +269,8 @@ class RequestHandler:
 
             principal.refresh()
             self._update_views()
-            if principal.identity.grants.admin != (principal.usage is None):
+            was_admin = principal.usage is None  # Only admins have no limits.
+            if principal.identity.grants.admin != was_admin:
                 raise Unavailable(
                     "The limits for this client have changed. Reconnect to apply them."
                 )
@@ -341,7 +344,11 @@ class RequestHandler:
         match kind:
             case wire.SEEN:
                 seen = wire.decode_seen(body)
-                self._watches.seen(frame_id, *((seen, {}) if isinstance(seen, int) else seen))
+                if isinstance(seen, int):
+                    self._watches.seen(frame_id, seen, {})
+                else:
+                    revision, connections = seen
+                    self._watches.seen(frame_id, revision, connections)
             case wire.HELLO:
                 self._hello(frame_id, wire.decode_hello(body))
             case wire.ATTACH:
@@ -464,9 +471,14 @@ class RequestHandler:
         agents = self._features.agents
         if kind == wire.AGENT_REPORT:
             report = _bounded(agent_wire.decode_agent_report(body))
-            work = agents.machines.leave if report.is_leaving else agents.report
-            work = agents.machines.note_stop if report.is_stopping else work
-            self._respond_later(frame_id, wire.PIECE, partial(work, report), is_urgent=True)
+            work: Callable[[], Coroutine[Any, Any, object]]
+            if report.is_stopping:
+                work = partial(agents.machines.note_stop, report)
+            elif report.is_leaving:
+                work = partial(agents.machines.leave, report)
+            else:
+                work = partial(agents.report, report)
+            self._respond_later(frame_id, wire.PIECE, work, is_urgent=True)
         elif kind == wire.AGENT_RESULTS:
             batch = _bounded(agent_wire.decode_agent_results(body))
             self._respond_later(frame_id, wire.PIECE, lambda: agents.store(batch), len(body))
@@ -533,7 +545,8 @@ class RequestHandler:
             )
         report = decode_attempt_report(body)
         attempts = self._features.attempts
-        self._respond_later(frame_id, wire.PIECE, lambda: attempts.accept(report), 4 * len(body))
+        size = _ATTEMPTS_FACTOR * len(body)
+        self._respond_later(frame_id, wire.PIECE, lambda: attempts.accept(report), size)
 
     def _hello(self, frame_id: int, hello: wire.Hello) -> None:
         if hello.version < 1:
@@ -575,33 +588,42 @@ class RequestHandler:
                 f"{CLIENT_CHARS_MAX}. Use a shorter random id."
             )
 
-        self.client = self._connection.client_info.client_id = hello.client
+        self.client = hello.client
+        self._connection.client_info.client_id = hello.client
         self._connection.addresses = self._node.client_addresses
-        welcome = wire.Welcome(
-            min(hello.version, wire.PROTOCOL_VERSION),
-            self._node.name,
-            self._node.cluster,
-            self._node.revision,
-            wire.PING_MS,
-            wire.DEADLINE_MS,
-            self._connection.addresses,
-            self._node.leader,
-            0 if self._principal is None else left_ms(self._node, self._principal.until_ms),
-            self._reads.site_names,
-            self._node.age_ms if self._node.is_cut_off else 0,
-            self._node.settings.public_host if is_loopback(self._client_address) else "",
-            self._features.traffic.interval_ms if hello.traffic else 0,
-            identity_namespace(self._principal),
-            self._node.catalog.identities.has_namespaces,
-            self._node.settings.site,
-        )
-
-        self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
+        self._connection.send(wire.WELCOME, frame_id, wire.encode(self._welcome(hello)))
 
         going = self._connection.unsent_going
         self._connection.unsent_going = None
         if going is not None:
             self._connection.send(wire.GOING, 0, going)
+
+    def _welcome(self, hello: wire.Hello) -> wire.Welcome:
+        node = self._node
+        principal = self._principal
+        token_left_ms = 0 if principal is None else left_ms(node, principal.until_ms)
+        cut_off_ms = node.age_ms if node.is_cut_off else 0
+        public_host = node.settings.public_host if is_loopback(self._client_address) else ""
+        traffic_interval_ms = self._features.traffic.interval_ms if hello.traffic else 0
+
+        return wire.Welcome(
+            min(hello.version, wire.PROTOCOL_VERSION),
+            node.name,
+            node.cluster,
+            node.revision,
+            wire.PING_MS,
+            wire.DEADLINE_MS,
+            self._connection.addresses,
+            node.leader,
+            token_left_ms,
+            self._reads.site_names,
+            cut_off_ms,
+            public_host,
+            traffic_interval_ms,
+            identity_namespace(principal),
+            node.catalog.identities.has_namespaces,
+            node.settings.site,
+        )
 
     def _log_in(self, frame_id: int, text: str) -> None:
         """Exchange a JWT for a token, and keep the connection open until that token expires."""
@@ -679,9 +701,8 @@ class RequestHandler:
             )
 
         key = requested_key(wire.decode_bytes(body), principal.sha256)
-        return client_certificate(principal.sha256, key, secret.clients_key).public_bytes(
-            Encoding.PEM
-        )
+        certificate = client_certificate(principal.sha256, key, secret.clients_key)
+        return certificate.public_bytes(Encoding.PEM)
 
     async def _audit(self, kind: int, ago_ms: int) -> bytes:
         """Return the next chunk of the audit log or the access log.
@@ -706,7 +727,8 @@ class RequestHandler:
         reads = self._across
         is_behind = request.min_revision and request.min_revision > reads.revision
         is_fresh = request.consistency == "default" and not is_behind
-        if is_fresh and (encoded := reads.resolve_encoded(request)) is not None:
+        encoded = reads.resolve_encoded(request) if is_fresh else None
+        if encoded is not None:
             self._connection.send(wire.RESOLVED, frame_id, encoded)
         else:
             # This lookup raises Denied if the client lacks access, before a task is started.

@@ -27,42 +27,46 @@ The limit bounds the memory for one request, and fits the mapping of 10,000 Dubb
 
 async def inspect(request: wire.Inspect, features: Features, reads: ReadView) -> bytes:
     """Return the JSON document that an INSPECT request selects."""
-    request = replace(request, service=request.service and validate_service(request.service))
+    if request.service:
+        request = replace(request, service=validate_service(request.service))
+    return msgspec.json.encode(await _document_of(request, features, reads))
+
+
+async def _document_of(request: wire.Inspect, features: Features, reads: ReadView) -> object:
     diagnostics = features.diagnostics
     match request.what:
         case "history":
-            return msgspec.json.encode(await diagnostics.history(request))
+            return await diagnostics.history(request)
         case "services":
-            return msgspec.json.encode(await reads.at_site(request.site).list_from())
+            return await reads.at_site(request.site).list_from()
         case "keys":
-            return msgspec.json.encode(await _texts_under(request.prefix, features, reads))
+            return await _texts_under(request.prefix, features, reads)
         case "overrides":
-            return msgspec.json.encode(await features.overrides.listed(request.service))
+            return await features.overrides.listed(request.service)
         case "splits":
             await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
-            return msgspec.json.encode(await features.routing.listed(request.service))
+            return await features.routing.listed(request.service)
         case "rollouts":
-            return msgspec.json.encode(await features.rollouts.listed())
+            return await features.rollouts.listed()
         case "traffic" if not request.service:
-            return msgspec.json.encode(await diagnostics.traffic())
+            return await diagnostics.traffic()
         case "traffic":
-            service = validate_service(request.service)
-            return msgspec.json.encode(await diagnostics.service_traffic(service))
+            return await diagnostics.service_traffic(validate_service(request.service))
         case "routes":
-            return msgspec.json.encode(await diagnostics.routes())
+            return await diagnostics.routes()
         case "whoami":
-            return msgspec.json.encode(_whoami(features.registry.node))
+            return _whoami(features.registry.node)
         case "bundle":
-            return msgspec.json.encode(await node_bundle(features.registry, features.config))
+            return await node_bundle(features.registry, features.config)
         case "programs":
-            return msgspec.json.encode(await diagnostics.programs(request.service))
+            return await diagnostics.programs(request.service)
         case "applications":
-            return msgspec.json.encode(await diagnostics.applications())
+            return await diagnostics.applications()
         case "states":
-            return msgspec.json.encode(await diagnostics.states())
+            return await diagnostics.states()
         case "service":
             await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
-            return msgspec.json.encode(await diagnostics.details(validate_service(request.service)))
+            return await diagnostics.details(validate_service(request.service))
 
 
 def _whoami(node: Node) -> Whoami:
@@ -70,14 +74,11 @@ def _whoami(node: Node) -> Whoami:
         return Whoami("", Grants(), node.catalog.mode)
     identity = principal.identity
     mode = node.catalog.mode
-    holder = next(
-        (
-            credential.holder
-            for credential in identity.credentials
-            if credential.sha256 == principal.sha256
-        ),
-        "",
-    )
+    holder = ""
+    for credential in identity.credentials:
+        if credential.sha256 == principal.sha256:
+            holder = credential.holder
+            break
     return Whoami(identity.name, identity.grants, mode, left_ms(node, principal.until_ms), holder)
 
 
@@ -111,9 +112,12 @@ async def checked_of(reads: ReadView, service: str) -> provider_wire.Checked:
         async for record in cooperatively(catalog.records(service))
     }
 
-    async for key in cooperatively(await sorted_cooperatively(node_by_id)):
-        states += checks.own((service, key))
-    async for node in cooperatively(await sorted_cooperatively({*node_by_id.values()} - {""})):
+    instance_ids = await sorted_cooperatively(node_by_id)
+    async for instance_id in cooperatively(instance_ids):
+        states += checks.own((service, instance_id))
+
+    nodes = await sorted_cooperatively(set(node_by_id.values()) - {""})
+    async for node in cooperatively(nodes):
         states += checks.of_node(node)
 
     states.sort(key=lambda state: -SEVERITIES[state.status])

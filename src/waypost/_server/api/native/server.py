@@ -90,7 +90,8 @@ class NativeServer:
         """The connections that have yet to be asked to move to another node."""
         self._sent: deque[list[NativeConnection]] = deque()
         """The connections that were asked to move in each of the recent rebalancing rounds."""
-        self._is_stopping = self._has_stopped = False
+        self._is_stopping = False
+        self._has_stopped = False
         self._native_port: NativePort | None = None
         self._idle_checker: asyncio.Task[None] | None = None
 
@@ -148,10 +149,13 @@ class NativeServer:
             for connection in self._sent.popleft():
                 connection.is_going_away = False
 
-        leaving = sum(connection in self._connections for sent in self._sent for connection in sent)
+        leaving = 0
+        for asked in self._sent:
+            leaving += len([connection for connection in asked if connection in self._connections])
         staying = [connection for connection in self._connections if connection.can_move]
+        wanted = max(0, len(places) - leaving)
         # In a fixed order, a few clients that never move would get all the requests.
-        sent = random.sample(staying, min(len(staying), max(0, len(places) - leaving)))
+        sent = random.sample(staying, min(len(staying), wanted))
 
         for connection, place in zip(sent, places, strict=False):
             connection.going(is_stopping=False, to=place)
@@ -197,10 +201,12 @@ class NativeServer:
         while self._connections and idle_steps < _IDLE_STEPS_MAX and loop.time() < end:
             before = len(self._connections)
             await self._until_left(_STEP_S)
-            idle_steps = (
-                idle_steps + 1 if len(self._connections) == before and not self._to_notify else 0
-            )
-            if len(self._connections) == before:
+            has_stalled = len(self._connections) == before
+            if has_stalled and not self._to_notify:
+                idle_steps += 1
+            else:
+                idle_steps = 0
+            if has_stalled:
                 self._send_going(LEAVING_MAX)
 
         self._send_going(len(self._to_notify))
@@ -253,7 +259,11 @@ class NativeServer:
 
             before = addresses
             addresses = self._node.client_addresses
-            unchanged = unchanged + 1 if addresses == before and not self._node.is_cut_off else 0
+            if addresses == before and not self._node.is_cut_off:
+                unchanged += 1
+            else:
+                unchanged = 0
+            are_addresses_stable = unchanged >= STABLE_CHECKS
 
             unchecked = self.connections
             while unchecked:
@@ -266,7 +276,9 @@ class NativeServer:
 
                 due = loop.time()
                 while unchecked and has_time():
-                    if (connection := unchecked.pop()) in self._connections:
-                        if unchanged >= STABLE_CHECKS and connection.addresses != addresses:
-                            connection.send_addresses(addresses)
-                        connection.check_idle(now_ns)
+                    connection = unchecked.pop()
+                    if connection not in self._connections:
+                        continue
+                    if are_addresses_stable and connection.addresses != addresses:
+                        connection.send_addresses(addresses)
+                    connection.check_idle(now_ns)

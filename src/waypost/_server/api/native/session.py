@@ -85,7 +85,8 @@ class ConnectionSession:
             self.refusal = error
             raise
 
-        self.attaching, self.name = session, attach.session
+        self.attaching = session
+        self.name = attach.session
         self._connection.write_began()
         offer = partial(self._offer, command, _Attaching(self, command), frame_id)
         self._node.writes.gather(session, offer)
@@ -93,8 +94,9 @@ class ConnectionSession:
     @property
     def account(self) -> str:
         """The account that the client's address tests count toward, or "" for none."""
-        usage = self.principal and self.principal.usage
-        return usage.account if usage else ""
+        if self.principal is None or self.principal.usage is None:
+            return ""
+        return self.principal.usage.account
 
     def id_of(self, session: str) -> str:
         """Convert a session name chosen by the client to the session's id in the catalog."""

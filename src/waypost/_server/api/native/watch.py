@@ -155,9 +155,11 @@ class NativeWatch:
 
     def send_request(self, revision: int) -> None:
         """Ask the client to confirm a revision, as soon as all of it has been sent."""
-        self._unsent_request = 0 if self._unsent is None else revision
         if self._unsent is None:
+            self._unsent_request = 0
             self._connection.send(wire.CONFIRM, self._id, wire.encode(revision))
+        else:
+            self._unsent_request = revision
 
     def send_changes(self, batch: ChangeBatch) -> None:
         """Send a batch of changes to the client.
@@ -166,9 +168,11 @@ class NativeWatch:
         """
         if self._ruled == ALL:
             # A new service may have had its rule for long, so repeat the rule with every change.
-            names = iter({*batch.rerouted, *(c.record.instance.service for c in batch.changes)})
-            while self._send_rules(names, batch.rerouted):
-                pass
+            changed = {change.record.instance.service for change in batch.changes}
+            names = iter(changed.union(batch.rerouted))
+            has_more = True
+            while has_more:
+                has_more = self._send_rules(names, batch.rerouted)
 
         if not batch.changes:
             self.send_bookmark(batch.revision)
@@ -213,13 +217,14 @@ class NativeWatch:
         """Send one frame with the rules of the next services. Return True if more may remain."""
         catalog = self.reads.catalog
         frame_names = list(islice(names, RULES_PER_FRAME))
-        rules = {name: catalog.routing(name) for name in frame_names if catalog.shows(name)}
-        sent = {
-            name: _for_consumers(rule) for name, rule in rules.items() if rule or name in rerouted
-        }
+        rules: dict[ServiceName, dict[str, object] | None] = {}
+        for name in filter(catalog.shows, frame_names):
+            rule = catalog.routing(name)
+            if rule or name in rerouted:
+                rules[name] = _for_consumers(rule)
 
-        if sent:
-            self._connection.send(wire.RULES, self._id, wire.encode(sent))
+        if rules:
+            self._connection.send(wire.RULES, self._id, wire.encode(rules))
         return len(frame_names) == RULES_PER_FRAME
 
     def request_sample(self) -> None:
@@ -304,17 +309,10 @@ class NativeWatches:
         if service != ALL and (watch.holds_other_sites or not watch.since):
             _require_sites(reads.across_sites(), service, watch)
 
-        if watch_id in self._open:
-            raise Invalid(
-                f"A watch with id {watch_id} is already open. Use a different id.", field="id"
-            )
-        if len(self._open) >= wire.WATCHES_PER_CONNECTION_MAX:
-            raise Overloaded(
-                f"This connection already has {wire.WATCHES_PER_CONNECTION_MAX} open watches. Use "
-                "a single watch for all services, or open another connection."
-            )
+        self._require_room(watch_id)
 
-        usage = self._usage = identity_usage(principal)
+        usage = identity_usage(principal)
+        self._usage = usage
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
 
@@ -346,15 +344,26 @@ class NativeWatches:
         # Check a separate permission before sending weights. The name 'orders.b' can mean the
         # service 'orders' at site b or the unrelated service 'orders.b'. A grant for 'orders'
         # allows watching that name, but must not expose the load data of 'orders.b'.
-        if watch.weights and (
-            limited is None or may_request(limited.identity, wire.WATCH, service)
-        ):
+        may_see_weights = limited is None or may_request(limited.identity, wire.WATCH, service)
+        if watch.weights and may_see_weights:
             self._features.load_rounds.listen(service, native.send_weights)
 
         if watch.consumer and service:
             name = partial(self.consumer_name, principal, watch.consumer[:CONSUMER_CHARS_MAX])
             native.consumer = Consumer(identity_name(principal), name, native.request_sample)
             self._node.observers.consumers.add(service, native.consumer)
+
+    def _require_room(self, watch_id: int) -> None:
+        """Raise an error if the id is in use, or if the connection has too many watches."""
+        if watch_id in self._open:
+            raise Invalid(
+                f"A watch with id {watch_id} is already open. Use a different id.", field="id"
+            )
+        if len(self._open) >= wire.WATCHES_PER_CONNECTION_MAX:
+            raise Overloaded(
+                f"This connection already has {wire.WATCHES_PER_CONNECTION_MAX} open watches. Use "
+                "a single watch for all services, or open another connection."
+            )
 
     def _resume_at(self, watch: wire.Watch) -> int:
         """Return the revision after which a watch can resume, or 0 if it needs a snapshot.
@@ -364,7 +373,8 @@ class NativeWatches:
         that revision for other changes.
         """
         startup = self._node.startup
-        is_from_before = watch.since_age_ms * 1_000_000 > self._opened_ns - startup.started_ns
+        uptime_at_connect_ns = self._opened_ns - startup.started_ns
+        is_from_before = watch.since_age_ms * 1_000_000 > uptime_at_connect_ns
         if is_from_before and watch.since > startup.revision:
             self._features.registry.rollback.note_client_revision(watch.since)
             return 0
@@ -453,9 +463,12 @@ def _for_consumers(rule: RoutingRule | None) -> dict[str, object] | None:
     """
     if rule is None:
         return None
-    rollout = rule.rollout and {
-        "version": rule.rollout.version,
-        "limit": rule.rollout.limit,
-        "state": rule.rollout.state,
-    }
+
+    rollout = None
+    if rule.rollout is not None:
+        rollout = {
+            "version": rule.rollout.version,
+            "limit": rule.rollout.limit,
+            "state": rule.rollout.state,
+        }
     return {**msgspec.structs.asdict(rule), "rollout": rollout, "accepted": ()}
