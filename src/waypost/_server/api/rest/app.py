@@ -94,7 +94,9 @@ class RestApi(HttpApi[Operation]):
         path = request.path
         query = request.query_string
         name = path.removeprefix(_SERVICES_PREFIX)
-        if name == path or (query and query != _LINEARIZABLE):
+        is_lookup = name != path
+        has_other_query = query and query != _LINEARIZABLE
+        if not is_lookup or has_other_query:
             return None
 
         started = time.perf_counter()
@@ -125,7 +127,8 @@ class RestApi(HttpApi[Operation]):
     ) -> None:
         """Record the metrics of a request."""
         route = "(unknown)" if resource is None else resource.path
-        method = method if resource is not None and method in resource.methods else "(other)"
+        if resource is None or method not in resource.methods:
+            method = "(other)"
         self.state.metrics.observe(route, method, status, time.perf_counter() - started_s)
 
     def _resolve_response(self, service: _EncodedService, request: Request) -> BufferedResponse:
@@ -158,8 +161,11 @@ class RestApi(HttpApi[Operation]):
         return cached
 
     def _route_of(self, request: Request) -> tuple[Operation | None, dict[str, str]]:
-        resource, parameters = self.router.find(request.path) or (None, {})
-        return None if resource is None else resource.methods.get(request.method), parameters
+        matched = self.router.find(request.path)
+        if matched is None:
+            return None, {}
+        resource, parameters = matched
+        return resource.methods.get(request.method), parameters
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:
         """Return the token hash of a console login or session, if the console uses the route."""
@@ -195,12 +201,11 @@ class RestApi(HttpApi[Operation]):
         self, route: Operation, request: Request, parameters: dict[str, str]
     ) -> Awaitable[Response]:
         """Validate the request's parameters and body, then call the operation's handler."""
-        text = request.query_string
-        query = (
-            Parameters(text, [parameter.name for parameter in route.parameters])
-            if text
-            else _NO_QUERY
-        )
+        query = _NO_QUERY
+        if request.query_string:
+            known = [parameter.name for parameter in route.parameters]
+            query = Parameters(request.query_string, known)
+
         call = Call.of(self.state, self.reads, request, parameters, query)
         if request.body is None:
             return _call_after_body(route, call)

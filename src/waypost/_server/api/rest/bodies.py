@@ -177,7 +177,9 @@ Id = Annotated[str, Meta(extra_json_schema=dict(ID_SCHEMA))]
 
 def _seconds(description: str, least_ms: int, most_ms: int, *, or_none: bool = False) -> Meta:
     span = {"type": "number", "minimum": least_ms / 1000, "maximum": most_ms / 1000}
-    return _documented(description, **({"anyOf": [{"const": 0}, span]} if or_none else span))
+    if or_none:
+        return _documented(description, anyOf=[{"const": 0}, span])
+    return _documented(description, **span)
 
 
 class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -424,9 +426,14 @@ def _ms(seconds: float) -> int:
 
     The result is rounded so that an out-of-range value stays out of range and fails validation.
     """
-    exact = round(min(max(seconds, -1.0), 1e12) * 1000, 6)
+    finite = min(max(seconds, -1.0), 1e12)
+    exact = round(finite * 1000, 6)  # Remove the error of the floating-point multiplication.
+
+    # Round small values down, away from a minimum, and large values up, away from a maximum.
     whole = math.floor(exact) if exact < 1e6 else math.ceil(exact)
-    return whole or (-1 if seconds else 0)
+    if whole == 0 and seconds != 0:
+        return -1  # Zero would be valid, because it means "none".
+    return whole
 
 
 # Request bodies
@@ -842,9 +849,11 @@ def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
         )
 
     field = path or "body"
-    if (match := _WRONG_VALUE.fullmatch(text)) and (allowed := get_args(_type_at(path, kind))):
-        why = none_of(match[1], sorted(allowed))
-        return Invalid(f"The field {field!r} is invalid. {why}", field=field)
+    if (match := _WRONG_VALUE.fullmatch(text)) is not None:
+        allowed = get_args(_type_at(path, kind))
+        if allowed:
+            why = none_of(match[1], sorted(allowed))
+            return Invalid(f"The field {field!r} is invalid. {why}", field=field)
     return Invalid(f"The field {field!r} is invalid. {text}.", field=field)
 
 
@@ -855,7 +864,6 @@ def _type_at(path: str, kind: Any) -> Any:
             return None
         kind = get_type_hints(kind)[name]
         while get_origin(kind) not in (None, Literal):  # Unwrap unions and collections.
-            kind = [argument for argument in get_args(kind) if argument not in (type(None), ...)][
-                -1
-            ]
+            inner = [argument for argument in get_args(kind) if argument not in (type(None), ...)]
+            kind = inner[-1]
     return kind

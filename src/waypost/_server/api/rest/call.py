@@ -78,8 +78,8 @@ class Call(msgspec.Struct):
         call = Call(state, state.features, state.features.registry, reads, request, query)
 
         if "service" in parameters:
-            call.name = name = full_name(parameters["service"], request.namespace)
-            call.service = validate_service(name)
+            call.name = full_name(parameters["service"], request.namespace)
+            call.service = validate_service(call.name)
         if "id" in parameters:
             call.id = parameters["id"]
             validate_instance_id(call.id)

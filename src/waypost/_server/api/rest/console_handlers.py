@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from datetime import UTC, datetime
 from functools import cache
-from itertools import islice
+from itertools import chain, islice
 from typing import Annotated, Any, Final, get_args
 
 import msgspec
@@ -39,6 +39,8 @@ LISTED_MAX: Final = 200
 """The maximum number of keys, agents or audit entries per response, which keeps it small."""
 AUDIT_OFFSET_MAX: Final = 10_000
 """The number of audit entries that can be skipped. The node holds the skipped ones in memory."""
+_AUDIT_PERIOD_MS: Final = 86_400_000
+"""The console shows the audit entries of the last day."""
 VALUE_BYTES_SHOWN: Final = 16_384
 """The maximum size of a value that is included in a key listing.
 
@@ -233,6 +235,7 @@ async def service_at(call: Call) -> Response:
     if at_ms == NOW_MS:
         failures = [failure async for failure in failures_of(call.reads.catalog, call.service)]
 
+    # Both lists may be long, so encode them in slices, and write the JSON around them by hand.
     middle = b'],"uncertain":%b,"details":%b,"failures":[' % (
         msgspec.json.encode(past.uncertain),
         msgspec.json.encode(await call.features.diagnostics.details(call.service)),
@@ -310,7 +313,8 @@ async def put_override(call: Call, body: OverrideBody) -> Response:
 
 
 async def drop_override(call: Call) -> Response:
-    return await _override(call, OperatorValues(), *get_args(OverrideField))
+    all_fields = get_args(OverrideField)
+    return await _override(call, OperatorValues(), *all_fields)
 
 
 def _full_key(call: Call, name: str) -> str:
@@ -327,16 +331,24 @@ async def list_keys(call: Call) -> Response:
 
     views = list[KeyView]()
     async for chunk in cooperatively(catalog.keys.chunks_under(prefix)):
-        for pair in (each for each in chunk if short_key(each.key) > after):
+        for pair in chunk:
+            key = short_key(pair.key)
+            if key <= after:
+                continue
             if len(views) == limit:
                 return json_response(KeysResponse(views, has_more=True))
-            text = pair.value[:VALUE_BYTES_SHOWN].decode(errors="replace")
-            value = text if text.encode() == pair.value else None
-            key = short_key(pair.key)
+
+            value = _shown_value(pair.value)
             holder = short_key(pair.holder)
             views.append(KeyView(key, value, len(pair.value), pair.revision, holder))
 
     return json_response(KeysResponse(views, has_more=False))
+
+
+def _shown_value(value: bytes) -> str | None:
+    """Return a value as text, or None if it is too long or is not valid UTF-8."""
+    text = value[:VALUE_BYTES_SHOWN].decode(errors="replace")
+    return text if text.encode() == value else None
 
 
 async def change_key(call: Call, body: KeyBody) -> Response:
@@ -358,21 +370,18 @@ async def change_key(call: Call, body: KeyBody) -> Response:
 
 async def identities(call: Call) -> Response:
     state = await call.features.identities.handle(AccessRequest("list"))
-    return json_response(
-        IdentitiesResponse(
-            [
-                IdentitySummary(
-                    each.name,
-                    grants_text(each.grants),
-                    each.tokens,
-                    each.ends_in_ms,
-                    each.instances,
-                    each.is_expired,
-                )
-                for each in state.identities
-            ]
+    summaries = [
+        IdentitySummary(
+            identity.name,
+            grants_text(identity.grants),
+            identity.tokens,
+            identity.ends_in_ms,
+            identity.instances,
+            identity.is_expired,
         )
-    )
+        for identity in state.identities
+    ]
+    return json_response(IdentitiesResponse(summaries))
 
 
 async def audit(call: Call) -> Response:
@@ -389,9 +398,9 @@ async def audit(call: Call) -> Response:
     if not call.registry.status().data_dir:
         return json_response(AuditResponse([]))
 
-    lines = (
-        line for chunk in call.features.identities.audit(86_400_000) for line in chunk.splitlines()
-    )
+    chunks = call.features.identities.audit(_AUDIT_PERIOD_MS)
+    lines = chain.from_iterable(chunk.splitlines() for chunk in chunks)
+    # A deque with a maximum length reads the whole log, and keeps only its last lines.
     last = await asyncio.to_thread(deque[bytes], lines, offset + limit)
     views = islice(reversed(last), offset, None)
     return response_of(await json_array(views, b'{"lines":[', b"]}"), b"application/json", [])

@@ -20,10 +20,12 @@ async def exposition(metrics: Iterable[Metric]) -> bytes:
     """Render metrics in the Prometheus text format."""
     texts: list[bytes] = []
     for family in metrics:
-        for start in range(0, len(family.samples) or 1, _SAMPLES_AT_ONCE):
+        sample_count = max(len(family.samples), 1)  # An empty family still has its HELP and TYPE.
+        for start in range(0, sample_count, _SAMPLES_AT_ONCE):
             text = prometheus_client.generate_latest(_Part(family, start))
-            # The HELP and TYPE lines may appear only once for each family.
-            texts.append(text.split(b"\n", 2)[2] if start else text)
+            if start > 0:  # The HELP and TYPE lines may appear only once for each family.
+                _help, _type, text = text.split(b"\n", 2)
+            texts.append(text)
             await pause()
     return b"".join(texts)
 
@@ -42,10 +44,12 @@ class _Part(Collector):
         for labels, value in self._samples:
             if kind != "histogram":
                 part.add_sample(name, labels, value)
+            elif "le" in labels:
+                part.add_sample(f"{name}_bucket", labels, value)
             else:
-                part.add_sample(
-                    f"{name}_bucket" if "le" in labels else f"{name}_sum", labels, value
-                )
+                part.add_sample(f"{name}_sum", labels, value)
+
+            # The last bucket of a histogram also gives its count.
             if labels.get("le") == "+Inf":
                 others = {label: text for label, text in labels.items() if label != "le"}
                 part.add_sample(f"{name}_count", others, value)

@@ -167,12 +167,13 @@ async def batch(call: Call, body: Batch) -> Response:
                 await asyncio.sleep(0)  # Let the tasks run, so that ``pause`` sees their cost.
                 await pause()
             tasks.append(group.create_task(_result(call, item)))
-            started += 1 + (len(item.checks or ()) if isinstance(item, RegisterItem) else 0)
+            started += 1
+            if isinstance(item, RegisterItem) and item.checks:
+                started += len(item.checks)
 
     results = [task.result() for task in tasks]
-    revision = max(
-        (result.revision for result in results if isinstance(result.revision, int)), default=0
-    )
+    revisions = [result.revision for result in results if isinstance(result.revision, int)]
+    revision = max(revisions, default=0)
     return json_response(BatchReport(revision or call.reads.revision, results))
 
 
@@ -265,7 +266,9 @@ async def resolve(call: Call) -> Response:
     if has_current(call.request.headers, tag):
         return BufferedResponse(304, headers, b"")
 
-    head = service_response(shown, resolved.revision, resolved.age_ms, resolved.source, b"")[:-1]
+    # Encode the other fields, and insert the instances before the closing brace.
+    envelope = service_response(shown, resolved.revision, resolved.age_ms, resolved.source, b"")
+    head = envelope.removesuffix(b"}")
     return response_of(compacted([head, *parts, b"}"]), b"application/json", headers)
 
 
@@ -277,7 +280,9 @@ async def _encoded_instances(call: Call, rows: list[Row]) -> tuple[list[bytes], 
         return (parts, etag(parts)), sum(map(len, parts))
 
     if not is_large(rows):
-        return (await build())[0]
+        encoded, _size = await build()
+        return encoded
+
     # The key is a hash of the rows, so the value is valid for any query, site and principal.
     key = call.service, len(rows), hash(tuple(rows))
     return await call.state.responses.get(key, lambda: Version(0), build, call.service)
@@ -313,7 +318,11 @@ def has_current(headers: Mapping[str, str], tag: str) -> bool:
     tags that a proxy has rewritten, such as ``"DIGITS-gzip"``.
     """
     value = headers.get("if-none-match")
-    return value is not None and (tag[3:-1] in value or "*" in value.replace(",", " ").split())
+    if value is None:
+        return False
+
+    digits = tag[3:-1]  # The tag is W/"DIGITS".
+    return digits in value or "*" in value.replace(",", " ").split()
 
 
 async def watch(call: Call) -> EventStream:
@@ -324,7 +333,10 @@ async def watch(call: Call) -> EventStream:
     """
     services = frozenset(map(call.service_of, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
-    since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
+    if resumed is None:
+        since = call.query.number("since")
+    else:
+        since = read_number("Last-Event-ID", resumed)
 
     streams = call.state.streams
     streams.admit()
@@ -411,7 +423,8 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     _validate_incarnation(call)
     (check,) = call.features.checks.checks_from(call.sender, (body.check(call.check),))
     known = call.reads.catalog.checks.own((call.service, call.id))
-    status = "" if any(state.check.id == check.id for state in known) else body.status
+    exists = any(state.check.id == check.id for state in known)
+    status = "" if exists else body.status
     return json_response(
         Done(await call.features.checks.put(call.service, call.id, check, status=status))
     )

@@ -136,15 +136,17 @@ def _view(
     features: Features, request: Request, principal: Principal | None, login: Login | None
 ) -> SessionView:
     mode = features.logins.mode
-    identity = principal.identity if principal is not None and mode != "open" else None
-    return SessionView(
-        "" if identity is None else identity.name,
-        None if identity is None else msgspec.structs.asdict(identity.grants),
-        mode,
-        0 if login is None or identity is None else login.ends_ms,
-        _login_refusal(features, request),
-        features.logins.https_port if request.client.scheme == "http" else 0,
-    )
+    name = ""
+    grants = None
+    ends_ms = 0
+    if principal is not None and mode != "open":
+        name = principal.identity.name
+        grants = msgspec.structs.asdict(principal.identity.grants)
+        if login is not None:
+            ends_ms = login.ends_ms
+
+    https_port = features.logins.https_port if request.client.scheme == "http" else 0
+    return SessionView(name, grants, mode, ends_ms, _login_refusal(features, request), https_port)
 
 
 def _login_refusal(features: Features, request: Request) -> str:
@@ -167,13 +169,18 @@ def _login_refusal(features: Features, request: Request) -> str:
 def _is_from_plain_page(request: Request) -> bool:
     """Return True if the browser uses plain HTTP, which a proxy on this machine would conceal."""
     origin = _PLAIN_ORIGIN.fullmatch(request.headers.get("origin", ""))
-    return origin is not None and not (is_loopback(origin[1]) or origin[1].endswith(".localhost"))
+    if origin is None:
+        return False
+    host = origin[1]
+    return not (is_loopback(host) or host.endswith(".localhost"))
 
 
 def _hash_of(body: LoginBody) -> bytes:
     # ``parse_connection_string`` would read a file on this machine if the text began with "@".
-    text = body.token.strip().removeprefix("WAYPOST=").strip("'\"").removeprefix("waypost://")
-    return sha256_of(text.rpartition("@")[0] or text)
+    text = body.token.strip().removeprefix("WAYPOST=")
+    text = text.strip("'\"").removeprefix("waypost://")
+    token, _, _addresses = text.rpartition("@")
+    return sha256_of(token or text)
 
 
 def _cookie_name(logins: Logins) -> str:
@@ -188,9 +195,12 @@ def _cookie_of(logins: Logins, request: Request) -> str:
 
     # ``http.cookies`` drops every cookie if another application on the host has set an unusual one.
     # Any other separator or white space would let a subdomain imitate a ``__Host-`` cookie.
-    pairs = (pair.strip(" ") for pair in request.headers.get("cookie", "").split(";"))
     prefix = _cookie_name(logins) + "="
-    return next((pair.removeprefix(prefix) for pair in pairs if pair.startswith(prefix)), "")
+    for pair in request.headers.get("cookie", "").split(";"):
+        cookie = pair.strip(" ")
+        if cookie.startswith(prefix):
+            return cookie.removeprefix(prefix)
+    return ""
 
 
 def _set_cookie(logins: Logins, text: str) -> Header:

@@ -37,11 +37,10 @@ class HttpMetrics:
         ]
 
         latencies: Samples = []
+        bounds = [f"{bound_s:g}" for bound_s in BUCKETS_S] + ["+Inf"]
         for route, counts in self._latencies.items():
-            buckets = zip(
-                (*(f"{each:g}" for each in BUCKETS_S), "+Inf"), accumulate(counts), strict=True
-            )
-            latencies += (({"route": route, "le": bound}, n) for bound, n in buckets)
+            for bound, total in zip(bounds, accumulate(counts), strict=True):
+                latencies.append(({"route": route, "le": bound}, total))
             latencies.append(({"route": route}, self._seconds[route]))
 
         return [

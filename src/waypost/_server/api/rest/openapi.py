@@ -86,7 +86,7 @@ class Operation(Route[Handler], frozen=True, kw_only=True):
     @property
     def is_stream(self) -> bool:
         """True if the response is streamed."""
-        return bool({"text/event-stream", SNAPSHOT_TYPE} & set(map(str, self.responses.values())))
+        return any(kind in ("text/event-stream", SNAPSHOT_TYPE) for kind in self.responses.values())
 
 
 def document(operations: Iterable[Operation]) -> bytes:
@@ -100,9 +100,8 @@ def document(operations: Iterable[Operation]) -> bytes:
 
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
-        paths.setdefault(operation.path, {})[operation.method.lower()] = _operation_schema(
-            operation, by_struct
-        )
+        methods = paths.setdefault(operation.path, {})
+        methods[operation.method.lower()] = _operation_schema(operation, by_struct)
 
     return msgspec.json.encode(
         {
@@ -128,21 +127,27 @@ def _structs_of(operations: Iterable[Operation]) -> list[type[msgspec.Struct]]:
 
 
 def _operation_schema(operation: Operation, by_struct: dict[Any, Any]) -> dict[str, Any]:
+    responses = {
+        str(status): _response(status, kind, by_struct)
+        for status, kind in operation.responses.items()
+    }
+    responses["default"] = {
+        "description": "An error, as an RFC 9457 problem document.",
+        "content": {PROBLEM_TYPE: {"schema": by_struct[Problem]}},
+    }
+
+    in_path = [_in_path(name) for name in _names(operation.path)]
+    # OpenAPI cannot express ``meta.*``.
+    in_query = [
+        _in_query(parameter) for parameter in operation.parameters if parameter.name != "meta.*"
+    ]
+
     schema: dict[str, Any] = {
         "operationId": operation.name,
         "summary": operation.summary,
         "description": f"{operation.description}\n\nPermission: {operation.access.value}".lstrip(),
-        "parameters": [*map(_in_path, _names(operation.path)), *_in_query(operation.parameters)],
-        "responses": {
-            **{
-                str(status): _response(status, kind, by_struct)
-                for status, kind in operation.responses.items()
-            },
-            "default": {
-                "description": "An error, as an RFC 9457 problem document.",
-                "content": {PROBLEM_TYPE: {"schema": by_struct[Problem]}},
-            },
-        },
+        "parameters": in_path + in_query,
+        "responses": responses,
     }
 
     if operation.body is not None:
@@ -172,22 +177,15 @@ def _in_path(name: str) -> dict[str, Any]:
     return {"name": name, "in": "path", "required": True, "description": text, "schema": schema}
 
 
-def _in_query(parameters: Iterable[Parameter]) -> list[dict[str, Any]]:
-    """Describe the query parameters, except ``meta.*``, which OpenAPI cannot express."""
-    return [
-        {
-            "name": parameter.name,
-            "in": "query",
-            "required": parameter.is_required,
-            "description": parameter.description,
-            "schema": {
-                "type": "array",
-                "items": parameter.schema,
-                "minItems": int(parameter.is_required),
-            }
-            if parameter.is_repeatable
-            else parameter.schema,
-        }
-        for parameter in parameters
-        if parameter.name != "meta.*"
-    ]
+def _in_query(parameter: Parameter) -> dict[str, Any]:
+    schema = parameter.schema
+    if parameter.is_repeatable:
+        schema = {"type": "array", "items": schema, "minItems": int(parameter.is_required)}
+
+    return {
+        "name": parameter.name,
+        "in": "query",
+        "required": parameter.is_required,
+        "description": parameter.description,
+        "schema": schema,
+    }

@@ -761,10 +761,18 @@ SECTIONS: Final = {
 OPERATIONS: Final = tuple(operation for section in SECTIONS.values() for operation in section)
 
 CONSOLE_HANDLERS: Final = {
-    *(each.handler for each in (*_CONSOLE_OPERATIONS, *_ROLLOUT_OPERATIONS, *_SPLIT_OPERATIONS)),
-    *(handlers.status, handlers.list_services, handlers.resolve, handlers.list_checks),
-    *(handlers.drain, console.undo_drain, handlers.deregister),
-    *(console.set_weight, console.list_overrides),
+    *(operation.handler for operation in _CONSOLE_OPERATIONS),
+    *(operation.handler for operation in _ROLLOUT_OPERATIONS),
+    *(operation.handler for operation in _SPLIT_OPERATIONS),
+    handlers.status,
+    handlers.list_services,
+    handlers.resolve,
+    handlers.list_checks,
+    handlers.drain,
+    handlers.deregister,
+    console.undo_drain,
+    console.set_weight,
+    console.list_overrides,
 }
 """The handlers that accept the console's session cookie.
 

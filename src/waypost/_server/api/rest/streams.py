@@ -58,16 +58,18 @@ class EventStreams:
         self.roles = roles
         self.open = 0
         self.closing = asyncio.Event()
-        self._latest: tuple[list[Change], bytes] = ([], b"")
+        self._latest_changes: list[Change] = []
+        self._latest_events = b""
 
     def encoded(self, revision: Revision, changes: list[Change], roles: _Roles) -> bytes:
         """Encode changes as server-sent events.
 
         The most recent result is cached, because many streams send the same list of changes.
         """
-        if changes is not self._latest[0]:
-            self._latest = (changes, b"".join(_changes(revision, changes, roles)))
-        return self._latest[1]
+        if changes is not self._latest_changes:
+            self._latest_events = b"".join(_changes(revision, changes, roles))
+            self._latest_changes = changes
+        return self._latest_events
 
     def admit(self) -> None:
         """Raise ``Overloaded`` if the stream limit has been reached."""
@@ -172,7 +174,8 @@ class EventStream:
                 roles = await self._streams.roles.current(name)
             for batch in batches(rows):
                 views = [instance_view(record, roles.of(record)) for record in map(unpack, batch)]
-                await self._add(request, separator + _encode(views)[1:-1])
+                items = _encode(views)[1:-1]  # The array without its brackets.
+                await self._add(request, separator + items)
                 separator = b","
                 await pause()
 
@@ -212,17 +215,20 @@ class EventStream:
     ) -> None:
         """Send changes and then the roles of other instances, with an id only at the end."""
         at_ms = changes[-1].at_ms if changes else 0
-        # A newer record gets its role with its own change.
-        others = (
-            Change(revision, "changed", record, at_ms) if record.revision <= self._sent else None
-            for record in map(unpack, rows)
-        )
 
+        def role_change(row: Row) -> Change | None:
+            record = unpack(row)
+            if record.revision > self._sent:
+                return None  # A newer record gets its role with its own change.
+            return Change(revision, "changed", record, at_ms)
+
+        # Hold back one change at a time, because only the last one gets the id.
         last: Change | None = None
-        for change in chain(changes, others):
-            if change and last:
-                await self._add(request, _change(last, roles, None))
-            last = change or last
+        for change in chain(changes, map(role_change, rows)):
+            if change is not None:
+                if last is not None:
+                    await self._add(request, _change(last, roles, None))
+                last = change
             await pause()
 
         if last:

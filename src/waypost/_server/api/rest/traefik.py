@@ -47,11 +47,16 @@ async def traefik_configuration(call: Call) -> Response:
     reads = call.reads.across_sites()
     await reads.make_fresh(Resolve(""))
 
+    # The lists of servers are cached as JSON, so write the document around them by hand.
     parts = [b'{"http":{"services":{']
+    separator = b""
     async for name in cooperatively(names):
-        parts.append(b'%b"%b":{"loadBalancer":{' % (b"," * (name != names[0]), name.encode()))
-        parts += [*await _cached_servers(call, reads, call.service_of(name)), b"}}"]
-    return response_of(compacted([*parts, b"}}}"]), b"application/json", [])
+        parts.append(separator + b'"%b":{"loadBalancer":{' % name.encode())
+        parts += await _cached_servers(call, reads, call.service_of(name))
+        parts.append(b"}}")
+        separator = b","
+    parts.append(b"}}}")
+    return response_of(compacted(parts), b"application/json", [])
 
 
 async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> list[bytes]:
@@ -62,13 +67,16 @@ async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> lis
 
     async def build() -> tuple[list[bytes], int]:
         weights = await _weights_by_url(rows, rule)
-        servers = (msgspec.json.encode({"url": url, "weight": n}) for url, n in weights.items())
+        servers = (
+            msgspec.json.encode({"url": url, "weight": weight}) for url, weight in weights.items()
+        )
         # Traefik rejects an empty object, so each service states one of the defaults.
         parts = await json_array(servers, b'"passHostHeader":true,"servers":[')
         return parts, sum(map(len, parts))
 
     # The key is a hash of the inputs, so the value is valid for any site and principal.
-    key = "traefik", name, len(rows), hash((*rows, rule and rule.effect))
+    effect = None if rule is None else rule.effect
+    key = "traefik", name, len(rows), hash((*rows, effect))
     return await call.state.responses.get(key, lambda: Version(0), build, name)
 
 
@@ -77,13 +85,20 @@ async def _weights_by_url(rows: list[Row], rule: RoutingRule | None) -> dict[str
     offers = await in_slices(offers_of(rule, rows))
     weights = Counter[str]()
     async for record in cooperatively(map(unpack, rows)):
-        if (offer := offers.of(record)).role == "serving":
+        offer = offers.of(record)
+        if offer.role == "serving":
             weights[_url_of(record.instance)] += offer.exact_weight
     return weights
 
 
 def _url_of(instance: Instance) -> str:
-    to = destination_of(instance, "")
-    is_http2 = to.port == instance.port and scheme_of(instance) in ("grpc", "h2c")
-    scheme = "https" if to.uses_tls else "h2c" if is_http2 else "http"
-    return f"{scheme}://{join_host_port(to.host, to.port).replace('%', '%25')}"
+    destination = destination_of(instance, "")
+    if destination.uses_tls:
+        scheme = "https"
+    elif destination.port == instance.port and scheme_of(instance) in ("grpc", "h2c"):
+        scheme = "h2c"
+    else:
+        scheme = "http"
+
+    address = join_host_port(destination.host, destination.port)
+    return f"{scheme}://{address.replace('%', '%25')}"  # An IPv6 zone needs escaping.
