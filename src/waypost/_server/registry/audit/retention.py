@@ -33,8 +33,8 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
             target.write(line)
         else:
             sizes[share] -= len(line)
-            if target.tell() > 0:
-                has_gaps = True
+            if not has_gaps:  # ``tell`` is a system call, and a flood has many lines to drop.
+                has_gaps = target.tell() > 0
 
     return line if has_gaps else b""
 

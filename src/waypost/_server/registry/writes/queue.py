@@ -151,9 +151,10 @@ class WriteQueue:
 
     def gather(self, session: str, offer: Callable[[], None]) -> None:
         """Call ``offer``, whose write may wait for other clients that attach their sessions."""
-        pending_commands, _ = self.waiting()
-        if session != self._latest_session and pending_commands:
-            self._is_crowded = True
+        if session != self._latest_session:
+            pending_commands, _ = self.waiting()
+            if pending_commands:
+                self._is_crowded = True
         self._latest_session = session
 
         was_gathering = self._is_gathering
