@@ -125,7 +125,9 @@ class CatalogView:
                 return [entry.address]
 
         member_hosts = [
-            host for member, host in _hosts_of(self._members()).items() if member.lower() == name
+            split_host_port(address)[0]
+            for member, address in self._members().items()
+            if member.lower() == name
         ]
         return member_hosts or self._instance_hosts(registered_name, scope)
 

@@ -344,9 +344,10 @@ class NativeWatches:
         # Check a separate permission before sending weights. The name 'orders.b' can mean the
         # service 'orders' at site b or the unrelated service 'orders.b'. A grant for 'orders'
         # allows watching that name, but must not expose the load data of 'orders.b'.
-        may_see_weights = limited is None or may_request(limited.identity, wire.WATCH, service)
-        if watch.weights and may_see_weights:
-            self._features.load_rounds.listen(service, native.send_weights)
+        if watch.weights:
+            may_see_weights = limited is None or may_request(limited.identity, wire.WATCH, service)
+            if may_see_weights:
+                self._features.load_rounds.listen(service, native.send_weights)
 
         if watch.consumer and service:
             name = partial(self.consumer_name, principal, watch.consumer[:CONSUMER_CHARS_MAX])

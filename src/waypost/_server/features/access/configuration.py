@@ -197,6 +197,8 @@ class ConfigurationOperations:
 
         services = dict(command.services)
         stored = self._node.catalog.declarations.services
+        # The client's address allows nothing, as a CI runner's soon belongs to another machine.
+        origin = origin_of("", PRINCIPAL.get())
         admitted_urls = {""}
         for change in writes:
             with _about(change.key):
@@ -207,12 +209,16 @@ class ConfigurationOperations:
                     if not is_diff:
                         _require_variables(service)
                     services[change.name] = await self._with_origin(
-                        service, stored.get(change.name), admitted_urls
+                        service, stored.get(change.name), origin, admitted_urls
                     )
         return replace(command, services=services)
 
     async def _with_origin(
-        self, service: DeclaredService, before: DeclaredService | None, admitted_urls: set[str]
+        self,
+        service: DeclaredService,
+        before: DeclaredService | None,
+        origin: str,
+        admitted_urls: set[str],
     ) -> DeclaredService:
         """Set the origin of a service's webhooks. Validate new URLs, and add them to the set."""
         urls = _urls(service)
@@ -221,8 +227,6 @@ class ConfigurationOperations:
         if not any(urls):
             return service
 
-        # The client's address allows nothing, as a CI runner's soon belongs to another machine.
-        origin = origin_of("", PRINCIPAL.get())
         for field, url in zip(WEBHOOKS, urls, strict=True):
             if url not in admitted_urls:
                 await self._webhooks.validate(url, origin, field)
