@@ -52,6 +52,7 @@ def facts_of(instance: Instance, *, has_ports: bool = True) -> dict[str, str]:
         facts["weight"] = f"{instance.weight:g}"
     if declares_tls(instance):
         facts["secure"] = "true"
+
     if has_ports:
         for name, port in instance.ports.items():
             facts[_PORT_PREFIX + name] = str(port)
@@ -76,6 +77,7 @@ def additions(instance: Instance, facts: dict[str, str], *, is_own: bool) -> dic
         added["weight"] = str(whole_weight(instance.weight))  # Spring and Kratos parse an integer.
         if is_own and instance.weight == 1 and "weight" not in instance.meta:
             del added["weight"]
+
     if added:
         added[_ADDED_KEY] = ",".join(added)
     return added
@@ -122,6 +124,7 @@ def _urls_of(instance: Instance) -> Addresses:
     ports = {name: port for name, port in instance.ports.items() if name in SCHEMES}
     if (scheme := scheme_of(instance) or "http") in SCHEMES:
         ports.setdefault(scheme, instance.port)
+
     if ports == {"http": instance.port}:  # Kratos assumes this without tagged addresses.
         return {}
     return {
@@ -139,19 +142,23 @@ def with_facts(instance: Instance) -> Instance:
     tags = instance.tags
     if not listed and not tags:
         return instance
+
     meta = without_additions(listed)
     weight = next(iter(own_weights(instance.weight, listed)), instance.weight)
     stated = weight_in(listed if weight is None else meta)
     # Clients send a weight of 1 if none is set, and Consul's field has no fractions.
     if stated is not None and weight in (None, 1, whole_weight(stated)):
         weight = stated
+
     version = instance.version or _text(listed.get("version") or _version_tag(tags))
     if _TAGS in _added_to(listed):
         tags = tuple(tag for tag in tags if not tag.startswith(_VERSION_TAGS))
     zone = instance.zone or _text(listed.get("zone"))
+
     ports = instance.ports
-    if more := ports_in(listed):
-        ports = dict(islice((ports | more | ports).items(), max(PORTS_MAX, len(ports))))
+    if stated_ports := ports_in(listed):
+        ports = dict(islice((ports | stated_ports | ports).items(), max(PORTS_MAX, len(ports))))
+
     return replace(
         instance, weight=weight, zone=zone, version=version, tags=tags, meta=meta, ports=ports
     )
@@ -161,9 +168,11 @@ def without_additions(meta: dict[str, str]) -> dict[str, str]:
     """Return metadata without the keys that a list has added."""
     if _ADDED_KEY not in meta:
         return meta
+
     added = {_ADDED_KEY, *_added_to(meta)}
     if own_weights(weight_in(meta), meta):
         added.add("weight")
+
     # A client can name any key, but must not remove those that an API or a sync relies on.
     known = ("version", "zone", "weight", "secure", "kind", _PORT_PREFIX, _ADDED_KEY)
     return {key: text for key, text in meta.items() if not (key in added and key.startswith(known))}
@@ -173,11 +182,17 @@ def own_weights(weight: float | None, meta: Mapping[str, str | None]) -> list[fl
     """Return the weights that a list has replaced, unless the client has sent a new ``weight``."""
     if not (note := (meta.get(_ADDED_KEY) or "").rpartition(",")[2]).startswith(_WEIGHTS):
         return []
+
     try:
         listed, *own = map(float, note.split(":", 3)[1:])
     except ValueError:
         return []
-    return own if weight in (None, listed) and all(0 <= each < 2**31 for each in own) else []
+
+    return (
+        own
+        if weight in (None, listed) and all(0 <= own_weight < 2**31 for own_weight in own)
+        else []
+    )
 
 
 def ports_in(meta: Mapping[str, str], prefix: str = _PORT_PREFIX) -> dict[str, int]:
@@ -195,7 +210,7 @@ def ports_in(meta: Mapping[str, str], prefix: str = _PORT_PREFIX) -> dict[str, i
 def from_addresses(tagged: Addresses, meta: Mapping[str, str]) -> tuple[Addresses, dict[str, int]]:
     """Return the tagged addresses that no list has added, and the named ports among them."""
     if _URLS in _added_to(meta):
-        return {name: each for name, each in tagged.items() if name not in SCHEMES}, {}
+        return {name: address for name, address in tagged.items() if name not in SCHEMES}, {}
     return tagged, {
         name: port
         for name, (url, port) in tagged.items()

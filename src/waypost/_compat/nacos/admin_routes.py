@@ -118,6 +118,7 @@ class AdminRoutes:
             and given.service_name_param in name.name
         ]
         names.sort(key=lambda name: name.grouped)
+
         items: list[_Fields] = []
         async for name in cooperatively(page_of(names, given.page_no, given.page_size)):
             hosts = await self._hosts_of(name)
@@ -136,8 +137,10 @@ class AdminRoutes:
                 "Waypost does not support queries for a single namespace. Use a namespace without "
                 "creating it."
             )
+
         counts = Counter(config.tenant or PUBLIC for config, _ in await self._configs.stored())
         names = {name.namespace for name in await self._view.all_names(PRINCIPAL.get())}
+
         return [
             {
                 "namespace": public_id if name == PUBLIC else name,
@@ -187,6 +190,7 @@ async def _details(name: NacosName, hosts: list[ListedHost], *, with_instances: 
                 async for host in cooperatively(members)
             ]
         clusters[cluster] = _CLUSTER_SETTINGS | {"clusterName": cluster, "hosts": listed}
+
     return _SERVICE_SETTINGS | {
         "namespace": name.namespace,
         "namespaceId": name.namespace,

@@ -88,6 +88,7 @@ class NacosApi(HttpApi[_Route]):
         self._admin = AdminRoutes(view, self._configs)
         routes = [*self._naming_routes(), *self._config_routes(), *self._server_routes()]
         super().__init__(Router(routes), features.registry.unfiltered)
+
         self.features = features
         self._node = node
         self._view = view
@@ -116,6 +117,7 @@ class NacosApi(HttpApi[_Route]):
             Route("GET", "/v3/admin/ns/service", admin.service),
             Route("GET", "/v3/admin/ns/service/list", admin.services_v3),
         ]
+
         for path in ("/v1/ns/instance", "/v2/ns/instance", "/v3/admin/ns/instance"):
             routes += [
                 _Route("GET", path, self._host),
@@ -138,6 +140,7 @@ class NacosApi(HttpApi[_Route]):
             Route("GET", "/v3/admin/cs/config", configs.details),
             Route("GET", "/v3/admin/cs/config/list", configs.search_v3),
         ]
+
         for path in ("/v1/cs/configs", "/v2/cs/config", "/v3/admin/cs/config"):
             routes += [
                 _Route("POST", path, configs.publish),
@@ -157,11 +160,13 @@ class NacosApi(HttpApi[_Route]):
             Route("GET", "/v3/admin/ns/ops/metrics", self._status),
             Route("GET", "/v3/admin/core/namespace/list", self._admin.namespaces_v3),
         ]
+
         for path in ("/v1/console/health", "/v2/console/health", "/v3/admin/core/state"):
             routes += [
                 _Route("GET", f"{path}/liveness", self._liveness),
                 _Route("GET", f"{path}/readiness", self._readiness),
             ]
+
         for path in _LOGINS:
             routes += [_Route("GET", path, self._log_in), _Route("POST", path, self._log_in)]
         return routes
@@ -181,12 +186,13 @@ class NacosApi(HttpApi[_Route]):
         return request.path.lstrip("/").removeprefix("nacos").rstrip("/")
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:
-        given = await read_parameters(request, is_authenticated=False)
+        params = await read_parameters(request, is_authenticated=False)
         if self.path_of(request) in _LOGINS:
-            token_hash = sha256_of(given.password)
-            is_right = self._node.catalog.identities.owner_of(token_hash) == given.username
+            token_hash = sha256_of(params.password)
+            is_right = self._node.catalog.identities.owner_of(token_hash) == params.username
             return [token_hash if is_right else UNKNOWN_TOKEN_HASH]
-        token = given.access_token or request.headers.get("accesstoken")
+
+        token = params.access_token or request.headers.get("accesstoken")
         if is_login_token(bearer := sent_token(request.headers)):
             token = bearer
             # Remove the Authorization header. Otherwise, the common authentication code would treat
@@ -203,11 +209,13 @@ class NacosApi(HttpApi[_Route]):
         result = await route.handler(await read_parameters(request))
         if isinstance(result, BufferedResponse | ChunkedResponse):
             return result
+
         is_enveloped = (
             route.path.startswith(("/v2/", "/v3/")) and route.path not in _WITHOUT_ENVELOPE
         )
         if is_enveloped and not isinstance(result, Envelope):
             result = Envelope(0, "success", result)
+
         if isinstance(result, str):
             return BufferedResponse.of(result.encode(), content_type=b"text/plain;charset=UTF-8")
         return response_of(await _encode(result), b"application/json", [])
@@ -219,6 +227,7 @@ class NacosApi(HttpApi[_Route]):
         """
         if not isinstance(error, WaypostError):
             return super().error_response(error)
+
         status = code_of(error, STATUSES | _STATUSES)
         body = msgspec.json.encode(Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
         return BufferedResponse.of(body, status, b"application/json", headers_of(error))
@@ -265,6 +274,7 @@ class NacosApi(HttpApi[_Route]):
         name = given.name()
         given = await self._located(given)
         wanted = id_of(name, given.host())
+
         async for host in cooperatively(await self._admin.hosts(given)):
             if id_of(name, host) == wanted:
                 # Version 1 has ``service`` here, but ``serviceName`` in a list.
@@ -313,10 +323,12 @@ class NacosApi(HttpApi[_Route]):
         name = given.name()
         host = given.host()
         before = await self._registrations.find_latest(name, host)
+
         # An operator may enable an instance again while its provider is restarting.
         key = key_of(before) if before else self._registrations.retained_override(name, host)
         if key is None:
             raise _unknown(given)
+
         enabled = given.enable if given.enabled is None else given.enabled
         weight = None if given.weight is None else host.own_weight
         values = OperatorValues(weight, enabled, without_additions(meta_of(host.metadata)))
@@ -328,23 +340,33 @@ class NacosApi(HttpApi[_Route]):
         """Add or remove an operator's metadata pairs, for the listed instances or for all."""
         if not given.metadata:
             raise Invalid("The metadata parameter is required.", field="metadata")
+
         name = given.name()
         pairs = without_additions(meta_of(given.pairs()))
+
         updated: list[str] = []
         for record in await self._registrations.find_all(name, given.hosts()):
             key = key_of(record)
             host = host_of(name, record)
             if given.request.method == "DELETE":
-                held = self._node.catalog.overrides.values_of(key).meta
-                values = OperatorValues(meta={k: v for k, v in held.items() if k not in pairs})
+                current = self._node.catalog.overrides.values_of(key).meta
+                values = OperatorValues(
+                    meta={
+                        meta_key: text
+                        for meta_key, text in current.items()
+                        if meta_key not in pairs
+                    }
+                )
                 reset: tuple[OverrideField, ...] = ("meta",)
             else:
                 values = OperatorValues(meta=pairs)
                 reset = ()
+
             try:
                 await self.features.overrides.change(*key, values, reset)
             except (UnknownInstance, UnknownService):
                 continue  # The instance was removed meanwhile.
+
             kind = "ephemeral" if host.ephemeral else "persist"
             updated.append(f"{host.ip}:{host.port}:unknown:{host.cluster_name}:{kind}")
         return {"updated": updated}
@@ -355,6 +377,7 @@ class NacosApi(HttpApi[_Route]):
         record = await self._registrations.renew(name, host, given.sender)
         if record is None and given.beat:
             await self._registrations.register_address(name, host, given.sender)
+
         return {
             "code": _BEAT_OK if record or given.beat else _BEAT_UNKNOWN,
             "clientBeatInterval": timeouts_ms(record.instance.meta if record else host.metadata)[0],

@@ -204,8 +204,11 @@ class HostList:
         """
         self._refresh()
         wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
-        hosts = [h for h in self._hosts or () if not wanted or wanted.intersection(h.clusters)]
+        hosts = [
+            host for host in self._hosts or () if not wanted or wanted.intersection(host.clusters)
+        ]
         listed = [host for host in hosts if host.is_listed]
+
         if wanted and not any(host.healthy for host in listed):
             # The selected clusters decide among their own hosts, which can then use their spares.
             offers = at_once(offers_for(self._rule, [host.candidate for host in hosts]))
@@ -240,6 +243,7 @@ class HostList:
         key = (clusters, healthy_only)
         period = self._wall_ms() // _RESTAMP_MS
         made_in, payload = self._payloads.get(key, (-1, b""))
+
         if made_in != period:
             info = self.service_info(clusters, healthy_only)
             payload = success(ServiceQueryRequest, serviceInfo=info)
@@ -253,6 +257,7 @@ class HostList:
         """
         self._refresh()
         push_id = f"{self._push_id}:{clusters}"
+
         stamp_ms, payload = self._payloads.get(clusters, (-1, b""))
         if stamp_ms != self._stamp_ms:
             body = {
@@ -268,7 +273,7 @@ class HostList:
     async def records(self) -> list[Record]:
         """Return all instances of the service, including draining ones."""
         records = cooperatively(map(unpack, self._rows()))
-        return [each async for each in records if self._includes(each.instance)]
+        return [record async for record in records if self._includes(record.instance)]
 
     def _keep(self, key: object, time: int, payload: bytes) -> None:
         if len(self._payloads) >= _PAYLOADS_MAX:
@@ -296,8 +301,9 @@ class HostList:
         candidates = dict[Row, Candidate]()
         began = catalog.revision
         revision = self.reads.revision
-        revisions = [catalog.service_revision(each) for each in self.services]
+        revisions = [catalog.service_revision(service) for service in self.services]
         rule = next(filter(None, map(catalog.routing, self.services)), None)
+
         for batch in batches(self._rows()):
             for row in batch:
                 if known := self._candidates.get(row):
@@ -305,6 +311,7 @@ class HostList:
                 elif self._includes((record := unpack(row)).instance):
                     candidates[row] = candidate_of(record)
             yield
+
         offers = yield from offers_for(rule, list(candidates.values()))
         rounded = offers.rounded(candidates.values())
         encoded: dict[_Variant, _EncodedHost | None] = {}
@@ -314,20 +321,24 @@ class HostList:
                 key = row, offer.role, offer.is_listed, *weights
                 encoded[key] = self._encoded.get(key) or self._encode(unpack(row), offer)
             yield
+
         if self._catalog_revision > began:
             return  # The service has shrunk meanwhile, and a reader has encoded it.
+
         self._catalog_revision = began
         self.revision = revision
         self._revisions = revisions
         self._candidates = candidates
         self._encoded = encoded
         self._rule = rule
+
         if (hosts := list(filter(None, encoded.values()))) != self._hosts:
             self._hosts, self._push_id = hosts, next(push_ids)
             # Advance the timestamp, so that two changes in the same millisecond get different
             # timestamps.
             self._stamp_ms += 1
             self._payloads.clear()
+
         rows_bytes = sum(map(len, candidates)) + _ROW_BYTES * len(candidates)
         self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
         self._report_size()
@@ -335,9 +346,11 @@ class HostList:
     def _encode(self, record: Record, offer: Offer) -> _EncodedHost | None:
         if (candidate := candidate_of(record)).is_drained:
             return None
+
         host = host_of(self.name, record)
         if offer.role == "serving" and not host.healthy:
             host = replace(host, healthy=True)
+
         listed = host.metadata or {}
         if offer.is_listed and not is_dubbo(listed):
             if offer.weight is not None:
@@ -348,12 +361,14 @@ class HostList:
                 host = replace(host, metadata={**listed, **pairs})
             elif offer.must_state_weight:
                 host = replace(host, metadata={**listed, **default_weight(listed)})
+
         meta = record.instance.meta
         cluster = host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and is_dubbo(meta):
             # Omit an unhealthy Dubbo host, because Dubbo 3.3 ignores the health flag and would
             # still call the host.
             return None
+
         # A query can also select an instance from another API by its zone.
         clusters = (
             (cluster,) if NACOS_NAME_KEY in meta else (cluster, record.instance.zone or cluster)
@@ -381,9 +396,13 @@ class _HostsAcrossSites(HostList):
         self._without_site = _split(reads, name)[0]
 
     def _rows(self) -> list[Row]:
-        found = {each: self.reads.locate(each) for each in self.services}
-        own = [each for each, place in found.items() if place.service == each and place.instances]
-        at_site = [each for each in found if AT_SITE in each]
+        places = {service: self.reads.locate(service) for service in self.services}
+        own = [
+            service
+            for service, place in places.items()
+            if place.service == service and place.instances
+        ]
+        at_site = [service for service in places if AT_SITE in service]
         self._includes = (self.name if own else self._without_site).includes
         return [row for service in own or at_site for row in self.reads.catalog.rows(service)]
 
@@ -423,9 +442,13 @@ class CatalogView:
         kind = HostList
         if self._across is not self._reads:
             kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
-            services += tuple(each + AT_SITE + site for each in _visible(principal, bare) if site)
+            services += tuple(
+                service + AT_SITE + site for service in _visible(principal, bare) if site
+            )
+
         if principal is not None and not services:
             raise denied_lookup(principal.identity, name.plain or name.hashed)
+
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
@@ -445,22 +468,24 @@ class CatalogView:
         if group == "*":
             raise Invalid("The groupName must not be a pattern. Name one group.", field="groupName")
         requested = read_name(namespace_for(namespace, principal), group, "any")
+
         names = cooperatively(await self.all_names(principal))
         place = requested.namespace, requested.group
-        return sorted([each.name async for each in names if (each.namespace, each.group) == place])
+        return sorted([name.name async for name in names if (name.namespace, name.group) == place])
 
     async def all_names(self, principal: Principal | None) -> set[NacosName]:
         """Return the names of the services in all namespaces and groups."""
         self._reads.admit("list")
-        found = set[NacosName]()
+
+        names = set[NacosName]()
         async for service in cooperatively(self._reads.catalog.service_names()):
             rows = self._reads.catalog.rows(service)
             if not rows:
                 continue
             name = owner_of(rows) or name_of(unpack(rows[0]).instance)
             if name and service in _visible(principal, name):
-                found.add(name)
-        return found
+                names.add(name)
+        return names
 
 
 def page_of(items: list[_T], number: int, size: int) -> list[_T]:
@@ -485,9 +510,11 @@ def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName,
     """
     if principal is None or not principal.is_limited:
         return name.services
-    found = tuple(
-        each for each in name.services if may_request(principal.identity, wire.RESOLVE, each)
+    allowed = tuple(
+        service
+        for service in name.services
+        if may_request(principal.identity, wire.RESOLVE, service)
     )
-    if found:
-        principal.needs.add(RESOLVE, name.plain if name.plain in found else found[0])
-    return name.services if name.plain in found else found
+    if allowed:
+        principal.needs.add(RESOLVE, name.plain if name.plain in allowed else allowed[0])
+    return name.services if name.plain in allowed else allowed

@@ -65,6 +65,7 @@ class ConfigRoutes:
             return _json_response(await self._search(given))
         if given.show == "all":
             return await self.details(given)
+
         fields = await self._query(given)
         headers = [
             (b"config-type", str(fields["contentType"]).encode()),
@@ -106,6 +107,7 @@ class ConfigRoutes:
         headers = given.request.headers
         if not given.content:
             raise Invalid("The content parameter is required.", field="content")
+
         request = ConfigPublishRequest(
             given.content,
             given.cas_md5 or headers.get("casmd5"),
@@ -130,8 +132,10 @@ class ConfigRoutes:
         principal = PRINCIPAL.get()
         request = given.request
         known = {
-            configs.key_of(each, principal): each async for each in cooperatively(_listened(given))
+            configs.key_of(config, principal): config
+            async for config in cooperatively(_listened(given))
         }
+
         reads = self._registry.view(principal)
         woken = asyncio.Event()
         changed: list[KnownConfig] = []
@@ -157,11 +161,14 @@ class ConfigRoutes:
             stack.callback(request.client.info.release_watch, usage, size)
             self._listeners.add(woken)
             stack.callback(self._listeners.discard, woken)
+
             async for key in cooperatively(known):
                 stack.callback(reads.key_waits.on_key(key, woken.set))
+
             await compare()
             if not changed and (wait_s := _wait_s(given)):
                 await run_until_disconnect(wait(), request, asyncio.sleep(wait_s))
+
         return "".join([_line_of(config) async for config in cooperatively(changed)])
 
     async def stored(self, prefix: str = "") -> list[tuple[ConfigId, Pair]]:
@@ -181,6 +188,7 @@ class ConfigRoutes:
             raise NotServed(
                 "Waypost cannot search by application, tag or content. Search by group and dataId."
             )
+
         wanted = _config_of(given)
         tenant = namespace_for(wanted.tenant, PRINCIPAL.get())
         prefix = full_key("nacos/", waypost_namespace(tenant))
@@ -190,16 +198,17 @@ class ConfigRoutes:
                 return not pattern or text == pattern
             return _is_like(text or "", pattern)
 
-        found = [
+        matching = [
             (config, pair)
             async for config, pair in cooperatively(await self.stored(prefix))
             if config.tenant == tenant
             and matches(config.group, wanted.group)
             and matches(config.data_id, wanted.data_id)
         ]
-        head = page_fields(len(found), given.page_no, given.page_size)
+
+        head = page_fields(len(matching), given.page_no, given.page_size)
         parts = [msgspec.json.encode(head)[:-1] + b',"pageItems":[']
-        async for config, pair in cooperatively(page_of(found, given.page_no, given.page_size)):
+        async for config, pair in cooperatively(page_of(matching, given.page_no, given.page_size)):
             self._features.keys.note_read(pair.key, PRINCIPAL.get())
             as_sent = msgspec.structs.replace(config, tenant=wanted.tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
@@ -234,6 +243,7 @@ def _is_like(text: str, pattern: str) -> bool:
     first, *others = pattern.split("*", len(text) + 1)
     if not others or not text.startswith(first):
         return text == pattern
+
     rest = text.removeprefix(first)
     for part in filter(None, others[:-1]):
         _, found, rest = rest.partition(part)
@@ -258,6 +268,7 @@ def _listened(given: NacosParameters) -> list[KnownConfig]:
             "dataId%02group%02md5%02tenant%01. The tenant is optional.",
             field="Listening-Configs",
         )
+
     return [
         KnownConfig(md5, data_id=data_id, group=group, tenant="".join(tenant))
         for data_id, group, md5, *tenant in (line.split(_END_OF_FIELD) for line in lines)

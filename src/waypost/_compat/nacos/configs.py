@@ -80,6 +80,7 @@ async def publish(features: Features, request: ConfigPublishRequest) -> None:
                 f"Waypost does not support gray releases or encryption. Omit {field}.",
                 field=field,
             )
+
     revision = -1
     is_expected = True
     if request.cas_md5:
@@ -88,11 +89,13 @@ async def publish(features: Features, request: ConfigPublishRequest) -> None:
         pair = reads.catalog.keys.find(key)
         revision = 0 if pair is None else pair.revision
         is_expected = pair is None or request.cas_md5 == md5_of(pair)
+
     if is_expected:
         form = additions.get("type") or ""
         flags = _FORMATS.index(form) if form in _FORMATS else 0
         put = PutKey(key, request.content.encode(), flags, revision)
         _, is_expected = await features.keys.put(put)
+
     if not is_expected:
         raise Rejected(
             "The configuration has changed and no longer matches casMd5. Read it and publish again."

@@ -122,11 +122,13 @@ class ConnectedClients:
         self.view = CatalogView(registry.unfiltered, node.wall_ms)
         node.on_tick.append(self.view.sweep)
         self.registrations = Registrations(node, features)
+
         self.stages = Stages()
         self.pusher = Pusher(node.clock)
         self.open: set[ConnectedClient] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_ticking = self._is_closed = False
+
         node.on_new_access.append(self._reauthorize)
         registry.files.refused[NACOS] = 0
         registry.metrics.add(self._metrics)
@@ -227,10 +229,12 @@ class ConnectedClient(GrpcConnection):
         is_broken = not self.is_closed
         self.is_closed = True
         self.was_reset = exc is not None
+
         has_unsent_data = self._is_paused or self._http2.queued_body_size() > 0
         self.client_info.note_end(exc, has_unsent_data=has_unsent_data)
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
+
         self._clients.open.discard(self)
         for client_info in self.client_info, *self._users.values():
             client_info.leave()
@@ -239,10 +243,12 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = None
         if self._standby is not None:
             self._standby.close()
+
         # Remove the client's instances, unless this node has lost quorum. Without quorum, the
         # client is probably failing over to another node, so its instances should stay registered.
         if self._keeps_instances or self._node.is_cut_off:
             return
+
         for principal, session in self._sessions.items():
             end = partial(self._end_session, principal, session)
             if is_broken:
@@ -296,9 +302,11 @@ class ConnectedClient(GrpcConnection):
         node = self._node
         if node.catalog.mode == "open":
             return self._principals.setdefault(None, None)
+
         known, ends_ms, principal = self._login
         if token == known and node.wall_ms() < ends_ms:
             return principal
+
         token_hash, ends_ms = token_hash_of(node, token)
         self._login = ("", 0, None)
         principal = None
@@ -318,6 +326,7 @@ class ConnectedClient(GrpcConnection):
         if key not in self._principals and len(self._principals) >= TOKENS_MAX:
             self.send_away()
             raise Overloaded("This connection has used too many tokens. Open a new connection.")
+
         if principal is None or not principal.has_token:
             if not self._users:
                 self.client_info.count_toward(principal)
@@ -331,6 +340,7 @@ class ConnectedClient(GrpcConnection):
                 self.client_info.principal = None
                 raise
             self._users[principal.identity.name] = user
+
         return self._principals.setdefault(key, principal)
 
     def _client_info_of(self, principal: Principal | None) -> ClientInfo:
@@ -342,6 +352,7 @@ class ConnectedClient(GrpcConnection):
         This method is called after every change to the authentication mode or to an identity.
         """
         self._login = "", 0, None
+
         try:
             for principal in self._principals.values():
                 self.client_info.require_tls(principal)
@@ -400,6 +411,7 @@ class ConnectedClient(GrpcConnection):
                 return self._read(request, hosts, principal)
         if type(request) is payloads.ConfigQueryRequest:
             return success(kind, **configs.query(self._clients.features, request, principal))
+
         # The HTTP/2 stream limit is not sufficient, so count the calls here too. HTTP/2 stops
         # counting a call when the client cancels it, even if the server is still processing the
         # call.
@@ -408,6 +420,7 @@ class ConnectedClient(GrpcConnection):
                 f"This connection already has {CALLS_MAX} requests in flight. Wait for their "
                 "responses."
             )
+
         if not isinstance(request, _NAMING_WRITES):
             self._clients.run(self._respond_later(call, request, principal))
         elif self._writes.waiting or not self._offer(call, request, principal):
@@ -423,6 +436,7 @@ class ConnectedClient(GrpcConnection):
         elif isinstance(error, Denied):
             by = ANYONE if principal is None else principal.identity.name
             self.client_info.note("denied", kind.__name__, by=by)
+
         self.respond(call, payloads.failure(kind, error))
         if kind in _NAMING_WRITES and type(error) in _NODE_ERRORS:
             # Close the connection, because the Go client only retries a failed registration after
@@ -435,6 +449,7 @@ class ConnectedClient(GrpcConnection):
         PRINCIPAL.set(principal)
         ACCOUNT.set(self._client_info_of(principal).account)
         PROTOCOL.set(NACOS)
+
         try:
             if isinstance(request, _NAMING_READS):
                 hosts = self._clients.view.host_list(request.name(principal), principal)
@@ -485,7 +500,7 @@ class ConnectedClient(GrpcConnection):
                     name, hosts, await self._session_of(principal), self.client_info.address
                 )
                 if self._standby is not None:
-                    self._standby.forget_service(name, but={id_of(name, each) for each in hosts})
+                    self._standby.forget_service(name, but={id_of(name, host) for host in hosts})
                 return {"type": "batchRegisterInstance"}
             case payloads.ServiceListRequest():
                 names = await clients.view.names(request.namespace, request.group_name, principal)
@@ -514,9 +529,11 @@ class ConnectedClient(GrpcConnection):
         client = self._subscriber
         if client is None or self.is_closed:
             raise payloads.NotSetUp("Connection is unregistered.")
+
         clusters = request.clusters or ""
         info = hosts.service_info(clusters)
         key = (hosts.name, clusters)
+
         if request.subscribe:
             hosts.require_complete()
             self._node.admit("watch")
@@ -538,10 +555,12 @@ class ConnectedClient(GrpcConnection):
         async for known in cooperatively(request.config_listen_contexts or ()):
             if (client := self._subscriber) is None:
                 break
+
             key = configs.key_of(known, principal)
             if not request.listen:
                 client.unsubscribe(key)
                 continue
+
             pair = reads.catalog.keys.find(key)
             client.subscribe(key, ConfigSubscription(client, principal, reads, known))
             if configs.md5_of(pair) != (known.md5 or ""):
@@ -571,8 +590,10 @@ class ConnectedClient(GrpcConnection):
         host = await registrations.locate(name, host)
         record = await registrations.find_latest(name, host)
         stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
+
         if record is None or is_ephemeral(record) != host.ephemeral:
             return
+
         owned = self._node.owned(record.session)
         holder = None if owned is None else owned.connection
         if holder is self:
@@ -585,9 +606,10 @@ class ConnectedClient(GrpcConnection):
         PROTOCOL.set(NACOS)
         await self._writes.wait_for_offers()
         due = self._standby.take_due()
+
         try:
             for principal, session in list(self._sessions.items()):
-                if commands := [each for each in due if each.session == session]:
+                if commands := [command for command in due if command.session == session]:
                     for outcome in (await write_for(self._node, principal, [*commands])).outcomes:
                         unwrap(outcome)
         except WaypostError:
@@ -602,10 +624,12 @@ class ConnectedClient(GrpcConnection):
     def _offer(self, call: int, request: Message, principal: Principal | None) -> bool:
         if type(request) is not InstanceRequest:
             return False
+
         session = self._sessions.get(principal)
         host = request.instance
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
+
         name = request.name(principal)
         registrations = self._clients.registrations
         if (
@@ -614,15 +638,18 @@ class ConnectedClient(GrpcConnection):
             or registrations.holds_others(name, host, session)
         ):
             return False
+
         commands = registrations.settled_commands(name, host, session)
         if not commands:
             return False
+
         self._node.admit("register")
         if principal is None:
             self._node.offer(encode_part(commands), self, call, None, NACOS)
         else:
             principal.require(commands)
             principal.offer(commands, self, call)
+
         self._writes.offers += 1
         self._offered[call] = name
         self._offered_by[call] = principal
@@ -666,6 +693,7 @@ class ConnectedClient(GrpcConnection):
             origin = origin_of(self.client_info.address, principal)
             node.own_session(session, attachment, lease_ms, attach.grace_ms, self, origin)
             self._sessions[principal] = session
+
         if self.is_closed:
             raise UnknownSession("The connection is closed.")
         return self._sessions[principal]

@@ -99,11 +99,13 @@ class Stages:
             while received and len(group) < _BATCH_SIZE and size < _PARSED_AT_ONCE:
                 group.append(received.popleft())
                 size += len(group[-1][1])
+
             for connection, data in group:
                 connection.parse(data)
             for connection, _ in group:
                 connection.take_events()
             self._send_all()
+
             if received and not self._scheduler.has_time():
                 self._defer(account)
                 return
@@ -112,7 +114,7 @@ class Stages:
     def _send_all(self) -> None:
         sending = self._sending
         self._sending = {}
-        for connection, data in [(each, each.serialize()) for each in sending]:
+        for connection, data in [(sender, sender.serialize()) for sender in sending]:
             connection.write(data)
 
 
@@ -124,6 +126,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._clock = clock
         self.last_contact_ns = clock()
         self.is_closed = False
+
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._stream = 0
         self._expected: set[int] = set()
@@ -172,6 +175,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         http2 = self._http2
         if self._handling and (size := self._handling.pop(call, 0)):
             self.client_info.hold_more(UNFINISHED, -size)
+
         try:
             http2.send_response(call, _HEADERS)
             http2.send_data(call, len(message).to_bytes(_PREFIX_BYTES) + message)
@@ -248,6 +252,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         for at in range(0, len(data) or 1, _PARSED_AT_ONCE):
             self._unparsed += 1
             self._stages.receive(self, self._account, data[at : at + _PARSED_AT_ONCE])
+
         if self._unparsed > 1 and not self.is_closed:
             self._is_throttled = True
             self._transport.pause_reading()
@@ -296,11 +301,13 @@ class GrpcConnection(asyncio.Protocol, ABC):
         if _STREAM not in request.headers:
             self._http2.send_response(request.stream_id, _UNIMPLEMENTED, end_stream=True)
             return
+
         if self._stream:
             raise ProtocolViolation(
                 "The connection already has a bidirectional stream. Configure any proxy to "
                 "forward TCP instead of gRPC."
             )
+
         self._stream = request.stream_id
         self._expected.add(self._stream)
         self._http2.send_response(self._stream, _HEADERS)
@@ -323,14 +330,17 @@ class GrpcConnection(asyncio.Protocol, ABC):
                     raise ProtocolViolation(
                         "Compressed messages are not supported. Turn off compression in the client."
                     )
+
                 end = _PREFIX_BYTES + int.from_bytes(unread[:_PREFIX_BYTES])
                 if len(unread) < end:
                     break
                 self._deliver(call, bytes(unread[_PREFIX_BYTES:end]))
                 del unread[:end]
                 room -= end
+
             if not unread or call not in self._expected:
                 del self._unread[call]
+
         self.hold_unread(sum(map(len, self._unread.values())))
         if room <= 0 and self._unread and not self._unparsed:
             self.data_received(b"")

@@ -50,8 +50,8 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
     has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``. The hash of an expired access token is returned
     at any time, so that the client is refused for the right reason.
     """
-    if found := _FORM.fullmatch(token):
-        payload, name, ends_s, signature = found.groups()
+    if match := _FORM.fullmatch(token):
+        payload, name, ends_s, signature = match.groups()
         identity = node.catalog.identities.by_name.get(unquote(name))
         if identity is not None:
             ends_ms = int(ends_s) * 1000

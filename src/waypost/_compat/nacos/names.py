@@ -117,11 +117,13 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
         group, _, name = name.partition("@@")
         group = read_part("groupName", group, 128)
     name = read_part("serviceName", name, 512)
+
     digest = _digest(f"{namespace}\n{group}\n{name}")
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
     hashed = f"{waypost_namespace(namespace)}/{_stem(name)}-{digest}".removeprefix("/")
     if group != DEFAULT_GROUP:
         return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
+
     literal = validate_service(prefix + name)
     plain = literal if _LABEL.fullmatch(namespace) and _DNS_NAME.fullmatch(name) else ""
     return NacosName(namespace, group, name, digest, plain, hashed, (literal, hashed))
@@ -155,15 +157,18 @@ def name_of(instance: Instance) -> NacosName | None:
     meta = instance.meta
     try:
         if NACOS_NAME_KEY in meta:
-            found = read_name(meta.get(NAMESPACE_KEY), meta.get(GROUP_KEY), meta[NACOS_NAME_KEY])
+            nacos_name = read_name(
+                meta.get(NAMESPACE_KEY), meta.get(GROUP_KEY), meta[NACOS_NAME_KEY]
+            )
         else:
             namespace, _, name = instance.shown_service.partition("/")
             if not name or namespace == PUBLIC or not _LABEL.fullmatch(namespace):
                 namespace, name = PUBLIC, instance.shown_service
-            found = read_name(namespace, DEFAULT_GROUP, name)
+            nacos_name = read_name(namespace, DEFAULT_GROUP, name)
     except Invalid:
         return None
-    return found if instance.service in found.services else None
+
+    return nacos_name if instance.service in nacos_name.services else None
 
 
 def read_part(field: str, text: str | None, chars_max: int) -> str:

@@ -122,9 +122,11 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
                 cluster_name=beat.cluster or self.cluster_name,
                 metadata=pairs,
             )
+
         if not self.ip or self.port is None:
             field = "port" if self.ip else "ip"
             raise Invalid(f"The {field} parameter is required.", field=field)
+
         enabled = self.enable if self.enabled is None else self.enabled
         return Host(
             ip=self.ip,
@@ -144,7 +146,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     def hosts(self) -> list[Host]:
         """Parse the ``instances`` parameter, which selects the instances of a batch."""
         places = _decode("instances", self.instances or "[]", list[_Place])
-        return [Host(each.ip, each.port, cluster_name=each.cluster_name) for each in places]
+        return [Host(place.ip, place.port, cluster_name=place.cluster_name) for place in places]
 
 
 async def read_parameters(request: Request, *, is_authenticated: bool = True) -> NacosParameters:
@@ -157,11 +159,13 @@ async def read_parameters(request: Request, *, is_authenticated: bool = True) ->
         limit = BODY_BYTES_MAX if may_be_large else FORM_BYTES_MAX
         form = await read_body(request, limit)
         pairs += await _form_pairs(form)
-    given: dict[str, object] = {name: value for name, value in pairs if value}
-    given["origin"] = request
-    given["sender"] = sender_of(request.client.address, request.headers)
+
+    fields: dict[str, object] = {name: value for name, value in pairs if value}
+    fields["origin"] = request
+    fields["sender"] = sender_of(request.client.address, request.headers)
+
     try:
-        return msgspec.convert(given, NacosParameters, strict=False)
+        return msgspec.convert(fields, NacosParameters, strict=False)
     except msgspec.ValidationError as error:
         raise Invalid(f"A parameter is invalid: {error}", field="parameters") from None
 
@@ -170,9 +174,10 @@ async def _form_pairs(form: bytes) -> list[tuple[str, str]]:
     """Decode a form in time slices. Unencoded text is accepted, because curl sends it."""
     if form.count(b"&") >= ITEMS_MAX:
         raise Invalid(f"A form may have at most {ITEMS_MAX} parameters.", field="body")
+
     pairs: list[tuple[str, str]] = []
     for field in filter(None, form.replace(b"+", b" ").split(b"&")):
-        chunks = [unquote_to_bytes(each) async for each in cooperatively(_CHUNK.findall(field))]
+        chunks = [unquote_to_bytes(chunk) async for chunk in cooperatively(_CHUNK.findall(field))]
         try:
             name, _, value = b"".join(chunks).decode().partition("=")
         except UnicodeDecodeError:

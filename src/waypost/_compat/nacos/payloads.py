@@ -248,6 +248,7 @@ def split_payload(payload: bytes) -> tuple[Header, bytes]:
     header = _header_before(payload[:start], len(payload) - start) if start > 0 else None
     if header is not None:
         return header, payload[start:]
+
     fields = FieldValues(payload, _FIELDS_MAX)
     body = FieldValues(fields.octets(_BODY), _FIELDS_MAX).octets(_VALUE)
     return _read_metadata(fields.octets(_METADATA)), body
@@ -274,6 +275,7 @@ def _read_metadata(metadata: bytes) -> Header:
         raise Invalid(
             f"The message headers exceed the limit of {_METADATA_BYTES_MAX} bytes.", field="headers"
         )
+
     fields = FieldValues(metadata, _FIELDS_MAX)
     name = fields.octets(_TYPE).decode("latin-1")
     if name not in _TYPES:
@@ -281,7 +283,8 @@ def _read_metadata(metadata: bytes) -> Header:
             f"The request type {name[:80]!r} is not supported. "
             "See docs/compat/nacos.md for the supported features."
         )
-    pairs = [FieldValues(each, 2) for each in fields.repeated(_HEADERS)]
+
+    pairs = [FieldValues(header, 2) for header in fields.repeated(_HEADERS)]
     headers = {pair.octets(_KEY).lower(): pair.octets(_VALUE) for pair in pairs}
     return Header(_TYPES[name], headers.get(b"accesstoken", b"").decode("latin-1"))
 

@@ -75,10 +75,10 @@ class Registrations:
     def find(self, name: NacosName, host: Host) -> Record | None:
         instance_id = id_of(name, host)
         by_name = self._node.catalog.services.by_name
-        for each in (name.plain, name.hashed):
-            if each in by_name and (row := by_name[each].rows.get(instance_id)):
+        for service in (name.plain, name.hashed):
+            if service in by_name and (row := by_name[service].rows.get(instance_id)):
                 record = unpack(row)
-                if each == name.plain or name.includes(record.instance):
+                if service == name.plain or name.includes(record.instance):
                     return record
         return None
 
@@ -99,6 +99,7 @@ class Registrations:
         """Return the Nacos registrations that have the host's address and kind, in any cluster."""
         if not 0 <= host.port <= 65_535:
             return []
+
         packed = pack(host.bare_ip) + pack(host.port or NO_PORT)
         records = [
             unpack(row)
@@ -106,6 +107,7 @@ class Registrations:
             for row in batch
             if packed in row
         ]
+
         return [
             record
             for record in records
@@ -116,7 +118,7 @@ class Registrations:
 
     def _rows(self, name: NacosName) -> list[Row]:
         by_name = self._node.catalog.services.by_name
-        services = [by_name[each] for each in (name.plain, name.hashed) if each in by_name]
+        services = [by_name[service] for service in (name.plain, name.hashed) if service in by_name]
         return [row for service in services for row in service.rows.values()]
 
     async def find_all(self, name: NacosName, hosts: list[Host]) -> list[Record]:
@@ -126,9 +128,11 @@ class Registrations:
         """
         await self._node.barrier()
         require(Deregister(self._service_of(name) or name.plain, ""))
+
         if hosts:
             records = [self.find(name, host) async for host in cooperatively(hosts)]
             return list({key_of(record): record for record in records if record}.values())
+
         return [
             record
             async for record in cooperatively(map(unpack, self._rows(name)))
@@ -158,6 +162,7 @@ class Registrations:
         services = (name.plain, name.hashed)
         if opened is None or (name.plain not in opened.held and name.hashed not in opened.held):
             return False
+
         own_id = id_of(name, host)
         by_name = self._node.catalog.services.by_name
         return any(
@@ -180,6 +185,7 @@ class Registrations:
             is_own = row and session.encode() in row and _PACKED_DISABLED not in row
             if is_own or (row is None and self._service_of(name) == usual.name):
                 return [Register(instance, session, *health_of(host))]
+
         before = self.find(name, host)
         service = self._service_of(name) if before is None else before.instance.service
         return _commands(name, host, service, before, session) if service else []
@@ -193,6 +199,7 @@ class Registrations:
         before = self.find(name, host)
         service = self._service_of(name) if before is None else before.instance.service
         await self._put(name, host, service or name.plain, session, sender)
+
         owner = name if service else _owner_in(self._node.catalog.services.by_name.get(name.plain))
         # Another Nacos name maps to the same plain service name and registered there first. Move
         # this instance to the service with the hashed name, which cannot collide.
@@ -216,6 +223,7 @@ class Registrations:
         record = await self.find_latest(name, await self.locate(name, host))
         if record is None:
             return None
+
         try:
             if not self._registry.is_connected(*key_of(record)):
                 await self._registry.renew(*key_of(record), sender=sender)
@@ -235,26 +243,34 @@ class Registrations:
                 "Register the others individually.",
                 field="instances",
             )
+
         retained = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
         if hosts and not self._service_of(name):
             await self.register(name, hosts[0], session, "")
         service = self._service_of(name) or name.plain
+
         catalog = self._node.catalog
         commands: list[Command] = []
         async for host in cooperatively(hosts):
             commands += _commands(name, host, service, self.find(name, host), session)
+
         opened = catalog.sessions.find(session)
-        held = [] if opened is None else [record.instance for record in catalog.held(opened)]
+        registered = [] if opened is None else [record.instance for record in catalog.held(opened)]
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may belong to an earlier
             # connection, and only their address shows that it was this client's.
-            held += [
+            registered += [
                 record.instance
                 async for record in cooperatively(catalog.records(service))
                 if has_silent_session(record) and record.instance.host == sender
             ]
-        gone = [each for each in held if each.id not in retained and name_of(each) == name]
-        commands += [Deregister(each.service, each.id) for each in gone]
+
+        gone = [
+            instance
+            for instance in registered
+            if instance.id not in retained and name_of(instance) == name
+        ]
+        commands += [Deregister(instance.service, instance.id) for instance in gone]
         if commands:
             await self._write(commands)
 
@@ -294,20 +310,24 @@ class Registrations:
 
     async def _update_connected(self, name: NacosName, before: Record, host: Host) -> None:
         """Update a provider's weight, metadata and enabled flag, keeping its session."""
-        held = before.instance
-        instance = replace(instance_of(name, host, held.service), incarnation=held.incarnation)
+        current = before.instance
+        instance = replace(
+            instance_of(name, host, current.service), incarnation=current.incarnation
+        )
         health, why = self._node.catalog.declared(before)
         # Check the permission first, so that an unauthorized request fails even if it changes
         # nothing.
-        require(SetHealth(held.service, held.id, "passing"))
+        require(SetHealth(current.service, current.id, "passing"))
+
         commands: list[Command] = []
-        if instance != held:
+        if instance != current:
             commands.append(Register(instance, before.session, health, why, before.cause))
         if host.enabled and before.cause == "nacos_disabled":
-            commands.append(SetHealth(held.service, held.id, "passing"))
+            commands.append(SetHealth(current.service, current.id, "passing"))
         elif not host.enabled and health != "draining":
             health, why, cause = health_of(host)
-            commands.append(SetHealth(held.service, held.id, health, why, cause=cause))
+            commands.append(SetHealth(current.service, current.id, health, why, cause=cause))
+
         if commands:
             await self._write(commands)
 
@@ -318,12 +338,14 @@ class Registrations:
         """
         if not name.plain:
             return name.hashed
+
         by_name = self._node.catalog.services.by_name
         owner = _owner_in(by_name.get(name.plain))
         if owner is not None:
             return name.plain if owner == name else name.hashed
+
         records = self._node.catalog.records(name.hashed)
-        return name.hashed if any(name.includes(each.instance) for each in records) else ""
+        return name.hashed if any(name.includes(record.instance) for record in records) else ""
 
     async def _put(
         self, name: NacosName, host: Host, service: ServiceName, session: SessionId, sender: str
@@ -333,15 +355,18 @@ class Registrations:
         if session:
             await self._write(_commands(name, host, service, before, session))
             return
+
         if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
             # The instance was registered over a gRPC connection that is still open. Leave the
             # instance in that connection's session. A lease would expire, because the gRPC client
             # does not send heartbeats.
             await self._update_connected(name, before, host)
             return
+
         checks: tuple[Check, ...] | None = None
         _, suspect_ms, ttl_ms = (
-            min(max(each, TTL_MS_MIN), TTL_MS_MAX) for each in timeouts_ms(host.metadata)
+            min(max(timeout_ms, TTL_MS_MIN), TTL_MS_MAX)
+            for timeout_ms in timeouts_ms(host.metadata)
         )
         if host.ephemeral:
             _refuse_if_persistent(before)
@@ -351,6 +376,7 @@ class Registrations:
             host = replace(host, healthy=True)
             ttl_ms = 0
             checks = self._checks.checks_from(sender, [_check_of(name, host)])
+
         instance, (health, why, cause) = instance_of(name, host, service), health_of(host)
         await registry.register(
             instance,
@@ -362,6 +388,7 @@ class Registrations:
             checks=checks,
             sender=sender,
         )
+
         if before is not None and before.cause == "nacos_disabled" and host.enabled:
             await registry.set_health(service, instance.id, health, why, cause=cause)
 
@@ -377,9 +404,11 @@ def _commands(
     health, why, cause = health_of(host)
     if before is None:
         return [Register(instance, session, health, why, cause)]
+
     _refuse_if_persistent(before)
     if before.session != session:
         instance = replace(instance, incarnation=before.instance.incarnation)
+
     commands: list[Command] = [Register(instance, session, health, why, cause)]
     if before.cause == "nacos_disabled" and host.enabled:
         commands.append(SetHealth(service, instance.id, health, why, cause=cause))

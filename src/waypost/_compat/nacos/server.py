@@ -52,11 +52,14 @@ class NacosServer:
         listener = self._listen_or_warn(http_port)
         if listener is None:
             return None
+
         address: tuple[str, int] = listener.getsockname()[:2]
         loop = asyncio.get_running_loop()
-        make = partial(ConnectedClient, self.clients)
-        for each in (listener, *listen_on_loopback(*address)):
-            self._listeners.append(await loop.create_server(make, sock=each, backlog=BACKLOG))
+        make_client = partial(ConnectedClient, self.clients)
+        for sock in (listener, *listen_on_loopback(*address)):
+            self._listeners.append(
+                await loop.create_server(make_client, sock=sock, backlog=BACKLOG)
+            )
         return address
 
     def start_tls(
@@ -66,11 +69,12 @@ class NacosServer:
             f"Enable TLS and use port {https_port}, and configure the client to trust "
             "the certificate printed by 'waypost ca'."
         )
+
         if listener := self._listen_or_warn(https_port):
             context = partial(certificate.context, "h2")
-            make = partial(ConnectedClient, self.clients)
-            for each in (listener, *listen_on_loopback(*listener.getsockname()[:2])):
-                self._listeners.append(TlsListener(each, handshakes, context, make))
+            make_client = partial(ConnectedClient, self.clients)
+            for sock in (listener, *listen_on_loopback(*listener.getsockname()[:2])):
+                self._listeners.append(TlsListener(sock, handshakes, context, make_client))
 
     def _listen(self, http_port: int) -> socket.socket:
         if http_port + PORT_OFFSET > 65_535:

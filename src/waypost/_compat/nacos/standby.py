@@ -58,18 +58,19 @@ class Standby:
         self._has_called = False
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
-            held = self._reads.catalog.find(own.instance.service, instance_id)
-            if held is None or held.suspect:
+            current = self._reads.catalog.find(own.instance.service, instance_id)
+            if current is None or current.suspect:
                 instance = replace(own.instance, incarnation=0)
                 due.append(Register(instance, own.session, own.health, own.why, own.cause))
                 self.forget(instance_id)
-            elif held.session == own.session:
+            elif current.session == own.session:
                 self.forget(instance_id)
-            elif own.health == "draining" != held.health and own.cause != "nacos_disabled":
+            elif own.health == "draining" != current.health and own.cause != "nacos_disabled":
                 # The instance is no longer draining in the catalog. Update the saved record, so
                 # that a later re-registration does not put the instance back into the draining
                 # state.
                 self._records[instance_id] = replace(own, health="passing", why="", cause="")
+
         self._update_watches()
         return due
 

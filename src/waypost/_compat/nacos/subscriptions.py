@@ -211,6 +211,7 @@ class Subscriber:
                 f"This connection has reached the limit of {WATCHES_PER_CONNECTION_MAX} "
                 "subscriptions. Cancel some of them first."
             )
+
         subscription.client_info.hold_watch(subscription.usage, subscription.size)
         self._subscriptions[key] = subscription
         subscription.begin()
@@ -247,6 +248,7 @@ class Subscriber:
         if push_id == subscription.push_id:
             subscription.confirm()
             return
+
         subscription.push_id, subscription.pushed_ns = push_id, self.pusher.clock()
         self._unacknowledged[push_id] = subscription
         if self._connection.is_slow():

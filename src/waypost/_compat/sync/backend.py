@@ -104,13 +104,14 @@ class Backend(ABC):
         return None
 
     def show_all(self, entries: Iterable[BackendEntry]) -> None:
-        found: Services = {}
+        services: Services = {}
         for entry in entries:
-            found.setdefault(entry.instance.service, {})[entry.key] = entry
+            services.setdefault(entry.instance.service, {})[entry.key] = entry
+
         before = self.services
-        self.services = found
+        self.services = services
         self.is_current = True
-        self._notify([name for name in before | found if before.get(name) != found.get(name)])
+        self._notify([name for name in before | services if before.get(name) != services.get(name)])
 
     def show(self, old: Iterable[BackendEntry], new: Iterable[BackendEntry]) -> None:
         """Replace the ``old`` entries in the view with the ``new`` ones, and notify listeners."""
@@ -119,10 +120,12 @@ class Backend(ABC):
             name = entry.instance.service
             touched[name] = self.services.setdefault(name, {})
             touched[name].pop(entry.key, None)
+
         for entry in new:
             name = entry.instance.service
             touched[name] = self.services.setdefault(name, {})
             touched[name][entry.key] = entry
+
         for name, entries in touched.items():
             if not entries:
                 del self.services[name]
@@ -188,10 +191,10 @@ async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[object]])
 
     If any call fails, the remaining calls are canceled.
     """
-    left = iter(list(items))
+    remaining = iter(list(items))
 
     async def worker() -> None:
-        for item in left:
+        for item in remaining:
             await work(item)
 
     async with asyncio.TaskGroup() as tasks:
@@ -209,5 +212,6 @@ def open_backend(location: Location) -> Backend:
             f"The {backend_type} backend requires {error.name}, which is not installed. Run 'pip "
             f"install {error.name}'."
         ) from None
+
     backend: Backend = getattr(module, f"{backend_type.title()}Backend")(location)
     return backend

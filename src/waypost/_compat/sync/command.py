@@ -117,23 +117,25 @@ def sync(
 
     source, target = (
         open_backend(
-            parse_location(given[f"{at}_url"], given[f"{at}_token_file"], given[f"{at}_ca"])
+            parse_location(given[f"{side}_url"], given[f"{side}_token_file"], given[f"{side}_ca"])
         )
-        for at in ("from", "to")
+        for side in ("from", "to")
     )
     work = Sync(source, target, both_ways=both_ways, hold_s=hold, services=services)
     log_to_stderr(verbose=verbose)
+
     if operation == "remove":
         steps = asyncio.run(work.remove_copies(dry_run=dry_run))
         _print_steps(steps, "There are no copies to remove.")
         return exits.REFUSED if any(step.action == "skip" for _, step in steps) else exits.OK
+
     if operation == "diff" or dry_run:
         steps = asyncio.run(work.differences())
         # If the URL specifies the wrong data layout, none of the source's entries can be parsed, so
         # no differences are found. Detect this case to avoid reporting that the registries are in
         # sync.
         is_blind = source.unreadable and all(
-            entry.source for each in source.services.values() for entry in each.values()
+            entry.source for entries in source.services.values() for entry in entries.values()
         )
         _print_steps(
             steps,
@@ -142,6 +144,7 @@ def sync(
             else "The registries are in sync.",
         )
         return exits.NOT_AS_WANTED if operation and (steps or is_blind) else exits.OK
+
     asyncio.run(run_until_stopped(work, ready_file))
     return exits.OK
 
@@ -160,12 +163,14 @@ async def run_until_stopped(work: "Sync", ready_file: Path | None) -> None:
     if ready_file and not (ready_file.parent.is_dir() and os.access(ready_file.parent, os.W_OK)):
         raise click.UsageError(f"Cannot write to {ready_file.parent}. Change --ready-file.")
     _set_ready(ready_file, is_ready=False)  # A killed sync leaves the file behind.
+
     work.on_ready = lambda source, to: report(
         {"event": "ready", "from": source.name, "to": to.name}
     )
     work.on_warnings = lambda warnings: report(
         {"event": "warnings", "warnings": warnings, "is_failing": work.is_failing}
     )
+
     running = asyncio.create_task(work.run())
     signals.on_signals(signals.STOP, lambda _: running.cancel())
     try:
@@ -200,6 +205,7 @@ def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
         }
         for backend, step in steps
     ]
+
     shown = ("in", "action", "service", "address", "why")
     counts = Counter(row["action"] for row in rows)
     more = f" (showing the first {ROWS_MAX}; use --json to see all)" * (len(rows) > ROWS_MAX)

@@ -27,6 +27,7 @@ async def missing_mappings(source: Backend, target: Backend) -> list[SyncStep]:
         present = await _mapping_of(target, namespace)
         if present is None:
             continue
+
         expected = await _mapping_of(source, namespace) or {}
         for name, entry in sorted(applications.items()):
             missing = sorted(expected.get(name, set[str]()) - present.get(name, set[str]()))
@@ -50,12 +51,14 @@ def _applications(source: Backend, target: Backend) -> dict[str, dict[str, Backe
         for entry in source.services[service].values()
         if target.name not in entry.path
     ]
+
     # Consumers fall back to interfaces if an application also registers those.
     with_interfaces = {
         entry.instance.meta.get("application")
         for entry in entries
         if entry.instance.meta.get("side") == "provider"
     }
+
     applications: dict[str, dict[str, BackendEntry]] = {}
     for entry in entries:
         if not entry.instance.meta.keys().isdisjoint(_APPLICATION_KEYS):
@@ -76,6 +79,7 @@ async def _mapping_of(backend: Backend, namespace: str) -> dict[str, set[str]] |
         return None
     if mapping is None:
         return None
+
     interfaces: dict[str, set[str]] = {}
     for interface, names in mapping.items():
         for name in names.split(","):

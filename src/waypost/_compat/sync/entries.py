@@ -100,11 +100,13 @@ def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
     copy_id = f"{instance.id}@{source}"
     if len(copy_id) > ID_CHARS_MAX or _NOT_IN_ID.search(copy_id):
         copy_id = f"{_NOT_IN_ID.sub('x', copy_id)[:100]}-{digest(copy_id)}"
+
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
     meta.pop(MTLS_KEY, None)  # The other registry's certificates mean nothing in this one.
     # Remove the ``NOTES_KEY`` metadata. It contains the id and node of the source instance, which
     # would be wrong for the synced instance.
     meta.pop(NOTES_KEY, None)
+
     health = "critical" if entry.is_spare else entry.health
     return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), health, spelling)
 
@@ -127,6 +129,7 @@ def read_instance(
         key: value if isinstance(value, str) else msgspec.json.encode(value).decode()
         for key, value in pairs.items()
     }
+
     service = validate_service(name)
     shown = written_name(name)
     instance = Instance(

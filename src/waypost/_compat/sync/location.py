@@ -60,7 +60,9 @@ class Location(msgspec.Struct, frozen=True):
         # unique.
         if self.backend_type == "zookeeper":
             scope.pop("layout", None)
+
         parts += [scope.get(key, "") for key in _SCOPE]
+
         name = "-".join(dict.fromkeys(filter(None, parts))).replace("localhost:", "127.0.0.1:")
         name = re.sub(r"[^A-Za-z0-9._:-]", "_", name)
         short = name if len(name) <= 64 else f"{name[:47]}-{digest(name)}"
@@ -73,18 +75,22 @@ class Location(msgspec.Struct, frozen=True):
 
     @property
     def urls(self) -> tuple[str, ...]:
-        return tuple(f"{'https' if self.has_tls else 'http'}://{each}" for each in self.addresses)
+        return tuple(
+            f"{'https' if self.has_tls else 'http'}://{address}" for address in self.addresses
+        )
 
     def token(self) -> str:
         """Read the token file. The token is not cached, so it can be rotated without a restart."""
         if "token-file" not in self.options:
             return ""
         file = self.options["token-file"]
+
         try:
             token = Path(file).read_text(errors="replace").strip()
         except OSError as error:
             error.filename = without_misplaced_secret(file)
             raise
+
         if not token or not token.isprintable():
             raise Invalid(
                 f"The token file {file} must contain exactly one line.", field="token-file"
@@ -125,8 +131,8 @@ class Location(msgspec.Struct, frozen=True):
 
 def parse_location(url: str, token_file: str | None = None, ca: str | None = None) -> Location:
     """Parse ``scheme://host:port,host:port/path?option=value``, or raise ``Invalid``."""
-    found = _URL.fullmatch(url)
-    if found is None:
+    match = _URL.fullmatch(url)
+    if match is None:
         raise Invalid(
             "The registry URL is malformed. Use a URL such as consul://127.0.0.1:8500.", field="url"
         )
@@ -135,9 +141,11 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
             "Credentials in the URL would be visible in 'ps'. Use a token file instead.",
             field="url",
         )
-    backend_type, hosts, path, query = found.groups()
+
+    backend_type, hosts, path, query = match.groups()
     if backend_type not in BACKENDS:
         raise Invalid(f"Unknown URL scheme: {none_of(backend_type, BACKENDS)}", field="scheme")
+
     port, own_options = BACKENDS[backend_type]
     pairs = parse_qsl(query, keep_blank_values=True)
     pairs += [(key, file) for key, file in (("token-file", token_file), ("ca", ca)) if file]
@@ -157,14 +165,17 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
                 "start with a letter or digit.",
                 field=key,
             )
+
     if not hosts and backend_type not in ("kubernetes", "waypost"):
         hosts = "127.0.0.1"
-    addresses = tuple(_address(each, port) for each in hosts.split(",")) if hosts else ()
+    addresses = tuple(_address(host, port) for host in hosts.split(",")) if hosts else ()
     location = Location(backend_type, addresses, path.rstrip("/"), options)
+
     if location.has_tls:
         location.tls_context()
+
     is_in_clear = location.token() and "tls" in own_options and not location.has_tls
-    is_local = all(is_loopback(split_host_port(each)[0]) for each in addresses)
+    is_local = all(is_loopback(split_host_port(address)[0]) for address in addresses)
     if is_in_clear and not is_local and options.get("insecure") != "true":
         raise Invalid(
             f"The token would be sent to {hosts} in plaintext. Provide a CA or add ?tls=true to "

@@ -102,23 +102,24 @@ class Sync:
 
     async def differences(self) -> list[tuple[Backend, SyncStep]]:
         """Return the changes that ``run`` would make now, each with its target backend."""
-        found: list[tuple[Backend, SyncStep]] = []
+        differences: list[tuple[Backend, SyncStep]] = []
         async with connected(self._backends[0]), connected(self._backends[1]):
             for source, target in self._directions:
                 reconciler = Reconciler(source, target, self._hold_s)
                 steps = reconciler.steps(self._chosen(source.services | target.services), 0.0)
                 steps |= reconciler.steps((), DOUBT_S)
-                found += [
+                differences += [
                     (target, _unless_refusal_expected(step, target))
-                    for each in steps.values()
-                    for step in each
+                    for service_steps in steps.values()
+                    for step in service_steps
                 ]
-                found += [(target, step) for step in await missing_mappings(source, target)]
+                differences += [(target, step) for step in await missing_mappings(source, target)]
+
                 self._warn_of_unreadable(source)
                 _warn_of_other_names(source, target)
                 self._warn_of_abandoned_copies(source, target)
             self._warn_of_unused_patterns()
-        return found
+        return differences
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Backend, SyncStep]]:
         """Remove all instances that this sync has written to the target registry."""
@@ -127,6 +128,7 @@ class Sync:
             if not source.is_named:
                 async with connected(source):
                     pass
+
             async with connected(target):
                 _warn_of_other_names(source, target)
                 steps = [
@@ -139,6 +141,7 @@ class Sync:
                     refusals = [""] * len(steps) if dry_run else await target.write(steps)
                 except Exception as error:
                     raise _failure(target, error) from error
+
             for step, refusal in zip(steps, refusals, strict=True):
                 done.append((target, SyncStep("skip", step.entry, refusal) if refusal else step))
         return done
@@ -150,11 +153,14 @@ class Sync:
         """Return True if a pattern matches the service's Waypost, Nacos or Dubbo name."""
         if not self._patterns:
             return True
+
         if name not in self._matches:
             entries = (
-                e for backend in self._backends for e in backend.services.get(name, {}).values()
+                entry
+                for backend in self._backends
+                for entry in backend.services.get(name, {}).values()
             )
-            in_nacos = {each.instance.meta.get(NACOS_NAME_KEY, name).lower() for each in entries}
+            in_nacos = {entry.instance.meta.get(NACOS_NAME_KEY, name).lower() for entry in entries}
             known_as = {name, dotted_name(name), *in_nacos}
             if found := [p for p in self._patterns if any(fnmatchcase(n, p) for n in known_as)]:
                 self._matches[name] = found
@@ -173,6 +179,7 @@ class Sync:
         places = [(source, target, [name for name in target.services if not self._is_chosen(name)])]
         if (target, source) not in self._directions:
             places.append((target, source, list(source.services)))
+
         for origin, holder, names in places:
             if abandoned := [
                 name
@@ -205,6 +212,7 @@ class Sync:
                     f"{str(_failure(backend, error)).rstrip('. ')}. Instances that were already "
                     "synced are left unchanged.",
                 )
+
             failures = 1 if backend.is_current else failures + 1
             backend.is_current = False
             backend.attempts += 1
@@ -232,39 +240,50 @@ class Sync:
                     await wake.wait()
             await asyncio.sleep(GATHER_S)
             wake.clear()
+
             target.copies_from = source.name
             if not (source.is_current and target.is_current):
                 continue
+
             _require_distinct(source, target)
             if attempts != (source.attempts, target.attempts):
                 reconciler.note_outage(of_source=attempts[0] != source.attempts)
                 attempts = source.attempts, target.attempts
                 changed.update(source.services, target.services)
+
             comparing = reconciler.steps_by_service(self._chosen(changed), time.monotonic())
             changed.clear()
             # Comparing a large registry takes seconds. Yield to the event loop regularly, so that
             # connections do not time out in the meantime.
-            found = dict([each async for each in cooperatively(comparing) if each])
+            by_service = dict([result async for result in cooperatively(comparing) if result])
             if attempts != (source.attempts, target.attempts):
-                note(found)
+                note(by_service)
                 continue
-            steps = [step for each in found.values() for step in each]
+
+            steps = [step for service_steps in by_service.values() for step in service_steps]
             try:
                 steps += await self._write(reconciler, steps, target)
             except Exception as error:
                 log.debug("A write to %s failed.", target.name, exc_info=True)
                 self._warn("write", target, f"A write failed. {_failure(target, error)}")
                 await asyncio.sleep(RETRY.base_ms / 1000)
-                note(found)
+                note(by_service)
                 continue
+
             self._warn("write", target, "")
             self._warn_of_unreadable(source)
-            if found:
-                undone = {name: each for name, each in undone.items() if name not in found}
+
+            if by_service:
+                undone = {
+                    name: left_over for name, left_over in undone.items() if name not in by_service
+                }
                 for step in steps:
                     if step.action in ("hold", "skip"):
                         undone.setdefault(step.entry.instance.service, []).append(step)
-                self._warn_of_undone(target, [s for name in sorted(undone) for s in undone[name]])
+                self._warn_of_undone(
+                    target, [step for name in sorted(undone) for step in undone[name]]
+                )
+
             if target not in self._synced:
                 self._synced.add(target)
                 if source is self._backends[0]:
@@ -303,8 +322,10 @@ class Sync:
         reasons: dict[ServiceName, str] = {}
         for step in steps:
             reasons.setdefault(step.entry.instance.service, step.why)
+
         before = self._skipped.get(target, {})
         self._skipped[target] = reasons
+
         text = ""
         if steps:
             first = steps[0].entry.instance
@@ -313,6 +334,7 @@ class Sync:
                 f"{_with_others(reasons)}"
             )
         self._warn("skip", target, text)
+
         for name, why in islice(reasons.items(), 1, None):
             if before.get(name) != why:
                 log.warning("Cannot write %s to %s: %s", name, target.name, why[:WARNING_CHARS_MAX])
@@ -358,6 +380,7 @@ async def _apply_steps(
     refused: list[SyncStep] = []
     done = Counter[str]()
     reported_s = time.monotonic()
+
     # Write additions before removals, so that a service is not temporarily left without instances.
     for group in (puts, removals):
         for start in range(0, len(group), STEPS_PER_WRITE):
@@ -371,6 +394,7 @@ async def _apply_steps(
                 else:
                     done[step.action] += 1
                     log.debug("%s: %s", target.name, step)
+
             if now_s - reported_s > PROGRESS_S:
                 reported_s = now_s
                 log.info(
@@ -379,6 +403,7 @@ async def _apply_steps(
                     done.total(),
                     len(puts + removals),
                 )
+
     if done:
         counts = done["add"], done["update"], done["remove"]
         log.info("Synced to %s: %d added, %d updated, %d removed.", target.name, *counts)
@@ -406,6 +431,7 @@ async def connected(backend: Backend) -> AsyncGenerator[None]:
 
     backend.listeners.append(lambda _: settled.set() if backend.is_current else None)
     following = asyncio.create_task(follow())
+
     try:
         await settled.wait()
         if following.done():
@@ -455,7 +481,7 @@ def _warn_of_other_names(source: Backend, target: Backend) -> None:
     A registry's default name is derived from its URL. If the URL has changed, the instances that
     were synced under the old name are no longer updated or removed.
     """
-    names = {entry.source for each in target.services.values() for entry in each.values()}
+    names = {entry.source for entries in target.services.values() for entry in entries.values()}
     for name in sorted(names - {source.name}):
         if name.startswith(f"{source.backend_type}-"):
             text = (

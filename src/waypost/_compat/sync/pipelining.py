@@ -57,6 +57,7 @@ async def get_each(
     ending = "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
     root = base.raw_path.decode()
     has_tls = base.scheme == "https"
+
     done = 0
     while ahead := paths[done : done + AHEAD_MAX]:
         async with asyncio.timeout(TIMEOUT_S + lookup_allowance_s(base.host)):
@@ -66,11 +67,13 @@ async def get_each(
                 ssl=tls if has_tls else None,
                 limit=_READ_BYTES,
             )
+
         first = done
         responses = ResponseReader()
         response = PipelinedResponse()
         for _ in ahead:
             responses.expect(b"GET")
+
         try:
             writer.write(
                 "".join(f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead).encode()
@@ -83,16 +86,19 @@ async def get_each(
                     if part.is_last:
                         take(done, response)
                         done += 1
+
                 if responses.error:
                     raise Unavailable(
                         f"The server's response is not valid HTTP/1.1 ({responses.error}). Check "
                         "the address and its scheme."
                     )
+
                 if len(data) < _FEW_BYTES and done < first + len(ahead):
                     await _let_responses_gather(writer)
         finally:
             writer.transport.abort()
             responses.close()
+
         if done == first:
             raise Unavailable("The server closed the connection without a response.")
 

@@ -194,9 +194,11 @@ class Reconciler:
         names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
         names = names | self._outdated
         self._outdated = set()
+
         for name in names:
             self._read(name, now_s)
             yield None
+
         wait_s = self._wait_of_deletions(now_s)
         # Many instances have disappeared together. Deletions that are already pending probably have
         # the same cause, so extend their delay too.
@@ -206,12 +208,14 @@ class Reconciler:
                     if gone.wait_s < wait_s:
                         gone.wait_s = wait_s
                         names.add(name)
+
         for name in sorted(names):
             service = self._services[name]
             steps = [
                 _unless_refused(step, service) for step in self._compare(service, wait_s, now_s)
             ]
             steps += _lost_writes(steps, service)
+
             self._waiting.discard(name)
             if service.written or service.gone:
                 self._waiting.add(name)
@@ -236,6 +240,7 @@ class Reconciler:
             present = self._target.services.get(name, {}).get(key)
             if present is not None:
                 written = _Written(step, now_s + LOST_RETRY_S, "", present)
+
         service.written[key] = written
         self._waiting.add(name)
         if refusal and step.action == "update":
@@ -255,8 +260,8 @@ class Reconciler:
 
     def _is_due(self, name: ServiceName, now_s: float) -> bool:
         service = self._services[name]
-        ends = [each.until_s for each in service.written.values()]
-        ends += [each.since_s + each.wait_s for each in service.gone.values()]
+        ends = [written.until_s for written in service.written.values()]
+        ends += [gone.since_s + gone.wait_s for gone in service.gone.values()]
         return min(ends, default=now_s) <= now_s
 
     def _read(self, name: ServiceName, now_s: float) -> None:
@@ -266,6 +271,7 @@ class Reconciler:
         for key, entry in self._target.services.get(name, {}).items():
             is_ours = entry.source == self._source.name
             (service.copies if is_ours else service.others)[key] = entry
+
         spelling = self._spelling(name, service)
         before = service.prepared
         service.prepared = {}
@@ -278,10 +284,12 @@ class Reconciler:
                 service.prepared[key] = known
             elif self._target.name not in entry.path:
                 service.prepared[key] = self._prepare(entry, spelling)
+
         if len(service.prepared) > len(before) or service.others_before is None:
             service.others_before = len(service.others)
             service.prepared_before = len(service.prepared)
         service.others_before = min(service.others_before, len(service.others))
+
         for key, written in list(service.written.items()):
             if service.copies.get(key) == written.entry or key in service.others:
                 del service.written[key]
@@ -305,6 +313,7 @@ class Reconciler:
         """
         if name in self._former_spellings:
             self._spellings[name] = self._former_spellings.pop(name)
+
         known = self._spellings.get(name, "")
         own = {entry.spelling for entry in service.others.values() if not entry.source}
         seen = own or {known or entry.spelling for entry in service.copies.values()}
@@ -315,6 +324,7 @@ class Reconciler:
     def _prepare(self, entry: BackendEntry, spelling: str) -> _Prepared:
         copy = copy_of(entry, self._source.name, spelling)
         backend_type = self._target.backend_type
+
         try:
             for name in entry.path:
                 if backend_type != self._source.backend_type and name.startswith(
@@ -324,6 +334,7 @@ class Reconciler:
                         f"The instance came from {name}, which may be this registry at another "
                         f"address. If so, add ?name={name} to the registry's URL."
                     )
+
             stored = self._target.stored(copy)
             if stored is not None and stored.instance.service != copy.instance.service:
                 raise Invalid(f"The {backend_type} backend cannot store this service name.")
@@ -333,22 +344,28 @@ class Reconciler:
                 raise Invalid(f"The {backend_type} backend cannot store this instance's metadata.")
         except UNREADABLE as error:
             return _Prepared(entry, copy, None, str(error))
+
         return _Prepared(entry, copy, stored)
 
     def _wait_of_deletions(self, now_s: float) -> float:
         services = self._services.values()
         counts = self._disappearances
-        moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
+        moved = sum(
+            min(service.arrivals, service.prepared_before - len(service.prepared))
+            for service in services
+        )
         was_away = self._source_was_away
         self._source_was_away = False
+
         # On the first run, there is no earlier count of source instances to compare with. Use the
         # number of instances that a previous sync wrote to the target. That sync may have been
         # delaying their removal after an outage of the source, so assume that there was one.
         if self._is_first:
             self._is_first = False
             was_away = True
-            counts.note(sum(len(each.copies) for each in services), moved, now_s)
-        counts.note(sum(len(each.prepared) for each in services), moved, now_s)
+            counts.note(sum(len(service.copies) for service in services), moved, now_s)
+        counts.note(sum(len(service.prepared) for service in services), moved, now_s)
+
         if counts.is_mass(now_s, after_outage=was_away):
             return self._hold_s
         return min(self._hold_s, DOUBT_S) if counts.is_in_doubt(now_s) else 0.0
@@ -357,21 +374,28 @@ class Reconciler:
         source = self._source.name
         wanted = _wanted(service)
         yield from _skipped(service)
+
         for key, (stored, copy) in wanted.items():
             present = service.copies.get(key)
             if present is None:
                 yield SyncStep("add", stored, f"it exists only in {source}", copy)
             elif present != stored:
                 yield SyncStep("update", stored, _what_differs(present, stored), copy)
+
         before = service.gone
         service.gone = {}
         unwanted = sorted(service.copies.keys() - wanted.keys())
-        ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
+        ids = (
+            {prepared.copy.instance.id for prepared in service.prepared.values()}
+            if unwanted
+            else ()
+        )
         if service.arrivals >= len(unwanted):
             # At least as many instances were registered directly in the target as are being
             # removed, so the service has probably migrated to the target. Remove the old addresses
             # without delay.
             wait_s = 0.0
+
         for key in unwanted:
             entry = service.copies[key]
             gone = before.get(key) or _Gone(now_s, wait_s)
@@ -391,15 +415,15 @@ def _skipped(service: _ServiceState) -> Iterator[SyncStep]:
     """Yield a ``skip`` step for each source instance that the sync does not attempt to write."""
     for entry in service.unusable:
         yield SyncStep("skip", entry, entry.problem)
-    for each in service.prepared.values():
-        if each.refusal:
-            yield SyncStep("skip", each.copy, each.refusal)
-        elif each.stored and (other := service.others.get(each.stored.key)):
+    for prepared in service.prepared.values():
+        if prepared.refusal:
+            yield SyncStep("skip", prepared.copy, prepared.refusal)
+        elif prepared.stored and (other := service.others.get(prepared.stored.key)):
             # An entry with the same address makes the copy unnecessary, so nothing is missing.
             address = address_of(other.instance)
-            if address != address_of(each.stored.instance):
+            if address != address_of(prepared.stored.instance):
                 why = f"The copy would replace the instance at {address}. Change one of the ids."
-                yield SyncStep("skip", each.copy, why)
+                yield SyncStep("skip", prepared.copy, why)
 
 
 def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntry]]:
@@ -413,17 +437,20 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
     for entry in service.others.values() if service.prepared else ():
         if path := entry.path:
             rivals.setdefault((path[0], address_of(entry.instance)), []).append((len(path), path))
+
     wanted: dict[str, tuple[BackendEntry, BackendEntry]] = {}
-    for each in service.prepared.values():
-        stored = each.stored
-        copy = each.copy
+    for prepared in service.prepared.values():
+        stored = prepared.stored
+        copy = prepared.copy
         if stored is None or stored.key in service.others:
             continue
+
         if rivals:
             path = copy.path
             paths = rivals.get((path[0], address_of(copy.instance)))
             if paths and min(paths) < (len(path), path):
                 continue
+
         # A registry without instance ids can store only one instance per address, so keys can
         # collide. Prefer a healthy instance in that case.
         if stored.key not in wanted or _rank(copy) > _rank(wanted[stored.key][1]):
@@ -452,9 +479,11 @@ def _lost_writes(steps: list[SyncStep], service: _ServiceState) -> list[SyncStep
     """
     if not service.lost:
         return []
-    pending = [each.step for each in service.written.values() if not each.refusal]
+
+    pending = [written.step for written in service.written.values() if not written.refusal]
     writes = {step.entry.key: step for step in pending + steps if step.action != "skip"}
     service.lost = {key: count for key, count in service.lost.items() if key in writes}
+
     return [
         SyncStep(
             "skip",

@@ -106,6 +106,7 @@ class AccessLogs(ReportReader):
         """Count the entries of a ``StreamAccessLogsMessage``."""
         message = parse("envoy.service.accesslog.v3.StreamAccessLogsMessage", data)
         self._identify(message.identifier)
+
         cost = 0
         targets: dict[tuple[str, bytes], _Target | None] = {}
         for entry in message.http_logs.log_entry:
@@ -114,6 +115,7 @@ class AccessLogs(ReportReader):
             if key not in targets:
                 targets[key] = yield from _uncharged(self._find(*key))
                 cost += _LOOKUP_COST + len(key[0]) // CHARS_PER_ENTRY
+
             kind = common.access_log_type
             target = targets[key]
             if kind == _DOWNSTREAM_END:
@@ -127,6 +129,7 @@ class AccessLogs(ReportReader):
                     self._count_open_stream(target, common, entry.response)
                 elif kind == _UPSTREAM_PERIODIC:
                     self._count_overdue(target, hash(common.start_time))
+
             if (cost := cost + 1) >= STEP_COST:
                 yield cost
                 cost = 0
@@ -138,6 +141,7 @@ class AccessLogs(ReportReader):
         steps = self._addresses_of(service) if service else None
         if steps is None or not (addresses := (yield from steps)):
             return None
+
         address = parse("envoy.config.core.v3.Address", encoded_address).socket_address
         found = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
         instance_id, version = found or ("", "")
@@ -147,11 +151,14 @@ class AccessLogs(ReportReader):
         cause = _cause_of(common)
         if cause in (_NO_INSTANCE, _REFUSED):
             return
+
         if cause and (response.response_code.value == _UPGRADED or _is_old(common, response)):
             cause = ""
+
         status = cause or _status_of(response)
         bucket = _bucket_of(status, common)
         is_open_ended = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
+
         if self._served and self._served.pop(hash((target, common.start_time)), 0.0):
             if _is_old(common, response):
                 return
@@ -167,6 +174,7 @@ class AccessLogs(ReportReader):
     def _count_open_stream(self, target: _Target, common: Any, response: Any) -> None:
         if _status_of(response):
             return
+
         served = self._served
         attempt = hash((target, common.start_time))
         now_s = monotonic()
@@ -188,6 +196,7 @@ class AccessLogs(ReportReader):
     def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
         cause = _cause_of(common)
         calls = self.tally.calls
+
         if target is None:
             # Envoy logs no cluster for a call that has found no instance.
             route = common.route_name if cause == _NO_INSTANCE else ""
@@ -195,6 +204,7 @@ class AccessLogs(ReportReader):
             if cluster != route and (service := self._service_of(cluster)):
                 calls[service, "no_instance"] += 1
             return
+
         service, instance_id, _ = target
         is_websocket = response.response_code.value == _UPGRADED
         if cause and _is_old(common, response):
@@ -206,6 +216,7 @@ class AccessLogs(ReportReader):
                 self.tally.revise(target, RESET)
         elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
             self._timeouts[target] += 1
+
         status = _status_of(response)
         if cause == _NO_INSTANCE:
             calls[service, "no_instance"] += 1
@@ -221,6 +232,7 @@ class AccessLogs(ReportReader):
         """Match the abandoned attempts with the timeouts, and return the reports."""
         attempts = self.tally.attempts
         timeouts = self._timeouts
+
         without_response_first = sorted(self._abandoned, key=lambda key: key[1] != CANCELED)
         for key in without_response_first:
             (target, status, bucket), count = key, self._abandoned[key]
@@ -232,6 +244,7 @@ class AccessLogs(ReportReader):
                     attempts[*target, "", RETRACTED] += timed_out
             elif count > timed_out:
                 attempts[*target, status, bucket] += count - timed_out
+
         self._abandoned.clear()
         timeouts.clear()
         return super().take_reports(consumer, period_ms)
@@ -272,6 +285,7 @@ def _status_of(response: Any) -> str:
     code = response.response_code.value
     if code != 200:
         return status_of_http(code) if code else CANCELED
+
     # A gRPC response without a body has its status in the headers.
     for headers in (response.response_trailers, response.response_headers):
         for header in headers[:_HEADERS_MAX]:

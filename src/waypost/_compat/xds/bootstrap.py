@@ -94,6 +94,7 @@ def xds_bootstrap(
     """
     files = None
     namespace = namespace and validate_namespace(namespace)
+
     if folder is not None:
         if language not in (None, *_WITH_CERTIFICATES):
             raise click.UsageError(
@@ -105,12 +106,14 @@ def xds_bootstrap(
         if not is_given("servers"):
             nodes = parse_connection_string(connection_string).addresses
             servers = ",".join(join_host_port(node.host, XDS_TLS_PORT) for node in nodes)
+
     addresses = _addresses(servers)
     warnings = [_failover_warning(addresses, language, has_tls=files is not None)]
     if files is not None:
         warnings += _certificate_warnings(addresses, files["ca_certificate_file"])
         if language is None:
             warnings.append(f"Only Go and Python can use this file. Java and Node need {_AGENT}.")
+
     print(json.dumps(bootstrap_of(servers, zone, files, language, namespace), indent=2))
     for warning in filter(None, warnings):
         warn(warning)
@@ -124,11 +127,13 @@ async def write_certificate(connection_string: str, folder: Path) -> dict[str, s
     """
     key = generate_key()
     request = signing_request(key, sha256_of(parse_connection_string(connection_string).token))
+
     contents = {
         "certificate": await read_certificate(connection_string, request),
         "ca_certificate": await read_certificate(connection_string),
         "private_key": key_pem(key),
     }
+
     for name, content in contents.items():
         replace_private(folder / f"{name}.pem", content)
     return {f"{name}_file": str((folder / f"{name}.pem").absolute()) for name in contents}
@@ -161,7 +166,7 @@ def bootstrap_of(
 
 
 def _addresses(servers: str) -> list[_Address]:
-    return list(dict.fromkeys(_address(one.strip()) for one in servers.split(",")))
+    return list(dict.fromkeys(_address(server.strip()) for server in servers.split(",")))
 
 
 def _address(text: str) -> _Address:
@@ -201,8 +206,10 @@ def _failover_warning(addresses: list[_Address], language: str | None, *, has_tl
             "This file cannot fail over, because a running client stays with its first node. "
             f"{_FIX}{hint}"
         )
+
     if not others and not has_tls and is_loopback(host):
         return ""
+
     if others or max(Counter(map(_version, _resolve(host))).values(), default=0) > 1:
         return (
             "The client fails over if its node stops, but it needs five minutes to notice a node "

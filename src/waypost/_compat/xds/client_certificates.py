@@ -20,7 +20,7 @@ class ClientCertificates:
 
     @property
     def _signers(self) -> list[SigningKey]:
-        return [each.clients_key for each in (self._keys.present, self._keys.previous) if each]
+        return [keys.clients_key for keys in (self._keys.present, self._keys.previous) if keys]
 
     def request_certificate(self, context: ssl.SSLContext) -> None:
         """Configure a server context to request an optional client certificate."""
@@ -36,5 +36,5 @@ class ClientCertificates:
         """
         certificate = x509.load_der_x509_certificate(verified)
         if any(is_signed_by(certificate, key.public_key()) for key in self._signers):
-            return [bytes.fromhex(str(each.value)) for each in certificate.subject]
+            return [bytes.fromhex(str(attribute.value)) for attribute in certificate.subject]
         return []

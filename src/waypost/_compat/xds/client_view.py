@@ -61,7 +61,7 @@ class ClientView:
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Return the resource with this name, or None if the name is invalid."""
         is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
-        if is_grpc_cluster and not any(each in self.client for each in _EJECTING_LIBRARIES):
+        if is_grpc_cluster and not any(library in self.client for library in _EJECTING_LIBRARIES):
             calls = self._source.call_settings(service_of(full_resource(name, self.namespace)))
             # The cluster of a service without instances has no outlier detection.
             return encode_resource(kind, name, service_of(name), Assignments(calls=calls))

@@ -67,6 +67,7 @@ class XdsConsumer:
             elif is_subscribed:
                 self._denied.add(service)
                 self._client_info.note("denied", f"resolve {service}")
+
         self._list(set(self._services) if len(self._services) <= _PROXY_SERVICES else set())
 
     def _list(self, services: set[ServiceName]) -> None:

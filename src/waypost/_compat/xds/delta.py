@@ -54,6 +54,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         if request.kind not in IN_ORDER:
             # Ignore the request, because xDS has no way to report an unsupported resource type.
             return None
+
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
             subscription = self._subscriptions[request.kind] = _DeltaSubscription(request.kind)
@@ -63,6 +64,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             self._remember(subscription, request.initial)
             subscription.inherit(request.initial)
             return None
+
         refusal = subscription.settle(request.nonce, request.error)
         self._unsubscribe(subscription, request.unsubscribe)
         self._subscribe(subscription, request)
@@ -73,6 +75,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             subscription.begin_wildcard(self._source)
             subscription.sent = dict.fromkeys(subscription.sent, _UNKNOWN)
             subscription.dirty.update(dict.fromkeys(subscription.sent))
+
         names = [name for name in request.subscribe if name != WILDCARD]
         for name in names:
             subscription.sent.pop(name, None)
@@ -82,6 +85,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         if WILDCARD in names:
             subscription.end_wildcard()
         subscription.drop(names)
+
         for name in names:
             # The client cannot tell whether its wildcard subscription still includes this resource.
             # Either send the resource again or report it as removed.
@@ -95,6 +99,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         if lists_all:
             validate_name(max(versions, key=len, default=""))
             subscription.count_unnamed(versions)
+
         for name, version in versions.items():
             if lists_all or name in subscription.names:
                 subscription.sent[name] = (
@@ -106,11 +111,13 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         changed = list[Resource]()
         gone = list[str]()
         size = 0
+
         for name in subscription.due():
             if size > RESPONSE_BYTES_MAX:
                 break
             if subscription.withholds(self._source, name):
                 continue
+
             resource = subscription.refresh(self._source, name)
             before = subscription.sent.pop(name, None)
             if resource is not None:
@@ -126,8 +133,10 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                     gone.append(name)
             elif before not in (None, _GONE) and subscription.covers(name):
                 gone.append(name)
+
         if not (changed or gone or (subscription.owes and not subscription.dirty)):
             return None
+
         subscription.owes = False
         self._nonce += 1
         return Response(subscription.kind, str(self._nonce), changed, gone)

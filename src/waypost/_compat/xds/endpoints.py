@@ -73,26 +73,32 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
     # These instances divide all calls, also if others cannot be listed.
     candidates = list(map(candidate_of, by_address.values()))
     offers = yield from offers_for(rule, candidates)
-    own_weights = _weights([each.weight for each in candidates])
+    own_weights = _weights([candidate.weight for candidate in candidates])
+
     groups: dict[_Group, list[XdsEndpoint]] = {}
     taken = set(by_address)
-    for address, candidate, own in zip(list(by_address), candidates, own_weights, strict=True):
+    for address, candidate, own_weight in zip(
+        list(by_address), candidates, own_weights, strict=True
+    ):
         record = by_address.pop(address)
-        weight = offers[candidate].exact_weight if offers.shares else own
+        weight = offers[candidate].exact_weight if offers.shares else own_weight
         # The name must not depend on the share, or each step would replace the locality.
-        group = record.site, record.instance.zone, own, candidate.version
+        group = record.site, record.instance.zone, own_weight, candidate.version
         endpoint = _endpoint_of(record.instance, address[0], weight, taken)
         groups.setdefault(group, []).append(endpoint)
         yield
-    bare = _commonest(groups)
+
+    commonest = _commonest(groups)
     localities = list[Locality]()
-    for site, zone, own, version in sorted(groups):
-        members = tuple(groups[site, zone, own, version])
+    for site, zone, own_weight, version in sorted(groups):
+        members = tuple(groups[site, zone, own_weight, version])
         if version:
-            sub_zone = sub_zone_of(version, own)
+            sub_zone = sub_zone_of(version, own_weight)
         else:
-            sub_zone = "" if bare[zone] == own else f"weight-{own}"
-        localities.append(Locality(zone, sub_zone, sum(e.weight for e in members), members, site))
+            sub_zone = "" if commonest[zone] == own_weight else f"weight-{own_weight}"
+        localities.append(
+            Locality(zone, sub_zone, sum(member.weight for member in members), members, site)
+        )
         yield
     return localities
 
@@ -104,6 +110,7 @@ def _endpoint_of(
     main = XdsEndpoint(host, instance.port, weight, declares_tls(instance))
     if not instance.ports:
         return main
+
     http, grpc = (
         main if (host, to.port) in taken else XdsEndpoint(host, to.port, weight, to.uses_tls)
         for to in (destination_of(instance, ""), destination_of(instance, "", GrpcPort()))
@@ -122,6 +129,7 @@ def _by_address(
         by_id[record.instance.id] = record
         candidates.append(candidate_of(record))
         yield
+
     offers = yield from offers_for(rule, candidates)
     by_address: dict[tuple[str, int], Record] = {}
     for key in sorted(by_id):
@@ -149,6 +157,7 @@ def numeric(host: str) -> str:
 def _weights(weights: list[float]) -> list[int]:
     """Scale weights to positive integers."""
     factor = 1.0 if all(float(weight).is_integer() for weight in weights) else _FRACTION
+
     total = sum(weights) * factor
     # Reserve 1 per weight, because rounding may increase each weight.
     room = _WEIGHTS_SUM_MAX - len(weights)

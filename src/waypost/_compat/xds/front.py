@@ -124,23 +124,28 @@ class Front:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if writer.is_closing():
             return
+
         tls = writer.get_extra_info("ssl_object")
         certificate = tls and tls.getpeercert(binary_form=True)
         if certificate and tls.context is not self._context():
             # The TLS context was replaced during the handshake, for example by a secret rotation.
             # The client certificate may no longer be valid, so drop the connection.
             return
+
         with contextlib.suppress(OSError, Overloaded), contextlib.ExitStack() as at_end:
             client_info = self._connection_tracker.enter_by("xds", writer.transport)
             at_end.callback(client_info.leave)
             self._admit(client_info)
+
             inner = at_end.enter_context(socket.socket())
             inner.setblocking(False)
             inner.bind((INNER_HOST, 0))
             peer = f"ipv4:{INNER_HOST}:{inner.getsockname()[1]}"
+
             client = FrontClient(client_info, certificate or b"", cast("_Reader", reader))
             self._clients[peer] = client
             at_end.callback(self._clients.pop, peer)
+
             await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
             cast("_Reader", reader).is_closed = True
@@ -154,7 +159,9 @@ class Front:
             newcomer.count_as_unauthenticated()
         except Overloaded:
             usage, clients = newcomer.usage, self._clients.values()
-            idle = (each for each in clients if each.is_idle and each.client_info.usage is usage)
+            idle = (
+                client for client in clients if client.is_idle and client.client_info.usage is usage
+            )
             if (oldest := next(idle, None)) is None:
                 raise
             oldest.abort()

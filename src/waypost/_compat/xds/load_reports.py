@@ -43,9 +43,11 @@ class LoadReports(ReportReader):
                 "Envoy's load reports would count the requests in its access logs twice. Remove "
                 "load_stats_config, and configure the access log service instead."
             )
+
         self._identify(message)
         self.age_s = 0.0
         cost = 0
+
         for cluster in message.cluster_stats:
             name = cluster.cluster_name
             if service := self._service_of(name):
@@ -59,6 +61,7 @@ class LoadReports(ReportReader):
                     if (cost := cost + _ITEM_COST) >= STEP_COST:
                         yield cost
                         cost = 0
+
             if (cost := cost + _ITEM_COST + len(name) // CHARS_PER_ENTRY) >= STEP_COST:
                 yield cost
                 cost = 0
@@ -69,6 +72,7 @@ class LoadReports(ReportReader):
         sub_zone = stats.locality.sub_zone
         # The figures of a site cover only its own instances.
         is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
+
         counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
         for status, count in counts.items():
             if count and is_local:

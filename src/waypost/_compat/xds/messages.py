@@ -52,11 +52,12 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
     subscribe = message.resource_names_subscribe
     unsubscribe = message.resource_names_unsubscribe
     validate_count(max(len(subscribe) + len(unsubscribe), len(message.initial_resource_versions)))
+
     request = DeltaRequest(
         kind=message.type_url,
         subscribe=tuple(subscribe),
         unsubscribe=tuple(unsubscribe),
-        initial={each.key: each.value for each in message.initial_resource_versions},
+        initial={entry.key: entry.value for entry in message.initial_resource_versions},
         nonce=message.response_nonce,
         error=_error(message),
         namespace=namespace_in(message),

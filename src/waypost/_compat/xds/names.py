@@ -86,10 +86,10 @@ def short_resource(name: str, namespace: str) -> str:
 
 
 def _renamed(name: str, convert: Callable[[str, str], str], namespace: str) -> str:
-    if not namespace or not (found := service_of(name)):
+    if not namespace or not (service := service_of(name)):
         return name
     _, colon, suffix = name.partition(":")
-    return name_of(convert(found, namespace)) + colon + suffix
+    return name_of(convert(service, namespace)) + colon + suffix
 
 
 def sub_zone_of(version: str, weight: int) -> str:

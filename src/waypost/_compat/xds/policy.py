@@ -115,8 +115,10 @@ def envoy_cluster_policy(calls: CallSettings, variant: Variant, name: str) -> Me
             "explicit_http_config": {"http_protocol_options": {}},
             "common_http_protocol_options": {"idle_timeout": duration(_IDLE_CONNECTION_S)},
         }
+
     # Envoy refuses to match the name in a certificate without a file of trusted authorities.
     tls = pack(_TLS_CONTEXT, {"sni": calls.server_name or name[:_SERVER_NAME_CHARS_MAX]})
+
     limits = {
         "max_connections": {"value": _UNLIMITED},
         "max_pending_requests": {"value": _UNLIMITED},
@@ -126,6 +128,7 @@ def envoy_cluster_policy(calls: CallSettings, variant: Variant, name: str) -> Me
             "min_retry_concurrency": {"value": _RETRIES_OPEN_MIN},
         },
     }
+
     return {
         **_ENVOY_BALANCING.get(calls.policy, {}),
         "connect_timeout": duration(CONNECT_TIMEOUT_S),

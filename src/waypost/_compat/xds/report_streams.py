@@ -119,6 +119,7 @@ class ReportBudget:
         """
         if (second := floor(self._clock())) != self._second:
             self._second, self._spent = second, SharedLimit(CPU_US_PER_S)
+
         if has_room := self._spent.room(account) > 0:
             cost_us = cost * _ENTRY_US
             if measured_us is not None:
@@ -151,6 +152,7 @@ class ReportStream:
         self._budget = budget
         self._principal, self._client_info = admitted
         self._check_access = check_access
+
         self._clock = asyncio.get_running_loop().time
         self._began_s: float | None = None
         """The start of the period of the next report, or None while nothing has been counted."""
@@ -167,6 +169,7 @@ class ReportStream:
         if request := self._reader.request(interval_s := self._wanted_interval_s()):
             self._requested_s = interval_s
             await context.write(request)
+
         try:
             async with asyncio.TaskGroup() as group:
                 reporting = group.create_task(self._report_regularly())
@@ -200,14 +203,17 @@ class ReportStream:
                 f"The message has {size} bytes, but the limit is {REPORT_BYTES_MAX}. In Envoy, "
                 "lower buffer_size_bytes."
             )
+
         self._client_info.hold_more(UNFINISHED, size)
         cost = _MESSAGE_COST + size // _BYTES_PER_ENTRY
         sends_often = self._clock() - self._read_s < _OFTEN_S
         while not budget.take(account, cost, budget.unpaid_us() if sends_often else None):
             self._is_partial = True
             await budget.renewed()
+
         await pause()
         self._check_access()
+
         began_s = thread_time()
         for cost in self._reader.read(data):
             self._note_counts()
@@ -216,6 +222,7 @@ class ReportStream:
                 break
             await pause()
             began_s = thread_time()
+
         self._read_s = self._clock()
         self._client_info.hold_more(UNFINISHED, -size)
 
@@ -245,11 +252,13 @@ class ReportStream:
         self._has_counts.clear()
         if began_s is None:
             return
+
         principal = self._principal
         is_partial = self._is_partial
         self._is_partial = False
         consumer = identity_name(principal) or self._reader.client[:CONSUMER_CHARS_MAX]
         period_ms = round((self._clock() - began_s) * 1000)
+
         for report in self._reader.take_reports(consumer, period_ms):
             report.is_partial = is_partial
             # Ending the stream would also lose the client's reports on other services.

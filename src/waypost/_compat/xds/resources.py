@@ -159,6 +159,7 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> Messag
         route = {"cluster": cluster, **action}
         # Only the route's name shows for which cluster Envoy has found no instance.
         routes.append({"name": ROUTE_PREFIX + cluster, "match": match, "route": route})
+
     everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
     return {"name": name, "virtual_hosts": [everything]}
 
@@ -174,6 +175,7 @@ def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Messa
         }
     else:
         fields = policy.envoy_cluster_policy(assignments.calls, variant, name_of(service))
+
     return {
         "name": name,
         "type": "EDS",
@@ -195,10 +197,12 @@ def assignments_of(
 ) -> Steps[Assignments]:
     """Encode the localities of a service."""
     usable = yield from localities_of(records, rule)
-    has_peers = sum(len(each.endpoints) for each in usable) > 1
+    has_peers = sum(len(locality.endpoints) for locality in usable) > 1
+
     for_grpc: tuple[bytes, ...] = ()
-    if any(any(map(attrgetter("for_grpc"), each.endpoints)) for each in usable):
+    if any(any(map(attrgetter("for_grpc"), locality.endpoints)) for locality in usable):
         for_grpc = yield from _localities(usable, is_grpc=True)
+
     for_ring = yield from _localities(_ring_localities(usable) if grpc_hash_policy(calls) else ())
     localities = yield from _localities(usable)
     return Assignments(localities, has_peers, grpc_localities=for_grpc, ring_localities=for_ring)
@@ -211,12 +215,12 @@ def _ring_localities(localities: list[Locality]) -> Iterator[Locality]:
     squares the shares and can overflow. Go and Java normalize them first. All agree on this form.
     """
     for locality in localities:
-        for each in locality.endpoints:
+        for endpoint in locality.endpoints:
             yield replace(
                 locality,
-                sub_zone=f"{locality.sub_zone}@{each.host}:{each.port}",
-                weight=each.weight,
-                endpoints=(replace(each.for_grpc or each, weight=1),),
+                sub_zone=f"{locality.sub_zone}@{endpoint.host}:{endpoint.port}",
+                weight=endpoint.weight,
+                endpoints=(replace(endpoint.for_grpc or endpoint, weight=1),),
             )
 
 
@@ -231,6 +235,7 @@ def _localities(
             "locality": place,
             "load_balancing_weight": {"value": locality.weight},
         }
+
         # Concatenating encoded messages merges their fields.
         parts = [encode(_LOCALITY, header)]
         for endpoint in locality.endpoints:
@@ -300,6 +305,7 @@ class ResourceCache:
         key = kind, requested, _spelling_of(kind, requested, namespace)
         if not self._is_known(service) or key in self._cache.get(service, ()):
             return
+
         if _uses_instances(kind, name) and is_large(self._catalog().rows(service)):
             before = self._prepared.get(service)
             async with self._preparing:
@@ -311,6 +317,7 @@ class ResourceCache:
                     rule, calls = catalog.routing(service), catalog.call_settings(service)
                     steps = assignments_of(catalog.records(service), rule, calls)
                     self._prepared[service] = revision, await in_slices(steps)
+
         self.find(kind, requested, namespace)
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
@@ -334,6 +341,7 @@ class ResourceCache:
         service = service_of(name := full_resource(requested, namespace))
         if not service:
             return None
+
         spelling = _spelling_of(kind, requested, namespace)
         # Don't cache resources for unknown services, because clients can request any number of
         # names.
@@ -342,14 +350,15 @@ class ResourceCache:
             return encode_resource(
                 kind, requested, spelling, Assignments(calls=self.call_settings(service))
             )
+
         cached = self._cache.setdefault(service, {})
-        found = cached.get((kind, requested, spelling))
-        if found is None:
+        resource = cached.get((kind, requested, spelling))
+        if resource is None:
             assignments = replace(self._assignments(kind, name), calls=self.call_settings(service))
-            found = encode_resource(kind, requested, spelling, assignments)
+            resource = encode_resource(kind, requested, spelling, assignments)
             if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, name):
-                cached[kind, requested, spelling] = found
-        return found
+                cached[kind, requested, spelling] = resource
+        return resource
 
     def call_settings(self, service: ServiceName) -> CallSettings:
         return self._catalog().call_settings(service)
@@ -364,8 +373,10 @@ class ResourceCache:
         service = service_of(name)
         if catalog.service(service) is None or not _uses_instances(kind, name):
             return _EMPTY
+
         if service in self._prepared and is_large(catalog.rows(service)):
             return self._prepared[service][1]
+
         self._prepared.pop(service, None)
         if service not in self._current:
             records = (catalog.service(service) or {}).values()

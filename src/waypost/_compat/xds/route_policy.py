@@ -47,10 +47,12 @@ def envoy_routes(calls: CallSettings) -> list[Route]:
         # the headers. The deadline therefore allows only the attempts that fit into it.
         timeout_ms = min(timeout_ms or calls.deadline_ms, calls.deadline_ms)
         attempts = min(attempts, calls.deadline_ms // timeout_ms)
+
     sent_once = _forwarding(calls, "reset-before-request", DEFAULT_MAX_ATTEMPTS, timeout_ms)
     # No status is retried. Envoy's budget limits only concurrent retries, so each proxy with few
     # open requests would triple its load on a service that responds with 503.
     repeatable = _forwarding(calls, "reset", attempts, timeout_ms) if attempts > 1 else sent_once
+
     return [
         *(Route(path, [_IS_GRPC], HTTP2, repeatable) for path in _grpc_matches(calls)),
         Route(_ANY_PATH, [_IS_GRPC], HTTP2, sent_once),
@@ -85,6 +87,7 @@ def grpc_routes(calls: CallSettings) -> list[Route]:
     action: dict[str, object] = {"hash_policy": grpc_hash_policy(calls)}
     if calls.deadline_ms:
         action["max_stream_duration"] = {"max_stream_duration": duration(calls.deadline_ms / 1000)}
+
     routes: list[Route] = []
     # gRPC rejects a policy with no retries.
     if retries := (calls.max_attempts or DEFAULT_MAX_ATTEMPTS) - 1:
@@ -98,7 +101,7 @@ def grpc_hash_policy(calls: CallSettings) -> list[Message]:
     """Return the source of gRPC's affinity key, if there is one. gRPC cannot hash a cookie."""
     if calls.key == CALLER_KEY:
         return [{"filter_state": {"key": "io.grpc.channel_id"}}]
-    return [each for each in _envoy_hash_policy(calls) if "header" in each]
+    return [source for source in _envoy_hash_policy(calls) if "header" in source]
 
 
 def _envoy_hash_policy(calls: CallSettings) -> list[Message]:

@@ -33,12 +33,14 @@ def _load_classes() -> dict[str, Any]:
     data = (Path(__file__).parent / "vendor/envoy.binpb").read_bytes()
     envoy = _protobuf("descriptor_pb2").FileDescriptorSet.FromString(data)
     files += [file.SerializeToString() for file in envoy.file]
+
     pool = _protobuf("descriptor_pool").DescriptorPool()
     messages = list[Any]()
     for file in files:
         messages.extend(pool.AddSerializedFile(file).message_types_by_name.values())
     for message in messages:
         messages.extend(message.nested_types)
+
     build = _protobuf("message_factory").GetMessageClass
     return {message.full_name: build(message) for message in messages}
 

@@ -136,11 +136,13 @@ async def start_server(
     connections_max = tracker.capacities["xds"] = tracker.files.max // _FILES_SHARE
     options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
     server = grpc.aio.server(handlers=(_Methods(handler_of),), options=options)
+
     try:
         port = server.add_insecure_port(join_host_port(host, port))
     except RuntimeError as error:
         await server.stop(None)
         raise OSError(errno.EADDRINUSE, f"The xDS server cannot listen on port {port}.") from error
+
     await server.start()
     return server, port
 
@@ -184,11 +186,13 @@ class XdsServer:
         self._host = host
         self.streams = XdsStreams(registry.unfiltered)
         self.mode: AuthMode = "open"
+
         self._servers: list[grpc.aio.Server] = []
         self._tunnels: set[asyncio.Task[None]] = set()
         self._front: Front | None = None
         self._listener: TlsListener | None = None
         self._certificates = ClientCertificates(node.keys)
+
         self._dismissals = self._dismisses_ns = 0
         node.on_tick.append(self._dismiss_if_cut_off)
         self._is_stopping = False
@@ -213,9 +217,11 @@ class XdsServer:
         context = partial(certificate.context, "h2", self._certificates.request_certificate)
         self._front = Front(self._registry.connection_tracker, inner_port, context)
         self._node.keys.on_change.append(self._front.verify_again)
+
         self._listener = TlsListener(
             listen(self._host, port), handshakes, context, self._front.make_protocol
         )
+
         self._registry.connection_tracker.ways_to_tls["xds"] = (
             f"Use port {self._listener.address[1]}. Run 'waypost xds-bootstrap --tls DIR' to "
             "generate the client configuration."
@@ -294,9 +300,10 @@ class XdsServer:
         """
         metadata = metadata_of(context)
         call = cast("object", context)
+
         with contextlib.ExitStack() as at_end:
             front_client = None
-            shown = b""
+            certificate = b""
             if isinstance(call, TunneledCall):
                 host, is_exposed = call.address, call.is_exposed
             elif not is_behind_front:
@@ -304,9 +311,10 @@ class XdsServer:
             elif self._front is not None:
                 front_client = self._front.client_of(context.peer())
                 is_exposed = False
-                host, shown = front_client.client_info.address, front_client.certificate
+                host, certificate = front_client.client_info.address, front_client.certificate
             else:
                 raise Unavailable("The xDS server is starting. Try again.")
+
             # Each stream is a client of its own, because a proxy may share the connection.
             tracker = self._registry.connection_tracker
             client_info = tracker.enter("xds", host, is_exposed=is_exposed)
@@ -314,12 +322,14 @@ class XdsServer:
             if isinstance(call, TunneledCall):
                 call.client_info = client_info
             client_info.is_relayed = not sender_of(client_info.address, metadata)
-            token_hashes = self._certificates.token_hashes_of(shown) if shown else []
+
+            token_hashes = self._certificates.token_hashes_of(certificate) if certificate else []
             try:
                 principal = client_info.identify(sent_token(metadata), token_hashes)
             except WaypostError as error:
                 client_info.note_refusal(error)
                 raise
+
             if front_client is not None:
                 at_end.enter_context(front_client.carrying_stream())
             with share_of(identity_usage(principal), what, STREAMS_MAX):
@@ -360,6 +370,7 @@ class XdsServer:
                     "This registry now requires authentication. Reconnect with a token."
                 )
             return
+
         before = principal.connection_settings
         principal.refresh()
         if principal.connection_settings != before:
@@ -445,6 +456,7 @@ class _StreamHandler:
                 self._check = self._server.check_for(self._principal)
                 namespace = self._server.namespace_of(self._context, self._client_info)
                 self._view = ClientView(self._server.filtered_for(self._principal), namespace)
+
                 self.stream = self._make(self._view)
                 self.consumer = self._server.consumer_of(self.stream, *admitted)
                 streams.begin(self)
@@ -505,10 +517,12 @@ class _StreamHandler:
             await pause(Priority.INPUT)
             kind = delta.kind
             refusal = stream.receive(delta)
+
         self._client_info.hold_more(WATCHED, stream.size - self._size)
         self._size = stream.size
         self._client = self._view.client = self._client or client
         self.consumer.update(self._client)
+
         if refusal is not None:
             self._server.streams.refusal(refusal, self._client)
         if stream.ignores(kind):
@@ -525,10 +539,12 @@ class _StreamHandler:
         grants = principal and principal.identity.grants
         while True:
             self._check()
+
             if principal is not None and principal.identity.grants != grants:
                 grants = principal.identity.grants
                 self.stream.touch_all()
                 self.consumer.reauthorize()
+
             self._due.clear()
             while (response := await self._take()) is not None:
                 await self._send(response)
@@ -556,9 +572,11 @@ class _StreamHandler:
             async for kind, name in cooperatively(pending):
                 prepared.add(kind)
                 await cache.prepare(kind, name, namespace)
+
         self._check()
         due = ((kind, full_resource(name, namespace)) for kind, name in self.stream.due())
         outdated = [service_of(name) for kind, name in due if cache.is_outdated(kind, name)]
+
         response = self.stream.take()
         self.consumer.update(self._client)
         if self.stream.touch(outdated) or self.stream.due():
@@ -579,6 +597,7 @@ async def ending_with_status(context: _Context) -> AsyncGenerator[None]:
             context.set_trailing_metadata(((ERROR_HEADER, TokenExpired.code),))
     except* grpc.aio.InternalError:
         is_gone = True  # A write failed, because the client has disconnected.
+
     if is_gone:
         # For any other result, grpcio fails to send a status and logs a traceback.
         raise asyncio.CancelledError
@@ -592,12 +611,14 @@ async def room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
     if size <= WRITE_BUFFER_BYTES or (usage := client_info.usage) is None:
         yield
         return
+
     size = min(size, UNREAD_BYTES_MAX)
     while True:
         with contextlib.suppress(Overloaded):
             usage.take(_UNREAD, UNREAD_BYTES_MAX, size)
             break
         await asyncio.sleep(_ROOM_S)
+
     try:
         async with asyncio.timeout(_WRITE_S):
             yield

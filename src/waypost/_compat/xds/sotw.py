@@ -61,12 +61,14 @@ class SotwStream(XdsStream[_SotwSubscription]):
         if request.kind not in IN_ORDER:
             # Ignore the request, because xDS has no way to report an unsupported resource type.
             return None
+
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
             subscription = self._subscriptions[request.kind] = _SotwSubscription(request.kind)
             self._set_names(subscription, request.names)
             subscription.inherit(request.names if request.version else ())
             return None
+
         refusal = subscription.settle(request.nonce, request.error)
         subscription.has_responded = subscription.has_responded or bool(request.nonce)
         has_changed = self._set_names(subscription, request.names)
@@ -88,15 +90,18 @@ class SotwStream(XdsStream[_SotwSubscription]):
             subscription.kind in FULL_STATE_KINDS and not subscription.has_named
         )
         was_wild = subscription.wildcard
+
         # Every ACK repeats the subscription, and this comparison is much faster than the rest.
         if is_wild == was_wild and names == tuple(subscription.names):
             return False
+
         if is_wild and not was_wild:
             subscription.begin_wildcard(self._source)
         wanted = dict.fromkeys(names)
         wanted.pop(WILDCARD, None)
         dropped = [name for name in subscription.names if name not in wanted]
         added = [name for name in wanted if name not in subscription.names]
+
         subscription.drop(dropped)
         # Recheck the dropped names, because the wildcard subscription may still include them.
         if is_wild:
@@ -111,11 +116,13 @@ class SotwStream(XdsStream[_SotwSubscription]):
         sent = subscription.sent
         changed: list[Resource] = []
         size = 0
+
         for name in subscription.due():
             if size > RESPONSE_BYTES_MAX and not is_whole:
                 break
             if subscription.withholds(self._source, name):
                 continue
+
             resource = subscription.refresh(self._source, name)
             before = sent.get(name)
             if resource is None:
@@ -130,9 +137,11 @@ class SotwStream(XdsStream[_SotwSubscription]):
                 # Only a full-state response repeats unchanged resources, so only it needs bodies.
                 sent[name] = resource if is_whole else Resource(name, resource.version, b"")
                 subscription.owes = True
+
         # A full-state response must wait for all steps, because it deletes the omitted resources.
         if not subscription.owes or (subscription.dirty and (is_whole or not changed)):
             return None
+
         subscription.owes = False
         self._nonce += 1
         resources = list(sent.values()) if is_whole else changed

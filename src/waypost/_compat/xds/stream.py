@@ -254,14 +254,14 @@ class Subscription(Generic[_Sent]):
 
     def check_receipts(self) -> None:
         """Confirm the receipts whose resources the client has accepted or no longer uses."""
-        for each in list(self._receipts) if self.outstanding is None else ():
-            if not each.unread and each.names.isdisjoint(self._rejected):
-                each.confirm()
+        for receipt in list(self._receipts) if self.outstanding is None else ():
+            if not receipt.unread and receipt.names.isdisjoint(self._rejected):
+                receipt.confirm()
 
     def waive_receipts(self) -> None:
         """Stop the waits for this subscription, because its client has left."""
-        for each in list(self._receipts):
-            each.confirm()
+        for receipt in list(self._receipts):
+            receipt.confirm()
 
     def withholds(self, source: Source, name: str) -> bool:
         """Mark a dirty name as clean and return True if the client must keep its own endpoints."""
@@ -283,15 +283,17 @@ class Subscription(Generic[_Sent]):
         self._rejected -= dropped
         for receipt in self._receipts:
             receipt.unread -= dropped
+
         for name in dropped:
             service = self.names.pop(name)
             self._inherited.pop(name, None)
             if service is not None:
-                left = self._by_service[service]
-                del left[name]
-                if not left:
+                remaining = self._by_service[service]
+                del remaining[name]
+                if not remaining:
                     del self._by_service[service]
                     self._note_service(service, is_subscribed=False)
+
             # This is a faster form of ``covers``. A name without a service is dirty, so ``refresh``
             # will check it.
             if not (self.lists_all and (service is None or is_canonical(name))):
@@ -374,15 +376,18 @@ class Subscription(Generic[_Sent]):
         del self.dirty[name]
         for receipt in self._receipts:
             receipt.unread.discard(name)
+
         if not self.dirty:
             self._unnamed_size = 0
             self._list_more()
+
         if name in self.names and self.names[name] is None:
             service = self.names[name] = service_of(full_resource(name, source.namespace))
             self._by_service.setdefault(service, {})[name] = None
             self._note_service(service, is_subscribed=True)
         if self.lists_all and ":" not in name:
             self._list_further(source, service_of(full_resource(name, source.namespace)))
+
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)
         return None
@@ -417,12 +422,14 @@ class Subscription(Generic[_Sent]):
         sent = self.outstanding
         if sent is None or not nonce or nonce != sent.nonce:
             return None
+
         self.outstanding = None
         names = [resource.name for resource in sent.resources] + sent.removed
         if error is None:
             self._rejected.difference_update(names)
         else:
             self._rejected |= self.names.keys() & names
+
         self.check_receipts()
         return None if error is None else Nack(self.kind, names, error)
 
@@ -453,7 +460,9 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark changed services as dirty. Return True if this stream is affected."""
         namespace = self._source.namespace
-        touched = [each.touch(services, namespace) for each in self._subscriptions.values()]
+        touched = [
+            subscription.touch(services, namespace) for subscription in self._subscriptions.values()
+        ]
         return any(touched)
 
     def touch_all(self) -> None:
@@ -463,7 +472,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
     def due(self) -> list[tuple[Kind, str]]:
         """Return the resources that ``take`` may have to encode."""
         ready = filter(self._may_send, self._subscriptions.values())
-        return [(each.kind, name) for each in ready for name in each.due()]
+        return [(subscription.kind, name) for subscription in ready for name in subscription.due()]
 
     def _may_send(self, subscription: _SubscriptionT) -> bool:
         """Return False if a subscription must wait for an ACK.
@@ -487,6 +496,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             self._repeat_endpoints(clusters)
         if clusters and clusters.is_idle:
             clusters.delays_routes = False
+
         for kind in IN_ORDER:
             subscription = self._subscriptions.get(kind)
             if subscription is not None and self._may_send(subscription):
@@ -497,6 +507,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
                 subscription.check_receipts()
                 if not subscription.end_step() or subscription.outstanding is not None:
                     return subscription.outstanding
+
         if clusters and (routes is None or routes.is_idle):
             clusters.remove_retired()
         return None

@@ -82,6 +82,7 @@ class XdsStreams:
         across = reads.across_sites()
         self.cache = ResourceCache(lambda: across.catalog, across.missing_sites)
         reads.on_site_change(self._touch)
+
         self._open: dict[OpenStream, None] = {}
         self._stop: Callable[[], None] | None = None
         self._changed: dict[ServiceName, None] = {}
@@ -111,6 +112,7 @@ class XdsStreams:
                 f"This node has reached its limit of {STREAMS_MAX} xDS streams. Try another node.",
                 retry_after=5.0,
             )
+
         self._open[listener] = None
         if self._stop is None:
             self._stop = self._reads.listen(ALL, self)
@@ -130,18 +132,21 @@ class XdsStreams:
         """
         if not self._open:
             return 0, 0
+
         ends_s = self._loop.time() + timeout_s
         # The first call may return the result of one that began before the change.
         for _ in range(2):
             await self.cache.prepare(EDS, name_of(service))
+
         receipts = list[Receipt]()
         confirmations = asyncio.Semaphore(0)
         try:
-            async for each in cooperatively(list(self._open)):
-                if receipt := each.consumer.request_receipt(service, confirmations.release):
+            async for listener in cooperatively(list(self._open)):
+                if receipt := listener.consumer.request_receipt(service, confirmations.release):
                     receipts.append(receipt)
-                    self._to_wake[each] = None
+                    self._to_wake[listener] = None
                     self._begin_round()
+
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(ends_s):
                     for _ in receipts:
@@ -149,7 +154,8 @@ class XdsStreams:
         finally:
             for receipt in receipts:
                 receipt.withdraw()
-        return len(receipts), sum(not each.is_confirmed for each in receipts)
+
+        return len(receipts), sum(not receipt.is_confirmed for receipt in receipts)
 
     def refusal(self, refusal: Nack, client: str) -> None:
         """Count a response that a client rejected (NACK), and log the reason.
@@ -183,8 +189,8 @@ class XdsStreams:
 
     def wake_all(self) -> None:
         """Wake every stream, so that each one rechecks its client's permissions."""
-        for each in list(self._open):
-            each.wake()
+        for listener in list(self._open):
+            listener.wake()
 
     def metrics(self) -> list[Metric]:
         return [
@@ -207,7 +213,9 @@ class XdsStreams:
         self._begin_round()
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        self._touch([*batch.rerouted, *(each.record.instance.service for each in batch.changes)])
+        self._touch(
+            [*batch.rerouted, *(change.record.instance.service for change in batch.changes)]
+        )
 
     def _touch(self, names: Iterable[ServiceName]) -> None:
         services = dict.fromkeys(names)
@@ -232,10 +240,11 @@ class XdsStreams:
         self._is_touched = False
         to_wake = self._to_wake
         self._to_wake = {}
-        for each in list(self._open):
+
+        for listener in list(self._open):
             yield
-            if each.stream.touch(services):
-                to_wake[each] = None
+            if listener.stream.touch(services):
+                to_wake[listener] = None
         self._wake(deque(to_wake), self._loop.time())
 
     def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:

@@ -216,9 +216,11 @@ class TunnelProtocol(QuietStreamProtocol):
                     opening = msgspec.msgpack.decode(await tunnel.read_body(size), type=Opening)
             finally:
                 agent.leave()
+
             call = TunneledCall(tunnel, opening.token, agent, self._agent)
             with contextlib.suppress(grpc.aio.AbortError):
                 await self._handle(opening.method, call)
+
             async with asyncio.timeout(PING_S):
                 await tunnel.write(STATUS, call.status)
 

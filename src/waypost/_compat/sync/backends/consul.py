@@ -138,8 +138,10 @@ class ConsulBackend(HttpBackend):
         # Disable compression, because compressing a response takes Consul longer than sending it
         # uncompressed.
         self.headers["Accept-Encoding"] = "identity"
+
         await self._require_read_access()
         self._known, has_changed = {}, asyncio.Event()
+
         async with asyncio.TaskGroup() as tasks:
             for path, query in {_SERVICES: {}, **dict.fromkeys(_TABLES, _NO_NODE)}.items():
                 self._responses[path] = await self._get(path, query)
@@ -177,6 +179,7 @@ class ConsulBackend(HttpBackend):
         names = self._names()
         old = list[BackendEntry]()
         new = list[BackendEntry]()
+
         for name in self._known.keys() - names:
             old += self._known.pop(name).entries.values()
 
@@ -186,14 +189,15 @@ class ConsulBackend(HttpBackend):
 
         def take(name: str, index: str, body: bytearray) -> None:
             before = self._known.get(name, _Known()).entries
-            now = self._entries_of(name, body, before)
-            self._known[name] = _Known(index, now)
-            old.extend(before[key] for key in before.keys() - now.keys())
-            new.extend(now[key] for key in now.keys() - before.keys())
+            current = self._entries_of(name, body, before)
+            self._known[name] = _Known(index, current)
+            old.extend(before[key] for key in before.keys() - current.keys())
+            new.extend(current[key] for key in current.keys() - before.keys())
 
         due = list(names - self._known.keys())
         await self._get_services(list(self._known), _NO_TAG, note_index)
         await self._get_services(due, {}, take)
+
         if not self.is_current:
             self.show_all(new)
         elif old or new:
@@ -233,6 +237,7 @@ class ConsulBackend(HttpBackend):
             if key in before:
                 entries[key] = before[key]
                 continue
+
             with self.reading(name):
                 row = _decode_row(text)
                 # Skip service mesh proxies and gateways, because clients outside the mesh cannot
@@ -245,6 +250,7 @@ class ConsulBackend(HttpBackend):
         response = await self.request("GET", f"/v1/{path}", params=self._scope | query)
         if _INDEX not in response.headers:
             raise Unavailable("The server does not appear to be Consul. Check the address.")
+
         denies = response.headers.get("X-Consul-Default-Acl-Policy") == "deny"
         if denies and "X-Consul-Token" not in self.headers and response.content.strip() == b"{}":
             # If the token is missing, Consul 1.14 returns an empty service list instead of
@@ -252,6 +258,7 @@ class ConsulBackend(HttpBackend):
             raise Unauthenticated(
                 "Consul lists no services without an ACL token. Provide a token file."
             )
+
         return response.headers[_INDEX], response.content
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
@@ -268,6 +275,7 @@ class ConsulBackend(HttpBackend):
                 f"The copy has {len(meta)} metadata keys, but Consul accepts {META_PAIRS_MAX}. "
                 "Remove some keys."
             )
+
         for key, value in meta.items():
             if len(key) > META_KEY_BYTES_MAX or len(value.encode()) > META_VALUE_BYTES_MAX:
                 return (
@@ -303,10 +311,15 @@ def _entry_of(row: _Row) -> BackendEntry:
     node = row.node
     meta = dict(row.service.meta or {})
     is_copy = node.node == NODE and MARK in meta
-    tagged = {name: (at.address, at.port) for name, at in (service.tagged_addresses or {}).items()}
+
+    tagged = {
+        name: (address.address, address.port)
+        for name, address in (service.tagged_addresses or {}).items()
+    }
     # A copy has its ports in the metadata, because Consul has had the field only since 1.22.
     ports = ports_in(meta, "port_") if is_copy else from_addresses(tagged, meta)[1]
     locality = service.locality or node.locality
+
     instance = read_instance(
         service.service,
         service.id.rpartition("~")[2] if is_copy else f"{service.id}@{node.node}",
@@ -316,8 +329,9 @@ def _entry_of(row: _Row) -> BackendEntry:
         weight=float(service.weights.passing if service.weights else 1),
         zone=locality.zone if locality else "",
         tags=service.tags or (),
-        ports=ports | {each.name: each.port for each in service.ports or ()},
+        ports=ports | {port.name: port.port for port in service.ports or ()},
     )
+
     key = f"{node.node}\n{service.id}"
     return BackendEntry(key, instance, _health_of(row.checks or ()), service.service)
 
@@ -353,7 +367,7 @@ def _service_of(copy: BackendEntry) -> _Service:
         instance.tags + tags,
         {_NOT_IN_KEY.sub("_", key): value for key, value in sorted((meta | added).items())},
         _Weights(whole_weight(instance.weight) or 1),
-        tagged_addresses={name: _Address(*each) for name, each in urls.items()} or None,
+        tagged_addresses={name: _Address(*address) for name, address in urls.items()} or None,
     )
 
 

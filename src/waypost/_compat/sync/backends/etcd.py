@@ -62,6 +62,7 @@ class EtcdBackend(SingleWrites):
         super().__init__(location)
         load_grpc()
         location.login()
+
         layout = location.layout(*_LAYOUTS)
         self._decode, self._encode = _LAYOUTS[layout]
         prefix = location.path[1:] or ("v1/instances" if layout == "dynamo" else "")
@@ -77,6 +78,7 @@ class EtcdBackend(SingleWrites):
                 endpoints=urls[first:] + urls[:first], user=user, password=password, **files
             )
         )
+
         try:
             await self._watch()
         finally:
@@ -88,6 +90,7 @@ class EtcdBackend(SingleWrites):
         # exactly the keys with the prefix. Without a prefix, the special range ("\0", "\0") covers
         # all keys.
         start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")
+
         known: dict[bytes, list[BackendEntry]] = {}
         after = start
         revision = 0
@@ -95,11 +98,13 @@ class EtcdBackend(SingleWrites):
             request = rpc.range_request(after, end, limit=KEYS_PER_PAGE, revision=revision)
             page = await self._client.range(request)
             revision = revision or page.header.revision
-            known |= {each.key: self._read(each) for each in page.kvs}
+            known |= {pair.key: self._read(pair) for pair in page.kvs}
             if not page.more:
                 break
             after = page.kvs[-1].key + b"\0"
+
         self.show_all(entry for entries in known.values() for entry in entries)
+
         async for response in self._client.watch(rpc.watch_request(start, end, revision + 1)):
             for event in response.events:
                 key = event.kv.key
@@ -138,6 +143,7 @@ class EtcdBackend(SingleWrites):
         key = (self._prefix + name).encode()
         present = rpc.ABSENT
         operation = rpc.delete(key) if value is None else rpc.put(key, value)
+
         try:
             while True:
                 is_unchanged = rpc.modified_at(key, present.mod_revision)
@@ -145,7 +151,9 @@ class EtcdBackend(SingleWrites):
                 if response.succeeded:
                     return
                 present = response.ranges[0].one
-                if present.mod_revision and [e.source for e in self._read(present)] != [source]:
+                if present.mod_revision and [entry.source for entry in self._read(present)] != [
+                    source
+                ]:
                     raise Rejected(NOT_A_COPY)
         except Invalid as error:
             raise Rejected(error.message) from None
@@ -157,6 +165,7 @@ def _from_grpc(name: str, last: str, value: bytes) -> Instance:
             "The value is not JSON. If the values are plain addresses, add ?layout=go-zero "
             "to the URL."
         )
+
     endpoint = msgspec.json.decode(value, type=_Endpoint)
     meta = endpoint.metadata
     if isinstance(meta, str):
@@ -164,6 +173,7 @@ def _from_grpc(name: str, last: str, value: bytes) -> Instance:
             meta = _decode_object(meta)
     if not isinstance(meta, dict):
         meta = {} if meta is None else {"metadata": meta}
+
     return read_instance(name, last, *split_address(endpoint.addr), meta)
 
 
@@ -201,6 +211,7 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
     parts = copy.spelling.split("/") if copy.spelling else instance.shown_service.split(".")
     if len(parts) != 3:
         raise Invalid("Dynamo requires a service name of the form NAMESPACE.COMPONENT.ENDPOINT.")
+
     meta = flat_meta(instance) | {ID_KEY: instance.id}
     path = "/".join(parts)
     number = int(digest(instance.id), 16) >> 1
@@ -210,6 +221,7 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
         "instance_id": number,
         "transport": {"tcp": f"{address_of(instance)}/{number:x}/{path}"},
     }
+
     value = msgspec.json.encode(
         record | _decode_object(meta.pop(_DYNAMO, "{}")) | {"waypost": meta}
     )

@@ -59,6 +59,7 @@ class EurekaBackend(HttpBackend):
         if token := self.location.token():
             basic = f"Basic {base64.b64encode(token.encode()).decode()}"
             self.headers["Authorization"] = basic if ":" in token else f"Bearer {token}"
+
         self._last_read: bytes | None = None
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.keep_renewing(self._renew, bodies.RENEWAL_S))
@@ -70,7 +71,9 @@ class EurekaBackend(HttpBackend):
         if content == self._last_read:
             return
         self._last_read = content
+
         apps = msgspec.json.decode(content, type=_Response).applications.application
+
         entries: list[BackendEntry] = []
         self.unreadable.clear()
         for app in apps if isinstance(apps, list) else [apps]:
@@ -117,6 +120,7 @@ def _fields_of(copy: BackendEntry) -> bodies.Fields:
     # instance between UP and OUT_OF_SERVICE.
     if status == "OUT_OF_SERVICE":
         status = "DOWN"
+
     info = bodies.info_of_record(record, status=status, override="UNKNOWN", ttl_ms=0)
     metadata = {_NOT_IN_XML_NAME.sub("_", key): text for key, text in sorted(info.metadata.items())}
     return bodies.fields_of(replace(info, duration_s=LEASE_S, metadata=metadata))

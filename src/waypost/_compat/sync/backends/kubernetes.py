@@ -76,6 +76,7 @@ class KubernetesBackend(SingleWrites):
             raise Invalid(
                 "Credentials require the address of the API server. Use kubernetes://HOST:PORT."
             )
+
         self._port_name = location.options.get("port", "")
         self._prefix = "" if location.options.get("flat") == "true" else f"{self._namespace}/"
         self._client: AsyncClient
@@ -85,6 +86,7 @@ class KubernetesBackend(SingleWrites):
         options = self.location.options
         if not addresses:
             return KubeConfig.from_env()
+
         ca, cert, key = (
             str(Path(options[name]).absolute()) if name in options else None
             for name in ("ca", "cert", "key")
@@ -101,13 +103,17 @@ class KubernetesBackend(SingleWrites):
         try:
             while True:
                 listing = self._client.list(EndpointSlice, chunk_size=500)
-                slices = {_name_of(each): each async for each in listing}
+                slices = {
+                    _name_of(endpoint_slice): endpoint_slice async for endpoint_slice in listing
+                }
                 grouped: dict[str, list[EndpointSlice]] = {}
-                for each in slices.values():
-                    grouped.setdefault(_service_of(each), []).append(each)
+                for endpoint_slice in slices.values():
+                    grouped.setdefault(_service_of(endpoint_slice), []).append(endpoint_slice)
+
                 self.unreadable.clear()
                 entries = {name: self._read(name, group) for name, group in grouped.items()}
-                self.show_all(entry for each in entries.values() for entry in each)
+                self.show_all(entry for group in entries.values() for entry in group)
+
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LIST_EVERY_S):
                         await self._watch(slices, entries, listing.resourceVersion)
@@ -127,9 +133,10 @@ class KubernetesBackend(SingleWrites):
             self.unreadable.pop(name, None)
             if kind != "DELETED":
                 slices[name] = changed
+
             for service in {_service_of(before), _service_of(changed)}:
                 old = entries.pop(service, [])
-                group = [each for each in slices.values() if _service_of(each) == service]
+                group = [other for other in slices.values() if _service_of(other) == service]
                 if new := self._read(service, group):
                     entries[service] = new
                 self.show(old, new)
@@ -142,17 +149,19 @@ class KubernetesBackend(SingleWrites):
         """
         if service == _API_SERVER:
             return []
+
         entries: list[BackendEntry] = []
         originals: list[EndpointSlice] = []
-        for each in slices:
-            with self.reading(_name_of(each)):
+        for endpoint_slice in slices:
+            with self.reading(_name_of(endpoint_slice)):
                 # Kubernetes does not check this label, which could select another namespace.
                 if not _LABEL.fullmatch(service):
                     raise Invalid(f"The label {_SERVICE} is not a Service name. Correct it.")
-                if MARK in _meta_of(each):
-                    entries += self._copies_in(each)
-                elif each.endpoints:
-                    originals.append(each)
+                if MARK in _meta_of(endpoint_slice):
+                    entries += self._copies_in(endpoint_slice)
+                elif endpoint_slice.endpoints:
+                    originals.append(endpoint_slice)
+
         with self.reading(f"the Service {service}"):
             if originals:
                 entries += _originals_in(self._prefix + service, originals, self._port_name)
@@ -162,12 +171,13 @@ class KubernetesBackend(SingleWrites):
         ports = _ports_of(found)
         if not ports:
             raise Invalid("The EndpointSlice has no port. Delete the EndpointSlice.")
+
         # A sync with a different ``port`` option may have written the slice. The main port is last.
         port = ports.get("") or ports.get(self._port_name) or list(ports.values())[-1]
         service = self._prefix + _service_of(found)
         return [
-            replace(_entry_of(service, found, each, port), key=_name_of(found))
-            for each in found.endpoints or ()
+            replace(_entry_of(service, found, endpoint, port), key=_name_of(found))
+            for endpoint in found.endpoints or ()
         ]
 
     def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
@@ -177,20 +187,24 @@ class KubernetesBackend(SingleWrites):
                 f"The service is outside the namespace {self._namespace}. Add --service "
                 f"'{self._prefix}*', or ?flat=true to sync the services without a namespace."
             )
+
         service = instance.service.removeprefix(self._prefix)
         if service == _API_SERVER or not _LABEL.fullmatch(service):
             raise Invalid("A Kubernetes Service name must be a DNS label other than 'kubernetes'.")
+
         address = ipaddress.ip_address(instance.host)
         if address.is_loopback or address.is_link_local or address.is_unspecified:
             raise Invalid("Kubernetes does not accept loopback or link-local addresses.")
         if instance.port == NO_PORT:
             raise Invalid("An EndpointSlice requires a port. Register the instance with a port.")
+
         ports = _labeled(instance.ports)
         # Leave the main port unnamed if the instance uses the configured name for another port.
         is_taken = ports.get(self._port_name, instance.port) != instance.port
         main_name = "" if is_taken else self._port_name
         ports.pop(main_name, None)
         ports[main_name] = instance.port
+
         meta = flat_meta(instance) | {ID_KEY: instance.id}
         conditions = EndpointConditions(
             ready=copy.is_pickable, terminating=copy.health == "draining"
@@ -237,7 +251,9 @@ def _refusals(accept: int = 0) -> Generator[None]:
 
 def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> list[BackendEntry]:
     """Return an entry for each pod of a Service. A pod without a main port has a ``problem``."""
-    offered = [port for each in slices for port in each.ports or () if port.port]
+    offered = [
+        port for endpoint_slice in slices for port in endpoint_slice.ports or () if port.port
+    ]
     try:
         names = _main_port_names(offered, wanted)
         problem = f"The pod has no port {names[0]!r}. Check the Service's targetPort."
@@ -251,18 +267,20 @@ def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> lis
     entries: list[BackendEntry] = []
     families: dict[str, str] = {}
     # A pod can be in several slices. Prefer those with the main port, and among them IPv4.
-    for each in sorted(slices, key=lambda s: (main_port(s) is None, s.addressType != "IPv4")):
-        port = main_port(each)
-        for endpoint in each.endpoints or ():
+    for endpoint_slice in sorted(
+        slices, key=lambda s: (main_port(s) is None, s.addressType != "IPv4")
+    ):
+        port = main_port(endpoint_slice)
+        for endpoint in endpoint_slice.endpoints or ():
             pod = _pod_of(endpoint)
             if port is None:
                 if pod not in families:
                     entries.append(
-                        replace(_entry_of(service, each, endpoint, None), problem=problem)
+                        replace(_entry_of(service, endpoint_slice, endpoint, None), problem=problem)
                     )
-            elif families.get(pod, each.addressType) == each.addressType:
-                entries.append(_entry_of(service, each, endpoint, port))
-            families.setdefault(pod, each.addressType)
+            elif families.get(pod, endpoint_slice.addressType) == endpoint_slice.addressType:
+                entries.append(_entry_of(service, endpoint_slice, endpoint, port))
+            families.setdefault(pod, endpoint_slice.addressType)
     return entries
 
 
@@ -274,25 +292,28 @@ def _main_port_names(ports: Sequence[EndpointPort], wanted: str) -> list[str]:
     """
     if not ports:
         raise Invalid("The Service has no port. Add a port to the Service.")
-    names = ", ".join(sorted({each.name or "(unnamed)" for each in ports}))
+
+    names = ", ".join(sorted({port.name or "(unnamed)" for port in ports}))
     if wanted:
         ports = (
-            [each for each in ports if each.name == wanted]
-            or [each for each in ports if each.appProtocol == wanted]
-            or [each for each in ports if not each.name]
+            [port for port in ports if port.name == wanted]
+            or [port for port in ports if port.appProtocol == wanted]
+            or [port for port in ports if not port.name]
         )
         if not ports:
             raise Invalid(
                 f"None of the ports ({names}) has the name or appProtocol {wanted!r}. Rename a "
                 "port, or change ?port= in the URL."
             )
+
     # Each rule narrows the choice, unless no port satisfies the rule.
-    ports = [each for each in ports if not _AUXILIARY.search(each.name or "")] or ports
-    ports = [each for each in ports if each.protocol in (None, "TCP")] or ports
-    ports = [each for each in ports if each.name == "http"] or ports
-    ports = [each for each in ports if _WEB.fullmatch(each.appProtocol or each.name or "")] or ports
-    chosen = sorted({each.name or "" for each in ports})
-    if len(chosen) > 1 and len({each.port for each in ports}) > 1:
+    ports = [port for port in ports if not _AUXILIARY.search(port.name or "")] or ports
+    ports = [port for port in ports if port.protocol in (None, "TCP")] or ports
+    ports = [port for port in ports if port.name == "http"] or ports
+    ports = [port for port in ports if _WEB.fullmatch(port.appProtocol or port.name or "")] or ports
+
+    chosen = sorted({port.name or "" for port in ports})
+    if len(chosen) > 1 and len({port.port for port in ports}) > 1:
         raise Invalid(
             f"The main port is ambiguous ({names}). Name one port 'http', or add ?port=NAME to "
             "the URL."
@@ -331,7 +352,7 @@ def _pod_of(endpoint: Endpoint) -> str:
 
 
 def _ports_of(found: EndpointSlice) -> dict[str, int]:
-    return {each.name or "": each.port for each in found.ports or () if each.port}
+    return {port.name or "": port.port for port in found.ports or () if port.port}
 
 
 def _meta_of(found: EndpointSlice) -> dict[str, str]:

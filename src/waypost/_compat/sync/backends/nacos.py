@@ -121,11 +121,13 @@ class NacosBackend(HttpBackend):
     async def watch(self) -> None:
         self._log_in_at_s = 0.0
         await self._log_in()
+
         query = {"namespaceId": self._namespace, "pageNo": 1, "pageSize": 1}
         response = await self.request(
             "GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API
         )
         self._api = _V1 if response.is_success else _V3
+
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.keep_renewing(self._renew, RENEW_S))
             while True:
@@ -135,6 +137,7 @@ class NacosBackend(HttpBackend):
     async def _log_in(self) -> None:
         if time.monotonic() < self._log_in_at_s or not self.location.token():
             return
+
         form = dict(zip(("username", "password"), self.location.login(), strict=True))
         for path in ("/v1/auth/users/login", "/v3/auth/user/login"):
             response = await self.request("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
@@ -156,6 +159,7 @@ class NacosBackend(HttpBackend):
                 self.unreadable[name.grouped] = str(error)
                 entries.extend(known.get(name, ()))
                 return
+
             self.unreadable.pop(name.grouped, None)
             for host in hosts:
                 if not (host.ephemeral or _is_copy(host)):
@@ -168,28 +172,37 @@ class NacosBackend(HttpBackend):
         # as removed.
         known: dict[NacosName, list[BackendEntry]] = {}
         owners: dict[str, NacosName] = {}
-        for service, each in self.services.items():
-            for entry in each.values():
-                if found := name_of(entry.instance):
-                    known.setdefault(found, []).append(entry)
-                    owners[service] = found
+        for service, by_key in self.services.items():
+            for entry in by_key.values():
+                if nacos_name := name_of(entry.instance):
+                    known.setdefault(nacos_name, []).append(entry)
+                    owners[service] = nacos_name
+
         names = set(known)
         for group in self._groups:
             for name in await self._names(group):
                 with self.reading(name):
                     names.add(read_name(self._namespace, group, name))
+
         # Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
         # only in case, one of them maps to the normal Waypost name, and the others map to names
         # that include a hash.
-        for found in sorted(names, key=lambda each: each.name, reverse=True):
-            owners.setdefault(found.plain, found)
+        for nacos_name in sorted(names, key=lambda name: name.name, reverse=True):
+            owners.setdefault(nacos_name.plain, nacos_name)
         self._owners = owners
+
         await for_each(names, read_service)
         self._persistent = persistent
+
         # Entries are keyed by address, and ``show_all`` keeps the last entry for each key. Sort so
         # that instances registered directly in Nacos take precedence, followed by healthy
         # instances.
-        self.show_all(sorted(entries, key=lambda e: (not e.source, e.is_pickable, e.instance.id)))
+        self.show_all(
+            sorted(
+                entries, key=lambda entry: (not entry.source, entry.is_pickable, entry.instance.id)
+            )
+        )
+
         recent_s = time.monotonic() - RENEW_S
         self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
 
@@ -205,16 +218,18 @@ class NacosBackend(HttpBackend):
                 ]
             else:
                 page = msgspec.json.decode(body, type=_ResponseV3[_Page]).data.page_items
+
             is_last = len(page) < NAMES_PER_PAGE or seen.issuperset(page)
             seen.update(page)
             if is_last:
                 break
-        return {each.name for each in seen if each.group_name == group}
+        return {named.name for named in seen if named.group_name == group}
 
     async def _hosts(self, name: NacosName) -> list[Host]:
         if self._api == _V1:
             response = await self.request("GET", f"{_V1}/instance/list", params=_query(name))
             return msgspec.json.decode(response.content, type=_HostsV1).hosts
+
         # Without a list of clusters, Nacos 3.0 to 3.2 returns only the default cluster
         # (alibaba/nacos#14778). The statuses 400 and 404 mean that the service does not exist.
         query = _query(name)
@@ -222,6 +237,7 @@ class NacosBackend(HttpBackend):
         clusters = (
             _decode(response.content, _Service, _V3).cluster_map if response.is_success else {}
         )
+
         query["clusterName"] = ",".join(clusters or ())
         response = await self.request("GET", "/v3/client/ns/instance/list", params=query)
         return _decode(response.content, list[Host], _V3)
@@ -235,6 +251,7 @@ class NacosBackend(HttpBackend):
             name = self._owners.get(copy.instance.service, name)
         if name is None or name.namespace != self._namespace or name.group not in self._groups:
             raise Invalid("The service is outside the namespace and groups that this sync covers.")
+
         instance = copy.instance
         weight = copy.instance.weight
         instance = replace(
@@ -243,6 +260,7 @@ class NacosBackend(HttpBackend):
             zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
             weight=weight and min(max(weight, 0.01), 10_000.0),
         )
+
         host = host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
         # Nacos identifies an instance by its address, so omit the id if there is no room for it.
         if host.metadata and _length(host.metadata) > META_CHARS_MAX:
@@ -282,6 +300,7 @@ class NacosBackend(HttpBackend):
         else:
             path = "/v3/admin/cs/config/list"
             scope = {"namespaceId": self._namespace, "groupName": "mapping"}
+
         query = scope | {"search": "accurate", "dataId": "", "pageSize": NAMES_PER_PAGE}
         for number in itertools.count(1):
             body = (await self.request("GET", path, params=query | {"pageNo": number})).content
@@ -289,8 +308,8 @@ class NacosBackend(HttpBackend):
             for config in page.page_items:
                 content = config.content
                 if content is None:  # The v3 API lists configurations without their content.
-                    one = scope | {"dataId": config.data_id}
-                    response = await self.request("GET", "/v3/admin/cs/config", params=one)
+                    config_query = scope | {"dataId": config.data_id}
+                    response = await self.request("GET", "/v3/admin/cs/config", params=config_query)
                     content = _decode(response.content, _Config, api).content
                 mapping[config.data_id] = content or ""
             if number >= page.pages_available:
@@ -325,14 +344,17 @@ class NacosBackend(HttpBackend):
         present = await self._hosts_at(name, host)
         if not all(map(_is_copy, present)):
             return
+
         if await self._has_hidden_original(name, host, present):
             raise Rejected(
                 f"Nacos has a disabled instance at {address_of(copy.instance)}. Deregister it, so "
                 "that the copy can use the address."
             )
+
         for other in present:
             if other.cluster_name != host.cluster_name:
                 await self.request("DELETE", f"{self._api}/instance", params=_place(name, other))
+
         metadata = msgspec.json.encode(host.metadata).decode()
         form = {"weight": host.weight, "healthy": host.healthy, "metadata": metadata}
         await self.request("POST", f"{self._api}/instance", data=_place(name, host) | form)
@@ -347,7 +369,7 @@ class NacosBackend(HttpBackend):
 
     async def _has_hidden_original(self, name: NacosName, host: Host, listed: list[Host]) -> bool:
         """Return True if a disabled original, which lists omit, has the identity of ``host``."""
-        if any(each.cluster_name == host.cluster_name for each in listed):
+        if any(other.cluster_name == host.cluster_name for other in listed):
             return False
         # The status for a missing instance depends on the version of Nacos.
         response = await self.request(
@@ -367,7 +389,9 @@ class NacosBackend(HttpBackend):
         overwrite the provider's registration.
         """
         return [
-            each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)
+            other
+            for other in await self._hosts(name)
+            if (other.ip, other.port) == (host.ip, host.port)
         ]
 
 
@@ -400,9 +424,11 @@ def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
     # The HTTP API cannot write an instance id, so a copy with one would never equal its original.
     host = replace(host, instance_id=None)
     instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)
+
     meta = dict(instance.meta)
     if MARK in meta:
         instance = replace(instance, id=meta.pop(ID_KEY, instance.id))
         meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
+
     instance = replace(instance, meta=meta, tags=read_tags(meta))
     return BackendEntry(address_of(instance), instance, health_of(host)[0])

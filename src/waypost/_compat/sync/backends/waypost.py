@@ -79,6 +79,7 @@ class WaypostBackend(Backend):
         connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
         self._connection, self._members, self._snapshot = connection, connection.welcome.members, []
         self._next_rules = {}
+
         try:
             await self._confirm_freshness()
             if not self.is_named:
@@ -88,12 +89,14 @@ class WaypostBackend(Backend):
                 status = wire.decode_status(await connection.request(wire.STATUS))
                 self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
                 self.is_named = True
+
             connection.on_event = self._take
             connection.on_going = lambda: connection.abort(
                 "The node asked its clients to reconnect to another node."
             )
             if connection.is_going_away:
                 connection.on_going()
+
             # A watch request produces events but no response, so this future completes only if the
             # watch fails.
             request = wire.encode(wire.Watch("", partial=True, rule=True))
@@ -131,17 +134,20 @@ class WaypostBackend(Backend):
         if kind == wire.RULES:
             self._next_rules |= wire.decode_rules(body)
             return
+
         if kind == wire.SNAPSHOT:
             part = wire.decode_snapshot(body)
             self._snapshot += part.records
             if part.more:
                 return
+
             self._records = {}
             self._rules = {}
             self._ranked = set()
             for record in self._snapshot:
                 self._records.setdefault(record.instance.service, {})[record.instance.id] = record
             self._snapshot = []
+
             self._take_rules(())
             self.show_all(
                 entry for name, ids in self._records.items() for entry in self._entries(name, ids)
@@ -163,10 +169,14 @@ class WaypostBackend(Backend):
                 records.pop(instance.id, None)
             else:
                 records[instance.id] = change.record
+
         for name in self._take_rules(touched):
             ids = touched.get(name, [])
             shown = self.services.get(name, {})
-            self.show([shown[each] for each in ids if each in shown], self._entries(name, ids))
+            self.show(
+                [shown[instance_id] for instance_id in ids if instance_id in shown],
+                self._entries(name, ids),
+            )
             if not self._records[name]:
                 del self._records[name]
 
@@ -174,6 +184,7 @@ class WaypostBackend(Backend):
         """Store the rules of an event, and return the known services that the event concerns."""
         rules = dict.fromkeys(changed) | self._next_rules
         self._next_rules = {}
+
         for name, rule in rules.items():
             if rule is not None and self._records.get(name):
                 self._rules[name] = rule
@@ -189,11 +200,13 @@ class WaypostBackend(Backend):
         """
         everyone = self._records[name]
         rule = self._rules.get(name)
-        records = [everyone[each] for each in ids if each in everyone]
+        records = [everyone[instance_id] for instance_id in ids if instance_id in everyone]
+
         if rule or name in self._ranked or any(record.suspect for record in records):
             records = list(everyone.values())
             is_ranked = rule or any(record.suspect for record in records)
             (self._ranked.add if is_ranked else self._ranked.discard)(name)
+
         offers = Offers(rule, records)
         return [
             BackendEntry(
@@ -218,7 +231,11 @@ class WaypostBackend(Backend):
         return {key.removeprefix(prefix): text for key, text in texts.items()}
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
-        commands = [(at, each) for at, step in enumerate(steps) for each in _commands(step)]
+        commands = [
+            (step_index, command)
+            for step_index, step in enumerate(steps)
+            for command in _commands(step)
+        ]
         body = wire.encode([command for _, command in commands])
         try:
             if len(body) > REQUEST_BYTES_MAX - 64 or len(commands) > COMMANDS_PER_WRITE_MAX:
@@ -231,11 +248,12 @@ class WaypostBackend(Backend):
                 return [error.message]
             half = len(steps) // 2
             return await self.write(steps[:half]) + await self.write(steps[half:])
+
         refusals = [""] * len(steps)
         outcomes = provider_wire.decode_outcomes(response).outcomes if response else []
-        for (at, _), outcome in zip(commands, outcomes, strict=True):
+        for (step_index, _), outcome in zip(commands, outcomes, strict=True):
             if isinstance(outcome, Refused) and outcome.code not in _ALREADY_GONE:
-                refusals[at] = outcome.message
+                refusals[step_index] = outcome.message
         return refusals
 
 
@@ -244,6 +262,7 @@ def _commands(step: SyncStep) -> list[ClientCommand]:
     health = step.entry.health
     if step.copy is None:
         return [Deregister(instance.service, instance.id)]
+
     why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
     commands: list[ClientCommand] = [Register(instance, "", health, why)]
     # Set the health explicitly, because a draining instance remains draining when it is registered
@@ -265,5 +284,6 @@ def _connection_string(location: Location) -> ConnectionString:
         text = addresses or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
     else:
         text = token if "@" in token else f"{token}@{addresses or ADDRESS_DEFAULT}"
-    found = parse_connection_string(text)
-    return replace(found, addresses=parse_addresses(addresses)) if addresses else found
+
+    registry = parse_connection_string(text)
+    return replace(registry, addresses=parse_addresses(addresses)) if addresses else registry

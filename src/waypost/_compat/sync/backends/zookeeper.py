@@ -104,6 +104,7 @@ class ZookeeperBackend(SingleWrites):
             certfile=location.options.get("cert"),
             keyfile=location.options.get("key"),
         )
+
         try:
             lookups_s = sum(lookup_allowance_s(host) for host, _ in client.hosts)
             await asyncio.to_thread(client.start, CONNECT_S + lookups_s)
@@ -124,8 +125,10 @@ class ZookeeperBackend(SingleWrites):
         self._client.add_listener(notify)
         self._children: dict[str, set[str]] = {}
         self._entries: dict[str, BackendEntry] = {}
+
         await self._read(self._root)
         self.show_all(self._entries.values())
+
         while path := await fired.get():
             await self._read(path)
         raise Unavailable("The connection to ZooKeeper was lost.")
@@ -148,12 +151,14 @@ class ZookeeperBackend(SingleWrites):
                 data = (await _call(self._client.get_async, path, self._on_event))[0] or b""
             self._take(path, data)
             return
+
         names = await self._list(path)
         suffix = "/providers" if self._is_dubbo and depth == 0 else ""
         children = {f"{path}/{name}{suffix}" for name in names}
         before = self._children.pop(path, set[str]())
         if children:
             self._children[path] = children
+
         if depth == 2:
             for child in (*(children - before), *(before - children)):
                 self._take(child, b"" if child in children else None)
@@ -187,8 +192,10 @@ class ZookeeperBackend(SingleWrites):
         else:
             parts = [copy.written_service, copy.instance.id]
             data = _to_curator(copy, is_for_spring=self._layout == "spring")
+
         if "/" in parts[0] or not parts[0].strip("."):
             raise Invalid("The service name is not a valid znode name.")
+
         path = "/".join((self._root, *parts))
         if len(path) + len(data) > NODE_BYTES_MAX:
             raise Invalid(f"The znode would be larger than {NODE_BYTES_MAX} bytes.")
@@ -244,6 +251,7 @@ async def _call(method: Callable[..., Any], path: str, *more: object, **options:
     result.rawlink(notify)
     async with asyncio.timeout(TIMEOUT_S):
         await is_done.wait()
+
     try:
         return result.get()
     except (errors.NoAuthError, errors.BadArgumentsError, errors.NotEmptyError) as error:
@@ -260,16 +268,17 @@ def _shown(path: str) -> str:
 
 
 def _from_curator(path: str, data: bytes) -> BackendEntry:
-    found = msgspec.json.decode(data, type=_ServiceInstance)
-    payload = found.payload if isinstance(found.payload, dict) else {}
-    meta = msgspec.convert(payload.get("metadata", payload) or {}, dict[str, Any]) | found.waypost
+    node = msgspec.json.decode(data, type=_ServiceInstance)
+    payload = node.payload if isinstance(node.payload, dict) else {}
+    meta = msgspec.convert(payload.get("metadata", payload) or {}, dict[str, Any]) | node.waypost
     meta.pop("@class", None)
-    is_up = meta.pop("instance_status", "UP") == "UP" and found.enabled
+    is_up = meta.pop("instance_status", "UP") == "UP" and node.enabled
+
     _, name, instance_id = path.rsplit("/", 2)
-    port = found.port or found.ssl_port or NO_PORT
-    instance = read_instance(name, instance_id, found.address, port, meta)
-    if found.ssl_port:
-        instance = replace(instance, ports=instance.ports | {"secure": found.ssl_port})
+    port = node.port or node.ssl_port or NO_PORT
+    instance = read_instance(name, instance_id, node.address, port, meta)
+    if node.ssl_port:
+        instance = replace(instance, ports=instance.ports | {"secure": node.ssl_port})
     return BackendEntry(path, instance, "passing" if is_up else "draining", name)
 
 
@@ -286,6 +295,7 @@ def _to_curator(copy: BackendEntry, *, is_for_spring: bool) -> bytes:
         "serviceType": "PERMANENT",
         "uriSpec": {"parts": _URI_PARTS},
     }
+
     if is_for_spring:
         fields["payload"] = {"@class": _SPRING_CLASS, **names, "metadata": meta}
     else:
@@ -295,13 +305,16 @@ def _to_curator(copy: BackendEntry, *, is_for_spring: bool) -> bytes:
 
 def _from_dubbo(path: str) -> BackendEntry:
     _, interface, _, url = map(unquote_plus, path.rsplit("/", 3))
-    found = _URL.fullmatch(url)
-    if found is None:
+    match = _URL.fullmatch(url)
+    if match is None:
         raise Invalid("The znode name is not a URL.")
-    protocol, address, location, query = found.groups()
+
+    protocol, address, location, query = match.groups()
     # Do not URL-decode the individual parameters. Dubbo encodes the URL as a whole, and the code
     # above has already decoded the URL.
-    meta = {key: value for key, _, value in (p.partition("=") for p in query.split("&")) if key}
+    meta = {
+        key: value for key, _, value in (pair.partition("=") for pair in query.split("&")) if key
+    }
     service = meta.pop(_SERVICE_KEY, "")
     if not service:
         version = meta.get("version", "")
@@ -310,6 +323,7 @@ def _from_dubbo(path: str) -> BackendEntry:
         service = name.hashed
         meta |= {"protocol": protocol, "path": location, "category": "providers"}
         meta |= name.meta_in(service)
+
     instance = read_instance(service, f"{protocol}:{address}", *split_address(address), meta)
     is_off = meta.get("enabled") == "false" or meta.get("disabled") == "true"
     return BackendEntry(path, instance, "draining" if is_off else "passing")
@@ -325,6 +339,7 @@ def _to_dubbo(instance: Instance) -> list[str]:
     else:
         interface = dotted_name(instance.shown_service)
         meta = flat_meta(instance) | {_SERVICE_KEY: interface}
+
     protocol = meta.pop("protocol", "http")
     location = meta.pop("path", interface)
     pairs = sorted((meta | {ID_KEY: instance.id}).items())
