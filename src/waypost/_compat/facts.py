@@ -85,21 +85,28 @@ def additions(instance: Instance, facts: dict[str, str], *, is_own: bool) -> dic
 
 def equivalent_weight(meta: Mapping[str, str | None], listed: int, *own: float) -> dict[str, str]:
     """Return the pairs to set in the listed metadata of an instance with an equivalent weight."""
-    return {"weight": str(listed)} | _note(meta, _WEIGHTS + ":".join(map(str, (listed, *own))))
+    weights = ":".join(map(str, (listed, *own)))
+    return {"weight": str(listed)} | _note(meta, _WEIGHTS + weights)
 
 
 def default_weight(meta: Mapping[str, str | None]) -> dict[str, str]:
     """Return the pairs to set in listed metadata that must state a weight of 1."""
-    return {} if "weight" in meta else {"weight": "1"} | _note(meta, "weight")
+    if "weight" in meta:
+        return {}
+    return {"weight": "1"} | _note(meta, "weight")
 
 
 def _note(meta: Mapping[str, str | None], *items: str) -> dict[str, str]:
-    return {_ADDED_KEY: ",".join(filter(None, (meta.get(_ADDED_KEY), *items)))}
+    """Return the pair that names a list's additions, extended by the items that are not empty."""
+    notes = [meta.get(_ADDED_KEY), *items]
+    return {_ADDED_KEY: ",".join(note for note in notes if note)}
 
 
 def whole_weight(weight: float | None) -> int:
     """Round a weight to an integer, which is 0 only for a weight of 0."""
-    return 0 if weight == 0 else max(1, round(weight or 1))
+    if weight == 0:
+        return 0
+    return max(1, round(weight or 1))
 
 
 def to_consul(
@@ -122,7 +129,8 @@ def added_tags(instance: Instance) -> tuple[str, ...]:
 
 def _urls_of(instance: Instance) -> Addresses:
     ports = {name: port for name, port in instance.ports.items() if name in SCHEMES}
-    if (scheme := scheme_of(instance) or "http") in SCHEMES:
+    scheme = scheme_of(instance) or "http"
+    if scheme in SCHEMES:
         ports.setdefault(scheme, instance.port)
 
     if ports == {"http": instance.port}:  # Kratos assumes this without tagged addresses.
@@ -144,11 +152,7 @@ def with_facts(instance: Instance) -> Instance:
         return instance
 
     meta = without_additions(listed)
-    weight = next(iter(own_weights(instance.weight, listed)), instance.weight)
-    stated = weight_in(listed if weight is None else meta)
-    # Clients send a weight of 1 if none is set, and Consul's field has no fractions.
-    if stated is not None and weight in (None, 1, whole_weight(stated)):
-        weight = stated
+    weight = _weight_of(instance, meta)
 
     version = instance.version or _text(listed.get("version") or _version_tag(tags))
     if _TAGS in _added_to(listed):
@@ -157,11 +161,27 @@ def with_facts(instance: Instance) -> Instance:
 
     ports = instance.ports
     if stated_ports := ports_in(listed):
-        ports = dict(islice((ports | stated_ports | ports).items(), max(PORTS_MAX, len(ports))))
+        # The instance's own ports come first, and keep their numbers.
+        merged = dict(ports)
+        for name, port in stated_ports.items():
+            merged.setdefault(name, port)
+        ports = dict(islice(merged.items(), max(PORTS_MAX, len(ports))))
 
     return replace(
         instance, weight=weight, zone=zone, version=version, tags=tags, meta=meta, ports=ports
     )
+
+
+def _weight_of(instance: Instance, own_meta: Mapping[str, str]) -> float | None:
+    """Choose between the weight in an instance's field and the weight in its metadata."""
+    replaced = own_weights(instance.weight, instance.meta)
+    weight = replaced[0] if replaced else instance.weight
+    stated = weight_in(instance.meta if weight is None else own_meta)
+
+    # Clients send a weight of 1 if none is set, and Consul's field has no fractions.
+    if stated is not None and weight in (None, 1, whole_weight(stated)):
+        return stated
+    return weight
 
 
 def without_additions(meta: dict[str, str]) -> dict[str, str]:
@@ -175,12 +195,15 @@ def without_additions(meta: dict[str, str]) -> dict[str, str]:
 
     # A client can name any key, but must not remove those that an API or a sync relies on.
     known = ("version", "zone", "weight", "secure", "kind", _PORT_PREFIX, _ADDED_KEY)
-    return {key: text for key, text in meta.items() if not (key in added and key.startswith(known))}
+    removable = {key for key in added if key.startswith(known)}
+    return {key: text for key, text in meta.items() if key not in removable}
 
 
 def own_weights(weight: float | None, meta: Mapping[str, str | None]) -> list[float]:
     """Return the weights that a list has replaced, unless the client has sent a new ``weight``."""
-    if not (note := (meta.get(_ADDED_KEY) or "").rpartition(",")[2]).startswith(_WEIGHTS):
+    notes = meta.get(_ADDED_KEY) or ""
+    _, _, note = notes.rpartition(",")
+    if not note.startswith(_WEIGHTS):
         return []
 
     try:
@@ -188,34 +211,34 @@ def own_weights(weight: float | None, meta: Mapping[str, str | None]) -> list[fl
     except ValueError:
         return []
 
-    return (
-        own
-        if weight in (None, listed) and all(0 <= own_weight < 2**31 for own_weight in own)
-        else []
-    )
+    is_unchanged = weight in (None, listed)
+    are_valid = all(0 <= own_weight < 2**31 for own_weight in own)
+    return own if is_unchanged and are_valid else []
 
 
 def ports_in(meta: Mapping[str, str], prefix: str = _PORT_PREFIX) -> dict[str, int]:
     """Return the valid named ports in the metadata."""
-    return {
-        name: int(text)
-        for key, text in meta.items()
-        if key.startswith(prefix)
-        and (name := _text(key.removeprefix(prefix)))
-        and _PORT.fullmatch(text)
-        and int(text) <= 65_535
-    }
+    ports: dict[str, int] = {}
+    for key, text in meta.items():
+        if not key.startswith(prefix):
+            continue
+        name = _text(key.removeprefix(prefix))
+        if name and _PORT.fullmatch(text) and int(text) <= 65_535:
+            ports[name] = int(text)
+    return ports
 
 
 def from_addresses(tagged: Addresses, meta: Mapping[str, str]) -> tuple[Addresses, dict[str, int]]:
     """Return the tagged addresses that no list has added, and the named ports among them."""
     if _URLS in _added_to(meta):
         return {name: address for name, address in tagged.items() if name not in SCHEMES}, {}
-    return tagged, {
-        name: port
-        for name, (url, port) in tagged.items()
-        if name in SCHEMES and url.startswith(f"{name}://") and 1 <= port <= 65_535
-    }
+
+    ports: dict[str, int] = {}
+    for name, (url, port) in tagged.items():
+        is_server_url = name in SCHEMES and url.startswith(f"{name}://")
+        if is_server_url and 1 <= port <= 65_535:
+            ports[name] = port
+    return tagged, ports
 
 
 def _added_to(meta: Mapping[str, str]) -> list[str]:
@@ -231,4 +254,7 @@ def _version_tag(tags: tuple[str, ...]) -> str | None:
 
 
 def _text(text: str | None) -> str:
-    return text if text and len(text) <= TEXT_CHARS_MAX and text.isprintable() else ""
+    """Return the text, or "" if it is not valid for a field of an instance."""
+    if text and len(text) <= TEXT_CHARS_MAX and text.isprintable():
+        return text
+    return ""

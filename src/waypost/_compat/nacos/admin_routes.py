@@ -48,22 +48,22 @@ class AdminRoutes:
 
     # Instances
 
-    async def hosts(self, given: NacosParameters) -> list[ListedHost]:
-        return [
-            host
-            for host in await self._hosts_of(given.name())
-            if given.cluster_name in ("", host.cluster_name)
-            and (host.healthy or not given.healthy_only)
-            and given.enabled_only in (None, host.enabled)
-        ]
+    async def hosts(self, params: NacosParameters) -> list[ListedHost]:
+        def is_selected(host: ListedHost) -> bool:
+            if params.healthy_only and not host.healthy:
+                return False
+            is_in_cluster = params.cluster_name in ("", host.cluster_name)
+            return is_in_cluster and params.enabled_only in (None, host.enabled)
 
-    async def hosts_v1(self, given: NacosParameters) -> object:
-        hosts = await self.hosts(given)
-        return {"count": len(hosts), "list": page_of(hosts, given.page_no, given.page_size)}
+        return [host for host in await self._hosts_of(params.name()) if is_selected(host)]
 
-    async def hosts_v2(self, given: NacosParameters) -> object:
-        hosts = await self.hosts(given)
-        return {"count": len(hosts), "instances": page_of(hosts, given.page_no, given.page_size)}
+    async def hosts_v1(self, params: NacosParameters) -> object:
+        hosts = await self.hosts(params)
+        return {"count": len(hosts), "list": page_of(hosts, params.page_no, params.page_size)}
+
+    async def hosts_v2(self, params: NacosParameters) -> object:
+        hosts = await self.hosts(params)
+        return {"count": len(hosts), "instances": page_of(hosts, params.page_no, params.page_size)}
 
     async def _hosts_of(self, name: NacosName) -> list[ListedHost]:
         records = await self._view.host_list(name, PRINCIPAL.get()).records()
@@ -71,13 +71,13 @@ class AdminRoutes:
 
     # One service
 
-    async def service(self, given: NacosParameters) -> _Fields:
+    async def service(self, params: NacosParameters) -> _Fields:
         """Describe a service in the format of versions 2 and 3."""
-        name = given.name()
+        name = params.name()
         return await _details(name, await self._existing(name), with_instances=False)
 
-    async def service_v1(self, given: NacosParameters) -> _Fields:
-        name = given.name()
+    async def service_v1(self, params: NacosParameters) -> _Fields:
+        name = params.name()
         clusters = _by_cluster(await self._existing(name))
         return _SERVICE_SETTINGS | {
             "namespaceId": name.namespace,
@@ -86,8 +86,8 @@ class AdminRoutes:
             "clusters": [_CLUSTER_SETTINGS | {"name": cluster} for cluster in clusters],
         }
 
-    async def catalog_service(self, given: NacosParameters) -> object:
-        service = await self.service_v1(given)
+    async def catalog_service(self, params: NacosParameters) -> object:
+        service = await self.service_v1(params)
         clusters = service.pop("clusters")
         return {"service": service, "clusters": clusters}
 
@@ -100,29 +100,29 @@ class AdminRoutes:
 
     # Lists of services
 
-    async def services_v1(self, given: NacosParameters) -> object:
-        count, items = await self._service_page(given)
-        return items if given.with_instances else {"count": count, "serviceList": items}
+    async def services_v1(self, params: NacosParameters) -> object:
+        count, items = await self._service_page(params)
+        return items if params.with_instances else {"count": count, "serviceList": items}
 
-    async def services_v3(self, given: NacosParameters) -> object:
-        count, items = await self._service_page(given)
-        return page_fields(count, given.page_no, given.page_size) | {"pageItems": items}
+    async def services_v3(self, params: NacosParameters) -> object:
+        count, items = await self._service_page(params)
+        return page_fields(count, params.page_no, params.page_size) | {"pageItems": items}
 
-    async def _service_page(self, given: NacosParameters) -> tuple[int, list[_Fields]]:
+    async def _service_page(self, params: NacosParameters) -> tuple[int, list[_Fields]]:
         """Return the number of matching services in all groups, and one page of them."""
-        names = [
-            name
-            async for name in cooperatively(await self._view.all_names(PRINCIPAL.get()))
-            if name.namespace == namespace_for(given.namespace_id, PRINCIPAL.get())
-            and given.group_name_param in name.group
-            and given.service_name_param in name.name
-        ]
+        principal = PRINCIPAL.get()
+        names: list[NacosName] = []
+        async for name in cooperatively(await self._view.all_names(principal)):
+            if name.namespace != namespace_for(params.namespace_id, principal):
+                continue
+            if params.group_name_param in name.group and params.service_name_param in name.name:
+                names.append(name)
         names.sort(key=lambda name: name.grouped)
 
         items: list[_Fields] = []
-        async for name in cooperatively(page_of(names, given.page_no, given.page_size)):
+        async for name in cooperatively(page_of(names, params.page_no, params.page_size)):
             hosts = await self._hosts_of(name)
-            if given.with_instances:
+            if params.with_instances:
                 items.append(await _details(name, hosts, with_instances=True))
             else:
                 items.append(_summary(name, hosts))
@@ -130,9 +130,9 @@ class AdminRoutes:
 
     # Namespaces
 
-    async def namespaces(self, given: NacosParameters, public_id: str = "") -> object:
+    async def namespaces(self, params: NacosParameters, public_id: str = "") -> object:
         """List the namespaces in which the principal can see a service or a configuration."""
-        if given.show or given.check_namespace_id_exist:
+        if params.show or params.check_namespace_id_exist:
             raise NotServed(
                 "Waypost does not support queries for a single namespace. Use a namespace without "
                 "creating it."
@@ -152,11 +152,11 @@ class AdminRoutes:
             for name in (PUBLIC, *sorted({*names, *counts} - {PUBLIC}))
         ]
 
-    async def namespaces_v1(self, given: NacosParameters) -> object:
-        return {"code": 200, "message": None, "data": await self.namespaces(given)}
+    async def namespaces_v1(self, params: NacosParameters) -> object:
+        return {"code": 200, "message": None, "data": await self.namespaces(params)}
 
-    async def namespaces_v3(self, given: NacosParameters) -> object:
-        return await self.namespaces(given, PUBLIC)
+    async def namespaces_v3(self, params: NacosParameters) -> object:
+        return await self.namespaces(params, PUBLIC)
 
 
 def _by_cluster(hosts: list[ListedHost]) -> dict[str, list[ListedHost]]:

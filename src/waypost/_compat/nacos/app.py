@@ -193,12 +193,17 @@ class NacosApi(HttpApi[_Route]):
             return [token_hash if is_right else UNKNOWN_TOKEN_HASH]
 
         token = params.access_token or request.headers.get("accesstoken")
-        if is_login_token(bearer := sent_token(request.headers)):
+        bearer = sent_token(request.headers)
+        if is_login_token(bearer):
             token = bearer
             # Remove the Authorization header. Otherwise, the common authentication code would treat
             # the login token as an access token and reject it.
             request.headers = request.headers | {"authorization": ""}
-        return [token_hash_of(self._node, token)[0]] if token else []
+
+        if not token:
+            return []
+        token_hash, _ = token_hash_of(self._node, token)
+        return [token_hash]
 
     async def call(
         self,
@@ -238,125 +243,123 @@ class NacosApi(HttpApi[_Route]):
             "See docs/compat/nacos.md for the supported features."
         )
 
-    async def _log_in(self, given: NacosParameters) -> object:
+    async def _log_in(self, params: NacosParameters) -> object:
         """Issue a login token.
 
         If authentication is not enforced, any password is accepted. Clients that migrate from a
         Nacos server can then keep their existing credentials.
         """
         principal = PRINCIPAL.get()
-        token_hash = sha256_of(given.password)
+        token_hash = sha256_of(params.password)
         return {
-            "accessToken": login_token(self._node, given.username, token_hash),
+            "accessToken": login_token(self._node, params.username, token_hash),
             "tokenTtl": LOGIN_S,
             "globalAdmin": principal is not None and principal.identity.grants.admin,
-            "username": given.username,
+            "username": params.username,
         }
 
     # Reads
 
-    def _list(self, given: NacosParameters) -> HostList:
-        return self._view.host_list(given.name(), PRINCIPAL.get())
+    def _list(self, params: NacosParameters) -> HostList:
+        return self._view.host_list(params.name(), PRINCIPAL.get())
 
-    async def _service_info(self, given: NacosParameters) -> object:
-        await (hosts := self._list(given)).prepare()
+    async def _service_info(self, params: NacosParameters) -> object:
+        hosts = self._list(params)
+        await hosts.prepare()
         hosts.require_complete()
-        clusters = given.clusters or given.cluster_name
-        info = hosts.info_with(clusters, _LongArray(hosts.hosts(clusters, given.healthy_only)))
-        return info | {"name": given.name().grouped, "cacheMillis": POLL_MS, "allIPs": False}
+        clusters = params.clusters or params.cluster_name
+        info = hosts.info_with(clusters, _LongArray(hosts.hosts(clusters, params.healthy_only)))
+        return info | {"name": params.name().grouped, "cacheMillis": POLL_MS, "allIPs": False}
 
-    async def _hosts(self, given: NacosParameters) -> object:
-        await (hosts := self._list(given)).prepare()
+    async def _hosts(self, params: NacosParameters) -> object:
+        hosts = self._list(params)
+        await hosts.prepare()
         hosts.require_complete()
-        return _LongArray(hosts.hosts(given.cluster_name, given.healthy_only))
+        return _LongArray(hosts.hosts(params.cluster_name, params.healthy_only))
 
-    async def _host(self, given: NacosParameters) -> object:
-        name = given.name()
-        given = await self._located(given)
-        wanted = id_of(name, given.host())
+    async def _host(self, params: NacosParameters) -> object:
+        name = params.name()
+        params = await self._located(params)
+        wanted = id_of(name, params.host())
 
-        async for host in cooperatively(await self._admin.hosts(given)):
+        async for host in cooperatively(await self._admin.hosts(params)):
             if id_of(name, host) == wanted:
                 # Version 1 has ``service`` here, but ``serviceName`` in a list.
                 return msgspec.to_builtins(host) | {"service": name.grouped}
-        raise _unknown(given)
+        raise _unknown(params)
 
-    async def _service_names(self, given: NacosParameters) -> object:
-        names = await self._view.names(given.namespace_id, given.group_name, PRINCIPAL.get())
-        return {"count": len(names), "doms": page_of(names, given.page_no, given.page_size)}
+    async def _service_names(self, params: NacosParameters) -> object:
+        names = await self._view.names(params.namespace_id, params.group_name, PRINCIPAL.get())
+        return {"count": len(names), "doms": page_of(names, params.page_no, params.page_size)}
 
-    async def _service_names_v2(self, given: NacosParameters) -> object:
-        names = await self._view.names(given.namespace_id, given.group_name, PRINCIPAL.get())
-        return {"count": len(names), "services": page_of(names, given.page_no, given.page_size)}
+    async def _service_names_v2(self, params: NacosParameters) -> object:
+        names = await self._view.names(params.namespace_id, params.group_name, PRINCIPAL.get())
+        return {"count": len(names), "services": page_of(names, params.page_no, params.page_size)}
 
     async def _status(self, _: NacosParameters) -> object:
         return {"status": "DOWN" if self._node.unready_reason else "UP"}
 
-    async def _health(self, given: NacosParameters) -> object:
-        await self._readiness(given)
+    async def _health(self, params: NacosParameters) -> object:
+        await self._readiness(params)
         return {"status": "UP"}
 
-    async def _liveness(self, given: NacosParameters) -> object:
-        return "OK" if "/v1/" in given.request.path else "ok"
+    async def _liveness(self, params: NacosParameters) -> object:
+        return "OK" if "/v1/" in params.request.path else "ok"
 
-    async def _readiness(self, given: NacosParameters) -> object:
+    async def _readiness(self, params: NacosParameters) -> object:
         if self._node.unready_reason:
             raise Unavailable(self._node.unready_reason)
-        return await self._liveness(given)
+        return await self._liveness(params)
 
     # Writes
 
-    async def _register(self, given: NacosParameters) -> object:
-        if not given.heart_beat:
-            await self._registrations.register_address(given.name(), given.host(), given.sender)
-        elif not await self._registrations.renew(given.name(), given.host(), given.sender):
-            return Envelope(_INSTANCE_NOT_FOUND, _unknown(given).message)
+    async def _register(self, params: NacosParameters) -> object:
+        if not params.heart_beat:
+            await self._registrations.register_address(params.name(), params.host(), params.sender)
+        elif not await self._registrations.renew(params.name(), params.host(), params.sender):
+            return Envelope(_INSTANCE_NOT_FOUND, _unknown(params).message)
         return "ok"
 
-    async def _deregister(self, given: NacosParameters) -> object:
-        await self._registrations.deregister(given.name(), given.host())
+    async def _deregister(self, params: NacosParameters) -> object:
+        await self._registrations.deregister(params.name(), params.host())
         return "ok"
 
-    async def _update(self, given: NacosParameters) -> object:
+    async def _update(self, params: NacosParameters) -> object:
         """Set an operator's values. Unlike Nacos, keep the values that the request omits."""
-        given = await self._located(given)
-        name = given.name()
-        host = given.host()
+        params = await self._located(params)
+        name = params.name()
+        host = params.host()
         before = await self._registrations.find_latest(name, host)
 
         # An operator may enable an instance again while its provider is restarting.
         key = key_of(before) if before else self._registrations.retained_override(name, host)
         if key is None:
-            raise _unknown(given)
+            raise _unknown(params)
 
-        enabled = given.enable if given.enabled is None else given.enabled
-        weight = None if given.weight is None else host.own_weight
+        enabled = params.enable if params.enabled is None else params.enabled
+        weight = None if params.weight is None else host.own_weight
         values = OperatorValues(weight, enabled, without_additions(meta_of(host.metadata)))
         # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
-        await self.features.overrides.change(*key, values, ("meta",) if given.metadata else ())
+        reset: tuple[OverrideField, ...] = ("meta",) if params.metadata else ()
+        await self.features.overrides.change(*key, values, reset)
         return "ok"
 
-    async def _change_metadata(self, given: NacosParameters) -> object:
+    async def _change_metadata(self, params: NacosParameters) -> object:
         """Add or remove an operator's metadata pairs, for the listed instances or for all."""
-        if not given.metadata:
+        if not params.metadata:
             raise Invalid("The metadata parameter is required.", field="metadata")
 
-        name = given.name()
-        pairs = without_additions(meta_of(given.pairs()))
+        name = params.name()
+        pairs = without_additions(meta_of(params.pairs()))
 
         updated: list[str] = []
-        for record in await self._registrations.find_all(name, given.hosts()):
+        for record in await self._registrations.find_all(name, params.hosts()):
             key = key_of(record)
             host = host_of(name, record)
-            if given.request.method == "DELETE":
+            if params.request.method == "DELETE":
                 current = self._node.catalog.overrides.values_of(key).meta
-                values = OperatorValues(
-                    meta={
-                        meta_key: text
-                        for meta_key, text in current.items()
-                        if meta_key not in pairs
-                    }
-                )
+                remaining = {field: text for field, text in current.items() if field not in pairs}
+                values = OperatorValues(meta=remaining)
                 reset: tuple[OverrideField, ...] = ("meta",)
             else:
                 values = OperatorValues(meta=pairs)
@@ -371,33 +374,34 @@ class NacosApi(HttpApi[_Route]):
             updated.append(f"{host.ip}:{host.port}:unknown:{host.cluster_name}:{kind}")
         return {"updated": updated}
 
-    async def _beat(self, given: NacosParameters) -> object:
-        name = given.name()
-        host = given.host()
-        record = await self._registrations.renew(name, host, given.sender)
-        if record is None and given.beat:
-            await self._registrations.register_address(name, host, given.sender)
+    async def _beat(self, params: NacosParameters) -> object:
+        name = params.name()
+        host = params.host()
+        record = await self._registrations.renew(name, host, params.sender)
+        if record is None and params.beat:
+            await self._registrations.register_address(name, host, params.sender)
 
+        interval_ms, _, _ = timeouts_ms(record.instance.meta if record else host.metadata)
         return {
-            "code": _BEAT_OK if record or given.beat else _BEAT_UNKNOWN,
-            "clientBeatInterval": timeouts_ms(record.instance.meta if record else host.metadata)[0],
+            "code": _BEAT_OK if record or params.beat else _BEAT_UNKNOWN,
+            "clientBeatInterval": interval_ms,
             # Disable Nacos's "light" heartbeats. Only a full heartbeat has enough data to register
             # the instance again if it has expired.
             "lightBeatEnabled": False,
         }
 
-    async def _located(self, given: NacosParameters) -> NacosParameters:
+    async def _located(self, params: NacosParameters) -> NacosParameters:
         """Add the cluster in which the address is registered, if the request names no cluster."""
-        if given.cluster_name or given.cluster:
-            return given
-        host = await self._registrations.locate(given.name(), given.host())
-        return msgspec.structs.replace(given, cluster_name=host.cluster_name or "")
+        if params.cluster_name or params.cluster:
+            return params
+        host = await self._registrations.locate(params.name(), params.host())
+        return msgspec.structs.replace(params, cluster_name=host.cluster_name or "")
 
 
-def _unknown(given: NacosParameters) -> UnknownInstance:
+def _unknown(params: NacosParameters) -> UnknownInstance:
     return UnknownInstance(
-        f"No Nacos client has registered {join_host_port(given.ip[:80], given.port or 0)} in "
-        f"{given.name().grouped!r}. Check the cluster and the namespace, or register the instance."
+        f"No Nacos client has registered {join_host_port(params.ip[:80], params.port or 0)} in "
+        f"{params.name().grouped!r}. Check the cluster and the namespace, or register the instance."
     )
 
 

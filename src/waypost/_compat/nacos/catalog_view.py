@@ -73,7 +73,8 @@ _PAYLOADS_MAX: Final = 16
 
 Each cluster filter needs a separate payload.
 """
-_LIST_BYTES, _ROW_BYTES = 4_096, 500
+_LIST_BYTES = 4_096
+_ROW_BYTES = 500
 """The estimated memory overhead of a host list and of each of its rows, in bytes.
 
 The estimates cover the Python objects but not the contents of strings.
@@ -111,7 +112,8 @@ class _Budget:
         """Drop the lists of services without instances, at most once in ``SWEEP_MS``."""
         if abs(now_ms - self._swept_ms) >= SWEEP_MS:
             self._swept_ms = now_ms
-            for hosts in [hosts for hosts in self._sizes if hosts.is_gone]:
+            gone = [hosts for hosts in self._sizes if hosts.is_gone]
+            for hosts in gone:
                 self._total -= self._sizes.pop(hosts)
 
     def keep(self, hosts: "HostList", size: int) -> None:
@@ -203,10 +205,11 @@ class HostList:
         all clusters.
         """
         self._refresh()
-        wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
-        hosts = [
-            host for host in self._hosts or () if not wanted or wanted.intersection(host.clusters)
-        ]
+        hosts = self._hosts or []
+        wanted: set[str] = set()
+        if clusters:
+            wanted = set(read_part("clusters", clusters, 1_024).split(","))
+            hosts = [host for host in hosts if wanted.intersection(host.clusters)]
         listed = [host for host in hosts if host.is_listed]
 
         if wanted and not any(host.healthy for host in listed):
@@ -292,26 +295,21 @@ class HostList:
         if self.reads.catalog.revision == self._catalog_revision:
             return
         if self.is_current:
-            self._catalog_revision, self.revision = self.reads.catalog.revision, self.reads.revision
+            self._catalog_revision = self.reads.catalog.revision
+            self.revision = self.reads.revision
         elif self._hosts is None or not is_large(self._rows()):
             at_once(self._encode_changes())
 
     def _encode_changes(self) -> Steps[None]:
+        """Bring the hosts up to date, reusing the encodings of those that have not changed."""
         catalog = self.reads.catalog
-        candidates = dict[Row, Candidate]()
         began = catalog.revision
         revision = self.reads.revision
         revisions = [catalog.service_revision(service) for service in self.services]
-        rule = next(filter(None, map(catalog.routing, self.services)), None)
+        rules = (catalog.routing(service) for service in self.services)
+        rule = next(filter(None, rules), None)
 
-        for batch in batches(self._rows()):
-            for row in batch:
-                if known := self._candidates.get(row):
-                    candidates[row] = known
-                elif self._includes((record := unpack(row)).instance):
-                    candidates[row] = candidate_of(record)
-            yield
-
+        candidates = yield from self._read_candidates()
         offers = yield from offers_for(rule, list(candidates.values()))
         rounded = offers.rounded(candidates.values())
         encoded: dict[_Variant, _EncodedHost | None] = {}
@@ -332,8 +330,10 @@ class HostList:
         self._encoded = encoded
         self._rule = rule
 
-        if (hosts := list(filter(None, encoded.values()))) != self._hosts:
-            self._hosts, self._push_id = hosts, next(push_ids)
+        hosts = [host for host in encoded.values() if host]
+        if hosts != self._hosts:
+            self._hosts = hosts
+            self._push_id = next(push_ids)
             # Advance the timestamp, so that two changes in the same millisecond get different
             # timestamps.
             self._stamp_ms += 1
@@ -343,8 +343,23 @@ class HostList:
         self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
         self._report_size()
 
+    def _read_candidates(self) -> Steps[dict[Row, Candidate]]:
+        """Return the candidate of each row that belongs to this service. Decode only new rows."""
+        candidates: dict[Row, Candidate] = {}
+        for batch in batches(self._rows()):
+            for row in batch:
+                if known := self._candidates.get(row):
+                    candidates[row] = known
+                    continue
+                record = unpack(row)
+                if self._includes(record.instance):
+                    candidates[row] = candidate_of(record)
+            yield
+        return candidates
+
     def _encode(self, record: Record, offer: Offer) -> _EncodedHost | None:
-        if (candidate := candidate_of(record)).is_drained:
+        candidate = candidate_of(record)
+        if candidate.is_drained:
             return None
 
         host = host_of(self.name, record)
@@ -393,7 +408,7 @@ class _HostsAcrossSites(HostList):
         budget: _Budget,
     ) -> None:
         super().__init__(reads, wall_ms, name, services, budget)
-        self._without_site = _split(reads, name)[0]
+        self._without_site, _ = _split(reads, name)
 
     def _rows(self) -> list[Row]:
         places = {service: self.reads.locate(service) for service in self.services}
@@ -403,8 +418,11 @@ class _HostsAcrossSites(HostList):
             if place.service == service and place.instances
         ]
         at_site = [service for service in places if AT_SITE in service]
-        self._includes = (self.name if own else self._without_site).includes
-        return [row for service in own or at_site for row in self.reads.catalog.rows(service)]
+
+        name = self.name if own else self._without_site
+        self._includes = name.includes
+        services = own or at_site
+        return [row for service in services for row in self.reads.catalog.rows(service)]
 
 
 def _split(reads: ReadView, name: NacosName) -> tuple[NacosName, str]:
@@ -441,10 +459,11 @@ class CatalogView:
         services = _visible(principal, name)
         kind = HostList
         if self._across is not self._reads:
-            kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
-            services += tuple(
-                service + AT_SITE + site for service in _visible(principal, bare) if site
-            )
+            kind = _HostsAcrossSites
+            bare, site = _split(self._reads, name)
+            visible_at_site = _visible(principal, bare)
+            if site:
+                services += tuple(service + AT_SITE + site for service in visible_at_site)
 
         if principal is not None and not services:
             raise denied_lookup(principal.identity, name.plain or name.hashed)
@@ -452,9 +471,8 @@ class CatalogView:
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
-            hosts = self._in_use[key] = kind(
-                self._across, self._wall_ms, name, services, self._budget
-            )
+            hosts = kind(self._across, self._wall_ms, name, services, self._budget)
+            self._in_use[key] = hosts
         return hosts
 
     def sweep(self) -> None:
@@ -515,6 +533,9 @@ def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName,
         for service in name.services
         if may_request(principal.identity, wire.RESOLVE, service)
     )
+    if name.plain in allowed:
+        principal.needs.add(RESOLVE, name.plain)
+        return name.services
     if allowed:
-        principal.needs.add(RESOLVE, name.plain if name.plain in allowed else allowed[0])
-    return name.services if name.plain in allowed else allowed
+        principal.needs.add(RESOLVE, allowed[0])
+    return allowed

@@ -59,14 +59,14 @@ class ConfigRoutes:
         for woken in self._listeners:
             woken.set()
 
-    async def get_v1(self, given: NacosParameters) -> object:
+    async def get_v1(self, params: NacosParameters) -> object:
         """Return a configuration's content, its details, or the result of a search."""
-        if given.search:
-            return _json_response(await self._search(given))
-        if given.show == "all":
-            return await self.details(given)
+        if params.search:
+            return _json_response(await self._search(params))
+        if params.show == "all":
+            return await self.details(params)
 
-        fields = await self._query(given)
+        fields = await self._query(params)
         headers = [
             (b"config-type", str(fields["contentType"]).encode()),
             (b"content-md5", str(fields["md5"]).encode()),
@@ -75,26 +75,26 @@ class ConfigRoutes:
         content = str(fields["content"]).encode()
         return BufferedResponse.of(content, 200, b"text/plain;charset=UTF-8", headers)
 
-    async def get_v3(self, given: NacosParameters) -> object:
+    async def get_v3(self, params: NacosParameters) -> object:
         try:
-            return {"resultCode": 200, "errorCode": 0, "success": True} | await self._query(given)
+            return {"resultCode": 200, "errorCode": 0, "success": True} | await self._query(params)
         except NoConfig as error:
             # Unlike the other routes, this one reports a missing configuration with status 200.
             return Envelope(_RESOURCE_NOT_FOUND, error.message)
 
-    async def search_v3(self, given: NacosParameters) -> object:
-        page = await self._search(msgspec.structs.replace(given, search=given.search or "blur"))
+    async def search_v3(self, params: NacosParameters) -> object:
+        page = await self._search(msgspec.structs.replace(params, search=params.search or "blur"))
         return _json_response([b'{"code":0,"message":"success","data":', *page, b"}"])
 
-    async def content(self, given: NacosParameters) -> object:
-        return (await self._query(given))["content"]
+    async def content(self, params: NacosParameters) -> object:
+        return (await self._query(params))["content"]
 
-    async def details(self, given: NacosParameters) -> object:
-        fields = await self._query(given)
-        return _details(_config_of(given), fields)
+    async def details(self, params: NacosParameters) -> object:
+        fields = await self._query(params)
+        return _details(_config_of(params), fields)
 
-    async def _query(self, given: NacosParameters) -> dict[str, object]:
-        config = _config_of(given)
+    async def _query(self, params: NacosParameters) -> dict[str, object]:
+        config = _config_of(params)
         principal = PRINCIPAL.get()
         try:
             return configs.query(self._features, config, principal)
@@ -102,19 +102,19 @@ class ConfigRoutes:
             await self._registry.view(principal).barrier()
             return configs.query(self._features, config, principal)
 
-    async def publish(self, given: NacosParameters) -> object:
-        config = _config_of(given)
-        headers = given.request.headers
-        if not given.content:
+    async def publish(self, params: NacosParameters) -> object:
+        config = _config_of(params)
+        headers = params.request.headers
+        if not params.content:
             raise Invalid("The content parameter is required.", field="content")
 
         request = ConfigPublishRequest(
-            given.content,
-            given.cas_md5 or headers.get("casmd5"),
+            params.content,
+            params.cas_md5 or headers.get("casmd5"),
             {
-                "type": given.type,
+                "type": params.type,
                 "betaIps": headers.get("betaips"),
-                "encryptedDataKey": given.encrypted_data_key,
+                "encryptedDataKey": params.encrypted_data_key,
             },
             tenant=config.tenant,
             group=config.group,
@@ -123,17 +123,17 @@ class ConfigRoutes:
         await configs.publish(self._features, request)
         return True
 
-    async def remove(self, given: NacosParameters) -> object:
-        await configs.remove(self._features, _config_of(given))
+    async def remove(self, params: NacosParameters) -> object:
+        await configs.remove(self._features, _config_of(params))
         return True
 
-    async def listen(self, given: NacosParameters) -> object:
+    async def listen(self, params: NacosParameters) -> object:
         """Wait until a configuration differs from the client's copy, and name those that do."""
         principal = PRINCIPAL.get()
-        request = given.request
+        request = params.request
         known = {
             configs.key_of(config, principal): config
-            async for config in cooperatively(_listened(given))
+            async for config in cooperatively(_listened(params))
         }
 
         reads = self._registry.view(principal)
@@ -155,7 +155,7 @@ class ConfigRoutes:
 
         # The request holds the list as a form, as parsed text and as keys.
         usage = identity_usage(principal)
-        size = 3 * len(given.listening_configs)
+        size = 3 * len(params.listening_configs)
         with contextlib.ExitStack() as stack:
             request.client.info.hold_watch(usage, size)
             stack.callback(request.client.info.release_watch, usage, size)
@@ -166,7 +166,8 @@ class ConfigRoutes:
                 stack.callback(reads.key_waits.on_key(key, woken.set))
 
             await compare()
-            if not changed and (wait_s := _wait_s(given)):
+            wait_s = 0 if changed else _wait_s(params)
+            if wait_s:
                 await run_until_disconnect(wait(), request, asyncio.sleep(wait_s))
 
         return "".join([_line_of(config) async for config in cooperatively(changed)])
@@ -175,28 +176,39 @@ class ConfigRoutes:
         """Return the configurations under a key prefix that the principal may read."""
         reads = self._registry.view(PRINCIPAL.get())
         reads.admit("list")
-        return [
-            (config, pair)
-            async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix))
-            async for pair in cooperatively(chunk)
-            if (config := configs.config_of(pair.key))
-        ]
 
-    async def _search(self, given: NacosParameters) -> list[bytes]:
+        stored: list[tuple[ConfigId, Pair]] = []
+        async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix)):
+            async for pair in cooperatively(chunk):
+                config = configs.config_of(pair.key)
+                if config is not None:
+                    stored.append((config, pair))
+        return stored
+
+    async def _search(self, params: NacosParameters) -> list[bytes]:
         """Return one page of the matching configurations, as chunks of JSON."""
-        if given.app_name or given.tags or given.config_tags or given.detail or given.config_detail:
+        unsupported_filters = (
+            params.app_name,
+            params.tags,
+            params.config_tags,
+            params.detail,
+            params.config_detail,
+        )
+        if any(unsupported_filters):
             raise NotServed(
                 "Waypost cannot search by application, tag or content. Search by group and dataId."
             )
 
-        wanted = _config_of(given)
+        wanted = _config_of(params)
         tenant = namespace_for(wanted.tenant, PRINCIPAL.get())
         prefix = full_key("nacos/", waypost_namespace(tenant))
 
         def matches(text: str | None, pattern: str | None) -> bool:
-            if not pattern or given.search != "blur":
-                return not pattern or text == pattern
-            return _is_like(text or "", pattern)
+            if not pattern:
+                return True
+            if params.search == "blur":
+                return _is_like(text or "", pattern)
+            return text == pattern
 
         matching = [
             (config, pair)
@@ -206,9 +218,12 @@ class ConfigRoutes:
             and matches(config.data_id, wanted.data_id)
         ]
 
-        head = page_fields(len(matching), given.page_no, given.page_size)
-        parts = [msgspec.json.encode(head)[:-1] + b',"pageItems":[']
-        async for config, pair in cooperatively(page_of(matching, given.page_no, given.page_size)):
+        head = page_fields(len(matching), params.page_no, params.page_size)
+        open_object = msgspec.json.encode(head).removesuffix(b"}")
+        parts = [open_object + b',"pageItems":[']
+        async for config, pair in cooperatively(
+            page_of(matching, params.page_no, params.page_size)
+        ):
             self._features.keys.note_read(pair.key, PRINCIPAL.get())
             as_sent = msgspec.structs.replace(config, tenant=wanted.tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
@@ -220,21 +235,21 @@ def _json_response(chunks: list[bytes]) -> object:
     return response_of(compacted(chunks), b"application/json", [])
 
 
-def _config_of(given: NacosParameters) -> ConfigId:
+def _config_of(params: NacosParameters) -> ConfigId:
     """Return the configuration that a request names.
 
     Raise ``NotServed`` for a request about a gray release, which must not affect the configuration
     itself, and for the bulk operations that share the path.
     """
-    if given.tag or given.beta or given.export or given.export_v2:
+    if params.tag or params.beta or params.export or params.export_v2:
         raise NotServed(
             "Waypost does not support gray releases or exports of configurations. Omit tag, beta "
             "and export."
         )
     return ConfigId(
-        tenant=given.tenant or given.namespace_id,
-        group=given.group or given.group_name,
-        data_id=given.data_id,
+        tenant=params.tenant or params.namespace_id,
+        group=params.group or params.group_name,
+        data_id=params.data_id,
     )
 
 
@@ -244,12 +259,13 @@ def _is_like(text: str, pattern: str) -> bool:
     if not others or not text.startswith(first):
         return text == pattern
 
+    *middle, last = others
     rest = text.removeprefix(first)
-    for part in filter(None, others[:-1]):
-        _, found, rest = rest.partition(part)
-        if not found:
+    for part in filter(None, middle):
+        _, separator, rest = rest.partition(part)
+        if not separator:
             return False
-    return rest.endswith(others[-1])
+    return rest.endswith(last)
 
 
 def _details(config: ConfigId, fields: dict[str, object]) -> dict[str, object]:
@@ -257,32 +273,37 @@ def _details(config: ConfigId, fields: dict[str, object]) -> dict[str, object]:
     return fields | config.as_sent() | names_v3 | {"type": fields["contentType"], "appName": ""}
 
 
-def _listened(given: NacosParameters) -> list[KnownConfig]:
+def _listened(params: NacosParameters) -> list[KnownConfig]:
     """Parse a listener's list, whose entries have a data id, a group, an MD5 and maybe a tenant."""
-    lines = given.listening_configs.rstrip(_END_OF_CONFIG).split(_END_OF_CONFIG)
-    if len(lines) > WATCHES_PER_CONNECTION_MAX or any(
-        line.count(_END_OF_FIELD) not in (2, 3) for line in lines
-    ):
+    lines = params.listening_configs.rstrip(_END_OF_CONFIG).split(_END_OF_CONFIG)
+    are_well_formed = (line.count(_END_OF_FIELD) in (2, 3) for line in lines)
+    if len(lines) > WATCHES_PER_CONNECTION_MAX or not all(are_well_formed):
         raise Invalid(
             f"Listening-Configs must have 1 to {WATCHES_PER_CONNECTION_MAX} entries of the form "
             "dataId%02group%02md5%02tenant%01. The tenant is optional.",
             field="Listening-Configs",
         )
 
-    return [
-        KnownConfig(md5, data_id=data_id, group=group, tenant="".join(tenant))
-        for data_id, group, md5, *tenant in (line.split(_END_OF_FIELD) for line in lines)
-    ]
+    listened: list[KnownConfig] = []
+    for line in lines:
+        data_id, group, md5, *optional = line.split(_END_OF_FIELD)
+        tenant = optional[0] if optional else ""
+        listened.append(KnownConfig(md5, data_id=data_id, group=group, tenant=tenant))
+    return listened
 
 
 def _line_of(config: ConfigId) -> str:
-    fields = [config.data_id or "", config.group or "", *filter(None, [config.tenant])]
+    fields = [config.data_id or "", config.group or ""]
+    if config.tenant:
+        fields.append(config.tenant)
     return quote(_END_OF_FIELD.join(fields) + _END_OF_CONFIG, safe="")
 
 
-def _wait_s(given: NacosParameters) -> float:
-    headers = given.request.headers
+def _wait_s(params: NacosParameters) -> float:
+    headers = params.request.headers
     timeout = headers.get("long-pulling-timeout", "")[:12]
     if not timeout.isdecimal() or headers.get("long-pulling-timeout-no-hangup") == "true":
         return 0
-    return min(max(int(timeout) - _EARLY_MS, _EARLY_MS), _WAIT_MS_MAX) / 1000
+
+    wait_ms = max(int(timeout) - _EARLY_MS, _EARLY_MS)
+    return min(wait_ms, _WAIT_MS_MAX) / 1000

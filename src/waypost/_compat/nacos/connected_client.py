@@ -118,7 +118,8 @@ class ConnectedClients:
     def __init__(self, node: Node, features: Features) -> None:
         self.node = node
         self.features = features
-        self.registry = registry = features.registry
+        registry = features.registry
+        self.registry = registry
         self.view = CatalogView(registry.unfiltered, node.wall_ms)
         node.on_tick.append(self.view.sweep)
         self.registrations = Registrations(node, features)
@@ -127,7 +128,8 @@ class ConnectedClients:
         self.pusher = Pusher(node.clock)
         self.open: set[ConnectedClient] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_ticking = self._is_closed = False
+        self._is_ticking = False
+        self._is_closed = False
 
         node.on_new_access.append(self._reauthorize)
         registry.files.refused[NACOS] = 0
@@ -212,7 +214,8 @@ class ConnectedClient(GrpcConnection):
         self._lease_ms = LEASE_MS
         self._keeps_instances = False
         self.was_reset = False
-        self._in_flight = self._unread_bytes = 0
+        self._in_flight = 0
+        self._unread_bytes = 0
 
     # Connection lifecycle
 
@@ -232,7 +235,8 @@ class ConnectedClient(GrpcConnection):
 
         has_unsent_data = self._is_paused or self._http2.queued_body_size() > 0
         self.client_info.note_end(exc, has_unsent_data=has_unsent_data)
-        if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
+        now_ns = self._node.clock()
+        if now_ns - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
 
         self._clients.open.discard(self)
@@ -259,7 +263,8 @@ class ConnectedClient(GrpcConnection):
     def send_away(self) -> None:
         """Close the connection to make the client reconnect. Its instances stay registered."""
         if not self.is_closed:
-            self._keeps_instances = self.client_info.is_dropped = True
+            self._keeps_instances = True
+            self.client_info.is_dropped = True
             self.close()
 
     def hold_unread(self, size: int) -> None:
@@ -311,11 +316,13 @@ class ConnectedClient(GrpcConnection):
         self._login = ("", 0, None)
         principal = None
         try:
-            principal = self._admit(self.client_info.authenticate("", [token_hash] * bool(token)))
+            token_hashes = [token_hash] if token else []
+            principal = self._admit(self.client_info.authenticate("", token_hashes))
         finally:
             if self._users:
                 user = self._client_info_of(principal)
-                self._is_shared |= len(self._users) > 1 or user is self.client_info
+                if len(self._users) > 1 or user is self.client_info:
+                    self._is_shared = True
                 self.client_info.hold_for(None if self._is_shared else principal)
         self._login = token, ends_ms, principal
         return principal
@@ -357,7 +364,8 @@ class ConnectedClient(GrpcConnection):
             for principal in self._principals.values():
                 self.client_info.require_tls(principal)
                 if principal is not None:
-                    grants, settings = principal.identity.grants, principal.connection_settings
+                    grants = principal.identity.grants
+                    settings = principal.connection_settings
                     principal.refresh()
                     if settings != principal.connection_settings:
                         self.send_away()
@@ -371,7 +379,8 @@ class ConnectedClient(GrpcConnection):
     def _require_grants(self, principal: Principal) -> None:
         """Raise ``Denied`` unless the grants cover the client's instances and subscriptions."""
         if session := self._node.catalog.sessions.find(self._sessions.get(principal, "")):
-            principal.require([Deregister(service, "") for service in set(session.held[::2])])
+            services = set(session.held[::2])  # Services and instance ids alternate.
+            principal.require([Deregister(service, "") for service in services])
         if self._subscriber is not None:
             self._subscriber.require_grants(self._clients.view)
 
@@ -384,7 +393,8 @@ class ConnectedClient(GrpcConnection):
             header, body = payloads.split_payload(message)
             kind = header.kind
             request = header.read(body)
-            if (response := self._respond_without_login(request)) is None:
+            response = self._respond_without_login(request)
+            if response is None:
                 principal = self._principal_of(header.token)
                 response = self._respond(call, request, principal)
         except WaypostError as error:
@@ -481,26 +491,10 @@ class ConnectedClient(GrpcConnection):
                 await self._deregister(request.name(principal), request.host())
                 return {"type": request.type}
             case InstanceRequest():
-                name = request.name(principal)
-                host = request.host()
-                session = await self._session_of(principal) if host.ephemeral else ""
-                # As in Nacos, a registration replaces the connection's other hosts in the service.
-                if clients.registrations.holds_others(name, host, session):
-                    await clients.registrations.replace_all(name, [host], session)
-                else:
-                    sender = self.client_info.address
-                    await clients.registrations.register(name, host, session, sender)
-                if self._standby is not None and host.ephemeral:
-                    self._standby.forget_service(name, but={id_of(name, host)})
+                await self._register(request, principal)
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
-                name = request.name(principal)
-                hosts = request.instances or []
-                await clients.registrations.replace_all(
-                    name, hosts, await self._session_of(principal), self.client_info.address
-                )
-                if self._standby is not None:
-                    self._standby.forget_service(name, but={id_of(name, host) for host in hosts})
+                await self._register_batch(request, principal)
                 return {"type": "batchRegisterInstance"}
             case payloads.ServiceListRequest():
                 names = await clients.view.names(request.namespace, request.group_name, principal)
@@ -515,6 +509,34 @@ class ConnectedClient(GrpcConnection):
             case _:
                 raise payloads.NotServed("This message must be sent on the bidirectional stream.")
         return {}
+
+    async def _register(self, request: InstanceRequest, principal: Principal | None) -> None:
+        registrations = self._clients.registrations
+        name = request.name(principal)
+        host = request.host()
+        session = await self._session_of(principal) if host.ephemeral else ""
+
+        # As in Nacos, a registration replaces the connection's other hosts in the service.
+        if registrations.holds_others(name, host, session):
+            await registrations.replace_all(name, [host], session)
+        else:
+            await registrations.register(name, host, session, self.client_info.address)
+
+        if self._standby is not None and host.ephemeral:
+            self._standby.forget_service(name, but={id_of(name, host)})
+
+    async def _register_batch(
+        self, request: payloads.BatchInstanceRequest, principal: Principal | None
+    ) -> None:
+        name = request.name(principal)
+        hosts = request.instances or []
+        session = await self._session_of(principal)
+        await self._clients.registrations.replace_all(
+            name, hosts, session, self.client_info.address
+        )
+
+        if self._standby is not None:
+            self._standby.forget_service(name, but={id_of(name, host) for host in hosts})
 
     def _read(
         self,
@@ -553,7 +575,8 @@ class ConnectedClient(GrpcConnection):
         changed: list[dict[str, str]] = []
         reads = self._clients.registry.view(principal)
         async for known in cooperatively(request.config_listen_contexts or ()):
-            if (client := self._subscriber) is None:
+            client = self._subscriber
+            if client is None:
                 break
 
             key = configs.key_of(known, principal)
@@ -589,7 +612,9 @@ class ConnectedClient(GrpcConnection):
         registrations = self._clients.registrations
         host = await registrations.locate(name, host)
         record = await registrations.find_latest(name, host)
-        stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
+        stood_by = False
+        if host.ephemeral and self._standby is not None:
+            stood_by = self._standby.forget(id_of(name, host))
 
         if record is None or is_ephemeral(record) != host.ephemeral:
             return
@@ -609,9 +634,12 @@ class ConnectedClient(GrpcConnection):
 
         try:
             for principal, session in list(self._sessions.items()):
-                if commands := [command for command in due if command.session == session]:
-                    for outcome in (await write_for(self._node, principal, [*commands])).outcomes:
-                        unwrap(outcome)
+                commands = [command for command in due if command.session == session]
+                if not commands:
+                    continue
+                done = await write_for(self._node, principal, [*commands])
+                for outcome in done.outcomes:
+                    unwrap(outcome)
         except WaypostError:
             # Close the connection. The client will reconnect and register all of its instances
             # again.
@@ -622,6 +650,7 @@ class ConnectedClient(GrpcConnection):
     # ``failed``.
 
     def _offer(self, call: int, request: Message, principal: Principal | None) -> bool:
+        """Submit a simple registration to the log. Return False if it needs the slow path."""
         if type(request) is not InstanceRequest:
             return False
 
@@ -630,6 +659,7 @@ class ConnectedClient(GrpcConnection):
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
 
+        # Earlier registrations that this one may replace require the queue.
         name = request.name(principal)
         registrations = self._clients.registrations
         if (

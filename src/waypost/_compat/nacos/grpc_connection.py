@@ -97,8 +97,9 @@ class Stages:
             group = list[tuple[GrpcConnection, bytes]]()
             size = 0
             while received and len(group) < _BATCH_SIZE and size < _PARSED_AT_ONCE:
-                group.append(received.popleft())
-                size += len(group[-1][1])
+                connection, data = received.popleft()
+                group.append((connection, data))
+                size += len(data)
 
             for connection, data in group:
                 connection.parse(data)
@@ -114,7 +115,8 @@ class Stages:
     def _send_all(self) -> None:
         sending = self._sending
         self._sending = {}
-        for connection, data in [(sender, sender.serialize()) for sender in sending]:
+        outputs = [(connection, connection.serialize()) for connection in sending]
+        for connection, data in outputs:
             connection.write(data)
 
 
@@ -173,8 +175,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     def respond(self, call: int, message: bytes) -> None:
         http2 = self._http2
-        if self._handling and (size := self._handling.pop(call, 0)):
-            self.client_info.hold_more(UNFINISHED, -size)
+        if self._handling:
+            size = self._handling.pop(call, 0)
+            if size:
+                self.client_info.hold_more(UNFINISHED, -size)
 
         try:
             http2.send_response(call, _HEADERS)
@@ -249,6 +253,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self.last_contact_ns = self._clock()
         if not self._unparsed:
             self._account = self.client_info.account
+        # Empty data also queues a step, which delivers the buffered messages.
         for at in range(0, len(data) or 1, _PARSED_AT_ONCE):
             self._unparsed += 1
             self._stages.receive(self, self._account, data[at : at + _PARSED_AT_ONCE])
@@ -326,7 +331,8 @@ class GrpcConnection(asyncio.Protocol, ABC):
         room = 2 * _PARSED_AT_ONCE  # A step delivers more than it receives, so a backlog shrinks.
         for call, unread in list(self._unread.items()):
             while room > 0 and unread and call in self._expected and not self.is_slow():
-                if unread[0]:
+                is_compressed = unread[0]
+                if is_compressed:
                     raise ProtocolViolation(
                         "Compressed messages are not supported. Turn off compression in the client."
                     )

@@ -77,7 +77,8 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
     @property
     def own_weight(self) -> float:
         """The weight to store, which is not the split's weight of a host copied from a list."""
-        weight = (own_weights(self.weight, self.metadata or {}) or [self.weight])[0]
+        replaced = own_weights(self.weight, self.metadata or {})
+        weight = replaced[0] if replaced else self.weight
         return min(weight, float(WEIGHT_MAX))
 
 
@@ -98,7 +99,10 @@ def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, in
 
     def setting(key: str, default: int) -> int:
         text = (metadata or {}).get(f"preserved.{key}") or ""
-        return int(text) if text.isdecimal() and len(text) < 19 and int(text) else default
+        is_number = text.isdecimal() and len(text) < 19  # 18 digits fit in 63 bits.
+        if is_number and int(text) > 0:
+            return int(text)
+        return default
 
     suspect_ms = setting("heart.beat.timeout", LEASE_MS)
     delete_ms = setting("ip.delete.timeout", max(DELETE_MS, suspect_ms))
@@ -148,14 +152,18 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     if service == name.plain:
         service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"
 
-    zone = "" if host.cluster_name == DEFAULT_CLUSTER else host.cluster_name or ""
+    zone = host.cluster_name or ""
+    if zone == DEFAULT_CLUSTER:
+        zone = ""
     instance = with_facts(
         Instance(service, id_of(name, host), host.bare_ip, port, weight, zone, "", (), meta)
     )
 
     if instance.zone != zone:
         instance = replace(instance, meta=instance.meta | {NO_CLUSTER_KEY: "true"})
-    return validate_instance(replace(instance, weight=weight) if is_dubbo(meta) else instance)
+    if is_dubbo(meta):  # Dubbo's "weight" key is a setting, and does not replace the field.
+        instance = replace(instance, weight=weight)
+    return validate_instance(instance)
 
 
 def is_dubbo(meta: Mapping[str, object]) -> bool:
@@ -178,7 +186,8 @@ def _metadata_of(instance: Instance, cluster: str) -> dict[str, str | None]:
         facts = facts_of(instance)
         if instance.zone == cluster:
             del facts["zone"]
-        if (scheme := scheme_of(instance)) in SCHEMES:
+        scheme = scheme_of(instance)
+        if scheme in SCHEMES:
             facts["kind"] = scheme
         meta = meta | additions(instance, facts, is_own=NACOS_NAME_KEY in meta)
 

@@ -34,8 +34,10 @@ def login_token(node: Node, identity: str, token_hash: bytes) -> str:
 
     The login token becomes invalid when the access token with hash ``token_hash`` is revoked.
     """
-    payload = f"{quote(identity[:256])}.{node.wall_ms() // 1000 + LOGIN_S + _CLOCK_SKEW_S}"
-    return f"{payload}.{_signature(_keys(node)[0], token_hash, payload)}"
+    ends_s = node.wall_ms() // 1000 + LOGIN_S + _CLOCK_SKEW_S
+    payload = f"{quote(identity[:256])}.{ends_s}"
+    signing_key = _keys(node)[0]
+    return f"{payload}.{_signature(signing_key, token_hash, payload)}"
 
 
 def is_login_token(token: str) -> bool:
@@ -50,15 +52,20 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
     has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``. The hash of an expired access token is returned
     at any time, so that the client is refused for the right reason.
     """
-    if match := _FORM.fullmatch(token):
-        payload, name, ends_s, signature = match.groups()
-        identity = node.catalog.identities.by_name.get(unquote(name))
-        if identity is not None:
-            ends_ms = int(ends_s) * 1000
-            valid = identity.credentials if ends_ms > node.wall_ms() else ()
-            for key, credential in itertools.product(_keys(node), valid + identity.expired):
-                if hmac.compare_digest(signature, _signature(key, credential.sha256, payload)):
-                    return credential.sha256, ends_ms
+    match = _FORM.fullmatch(token)
+    if match is None:
+        return UNKNOWN_TOKEN_HASH, 0
+    payload, name, ends_s, signature = match.groups()
+
+    identity = node.catalog.identities.by_name.get(unquote(name))
+    if identity is None:
+        return UNKNOWN_TOKEN_HASH, 0
+
+    ends_ms = int(ends_s) * 1000
+    valid = identity.credentials if ends_ms > node.wall_ms() else ()
+    for key, credential in itertools.product(_keys(node), valid + identity.expired):
+        if hmac.compare_digest(signature, _signature(key, credential.sha256, payload)):
+            return credential.sha256, ends_ms
     return UNKNOWN_TOKEN_HASH, 0
 
 

@@ -141,11 +141,15 @@ def config_key(tenant: str, group: str, data_id: str) -> str:
     namespace = waypost_namespace(tenant)
     # The same grants must work in every environment, so the key does not repeat its namespace.
     parts = "nacos", PUBLIC if tenant == namespace else tenant, group, data_id
-    return full_key("/".join(p.replace("%", "%25").replace("/", "%2F") for p in parts), namespace)
+    escaped = [part.replace("%", "%25").replace("/", "%2F") for part in parts]
+    return full_key("/".join(escaped), namespace)
 
 
 def _stem(text: str) -> str:
-    return "-".join(re.findall("[a-z0-9]+", text.lower()))[:_STEM_CHARS].rstrip("-") or "nacos"
+    """Return the readable part of a hashed name."""
+    words = re.findall("[a-z0-9]+", text.lower())
+    stem = "-".join(words)[:_STEM_CHARS].rstrip("-")
+    return stem or "nacos"
 
 
 def _digest(text: str) -> str:
@@ -163,7 +167,8 @@ def name_of(instance: Instance) -> NacosName | None:
         else:
             namespace, _, name = instance.shown_service.partition("/")
             if not name or namespace == PUBLIC or not _LABEL.fullmatch(namespace):
-                namespace, name = PUBLIC, instance.shown_service
+                namespace = PUBLIC
+                name = instance.shown_service
             nacos_name = read_name(namespace, DEFAULT_GROUP, name)
     except Invalid:
         return None

@@ -190,9 +190,17 @@ def _read_metadata(text: str) -> dict[str, str | None]:
     """Parse metadata given as a JSON object or in the form ``a=1,b=2``."""
     if text == "null":
         return {}
-    if not text.lstrip().startswith("{") and all("=" in pair for pair in text.split(",")):
-        return {key: value for key, _, value in (pair.partition("=") for pair in text.split(","))}
-    return _as_texts(_decode("metadata", text, dict[str, object]))
+
+    items = text.split(",")
+    is_json = text.lstrip().startswith("{") or not all("=" in item for item in items)
+    if is_json:
+        return _as_texts(_decode("metadata", text, dict[str, object]))
+
+    metadata: dict[str, str | None] = {}
+    for item in items:
+        key, _, value = item.partition("=")
+        metadata[key] = value
+    return metadata
 
 
 def _as_texts(pairs: dict[str, object] | None) -> dict[str, str | None]:

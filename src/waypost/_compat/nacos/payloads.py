@@ -211,7 +211,7 @@ _RESPONSES: Final[dict[type[Message], str]] = {
     ConfigBatchListenRequest: "ConfigChangeBatchListenResponse",
 }
 _TYPES: Final[dict[str, type[Message]]] = {
-    **{each.__name__: each for each in _RESPONSES},
+    **{request.__name__: request for request in _RESPONSES},
     "ConnectionSetupRequest": ConnectionSetupRequest,
     "ErrorResponse": Acknowledgement,
     "SetupAckResponse": Acknowledgement,
@@ -261,13 +261,16 @@ def _header_before(head: bytes, body_size: int) -> Header | None:
     Return None if ``head`` does not end with the protobuf tags for a body of ``body_size`` bytes.
     The caller must then parse the whole payload.
     """
-    if not head.endswith(tags := _body_tags(body_size)):
+    tags = _body_tags(body_size)
+    if not head.endswith(tags):
         return None
     return _read_metadata(FieldValues(head.removesuffix(tags), _FIELDS_MAX).octets(_METADATA))
 
 
 def _body_tags(size: int) -> bytes:
-    return protobuf.message(_BODY, protobuf.message(_VALUE, bytes(size)))[:-size]
+    """Return the bytes that precede a JSON body of this size in a payload."""
+    field = protobuf.message(_BODY, protobuf.message(_VALUE, bytes(size)))
+    return field[:-size]
 
 
 def _read_metadata(metadata: bytes) -> Header:

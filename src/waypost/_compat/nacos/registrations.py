@@ -55,7 +55,10 @@ def owner_of(rows: Iterable[Row]) -> NacosName | None:
     Return None if the service has no such instance.
     """
     for row in rows:
-        if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
+        if _PACKED_NAME_KEY not in row:  # This test is faster than decoding the row.
+            continue
+        instance = unpack(row).instance
+        if NACOS_NAME_KEY in instance.meta:
             return name_of(instance)
     return None
 
@@ -76,10 +79,12 @@ class Registrations:
         instance_id = id_of(name, host)
         by_name = self._node.catalog.services.by_name
         for service in (name.plain, name.hashed):
-            if service in by_name and (row := by_name[service].rows.get(instance_id)):
-                record = unpack(row)
-                if service == name.plain or name.includes(record.instance):
-                    return record
+            row = by_name[service].rows.get(instance_id) if service in by_name else None
+            if not row:
+                continue
+            record = unpack(row)
+            if service == name.plain or name.includes(record.instance):
+                return record
         return None
 
     async def locate(self, name: NacosName, host: Host) -> Host:
@@ -91,8 +96,9 @@ class Registrations:
         if self.find(name, host) is None:
             await self._node.barrier()
         if self.find(name, host) is None:
-            for record in await self._at_address(name, host):
-                return replace(host, cluster_name=cluster_of(record.instance))
+            records = await self._at_address(name, host)
+            if records:
+                return replace(host, cluster_name=cluster_of(records[0].instance))
         return host
 
     async def _at_address(self, name: NacosName, host: Host) -> list[Record]:
@@ -101,20 +107,16 @@ class Registrations:
             return []
 
         packed = pack(host.bare_ip) + pack(host.port or NO_PORT)
-        records = [
-            unpack(row)
-            async for batch in cooperatively(batches(self._rows(name)))
-            for row in batch
-            if packed in row
-        ]
+        records: list[Record] = []
+        async for batch in cooperatively(batches(self._rows(name))):
+            records += [unpack(row) for row in batch if packed in row]
 
-        return [
-            record
-            for record in records
-            if record.instance.id
-            == id_of(name, replace(host, cluster_name=cluster_of(record.instance)))
-            and is_ephemeral(record) == host.ephemeral
-        ]
+        def is_same_host(record: Record) -> bool:
+            in_its_cluster = replace(host, cluster_name=cluster_of(record.instance))
+            has_same_id = record.instance.id == id_of(name, in_its_cluster)
+            return has_same_id and is_ephemeral(record) == host.ephemeral
+
+        return [record for record in records if is_same_host(record)]
 
     def _rows(self, name: NacosName) -> list[Row]:
         by_name = self._node.catalog.services.by_name
@@ -131,7 +133,8 @@ class Registrations:
 
         if hosts:
             records = [self.find(name, host) async for host in cooperatively(hosts)]
-            return list({key_of(record): record for record in records if record}.values())
+            distinct = {key_of(record): record for record in records if record}
+            return list(distinct.values())
 
         return [
             record
@@ -141,8 +144,11 @@ class Registrations:
 
     def retained_override(self, name: NacosName, host: Host) -> InstanceKey | None:
         """Return the key of the override that has outlived a host's registration, if any."""
-        keys = ((service, id_of(name, host)) for service in (name.plain, name.hashed))
-        return next((key for key in keys if key in self._node.catalog.overrides.layers), None)
+        for service in (name.plain, name.hashed):
+            key = service, id_of(name, host)
+            if key in self._node.catalog.overrides.layers:
+                return key
+        return None
 
     async def find_latest(self, name: NacosName, host: Host) -> Record | None:
         """Look up the current record of an instance that the client wants to change.
@@ -152,7 +158,10 @@ class Registrations:
         """
         await self._node.barrier()
         record = self.find(name, host)
-        service = record.instance.service if record else self._service_of(name) or name.plain
+        if record:
+            service = record.instance.service
+        else:
+            service = self._service_of(name) or name.plain
         require(Deregister(service, id_of(name, host)))
         return record
 
@@ -165,11 +174,13 @@ class Registrations:
 
         own_id = id_of(name, host)
         by_name = self._node.catalog.services.by_name
-        return any(
-            session.encode() in by_name[service].rows.get(instance_id, b"")
-            for service, instance_id in zip(opened.held[::2], opened.held[1::2], strict=True)
-            if service in services and instance_id != own_id and service in by_name
-        )
+        # In ``held``, services and instance ids alternate.
+        for service, instance_id in zip(opened.held[::2], opened.held[1::2], strict=True):
+            if service in services and instance_id != own_id and service in by_name:
+                row = by_name[service].rows.get(instance_id, b"")
+                if session.encode() in row:
+                    return True
+        return False
 
     def settled_commands(self, name: NacosName, host: Host, session: SessionId) -> list[Command]:
         """Return the commands that register an ephemeral host in a single write.
@@ -182,8 +193,11 @@ class Registrations:
         if usual is not None:
             instance = instance_of(name, host, usual.name)
             row = usual.rows.get(instance.id)
-            is_own = row and session.encode() in row and _PACKED_DISABLED not in row
-            if is_own or (row is None and self._service_of(name) == usual.name):
+            if row is None:
+                is_settled = self._service_of(name) == usual.name
+            else:
+                is_settled = session.encode() in row and _PACKED_DISABLED not in row
+            if is_settled:
                 return [Register(instance, session, *health_of(host))]
 
         before = self.find(name, host)
@@ -364,10 +378,9 @@ class Registrations:
             return
 
         checks: tuple[Check, ...] | None = None
-        _, suspect_ms, ttl_ms = (
-            min(max(timeout_ms, TTL_MS_MIN), TTL_MS_MAX)
-            for timeout_ms in timeouts_ms(host.metadata)
-        )
+        _, suspect_ms, ttl_ms = timeouts_ms(host.metadata)
+        suspect_ms = _within_lease_limits(suspect_ms)
+        ttl_ms = _within_lease_limits(ttl_ms)
         if host.ephemeral:
             _refuse_if_persistent(before)
         else:
@@ -377,7 +390,8 @@ class Registrations:
             ttl_ms = 0
             checks = self._checks.checks_from(sender, [_check_of(name, host)])
 
-        instance, (health, why, cause) = instance_of(name, host, service), health_of(host)
+        instance = instance_of(name, host, service)
+        health, why, cause = health_of(host)
         await registry.register(
             instance,
             ttl_ms=ttl_ms,
@@ -393,7 +407,8 @@ class Registrations:
             await registry.set_health(service, instance.id, health, why, cause=cause)
 
     async def _write(self, commands: list[Command]) -> None:
-        for outcome in (await self._registry.write(commands)).outcomes:
+        done = await self._registry.write(commands)
+        for outcome in done.outcomes:
             unwrap(outcome)
 
 
@@ -413,6 +428,10 @@ def _commands(
     if before.cause == "nacos_disabled" and host.enabled:
         commands.append(SetHealth(service, instance.id, health, why, cause=cause))
     return commands
+
+
+def _within_lease_limits(timeout_ms: int) -> int:
+    return min(max(timeout_ms, TTL_MS_MIN), TTL_MS_MAX)
 
 
 def _refuse_if_persistent(before: Record | None) -> None:

@@ -45,7 +45,8 @@ class NacosServer:
     def release(self) -> None:
         """Close the reserved ports that an interrupted start has left unused."""
         while self._reserved:
-            self._reserved.popitem()[1].close()
+            _, listener = self._reserved.popitem()
+            listener.close()
 
     async def start(self, http_port: int) -> tuple[str, int] | None:
         """Start listening and return the address, or None if the port is unavailable."""

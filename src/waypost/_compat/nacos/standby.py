@@ -65,7 +65,7 @@ class Standby:
                 self.forget(instance_id)
             elif current.session == own.session:
                 self.forget(instance_id)
-            elif own.health == "draining" != current.health and own.cause != "nacos_disabled":
+            elif _was_drained_by_others(own) and current.health != "draining":
                 # The instance is no longer draining in the catalog. Update the saved record, so
                 # that a later re-registration does not put the instance back into the draining
                 # state.
@@ -77,7 +77,8 @@ class Standby:
     def _update_watches(self) -> None:
         services = {record.instance.service for record in self._records.values()}
         for service in self._stops.keys() - services:
-            self._stops.pop(service)()
+            stop = self._stops.pop(service)
+            stop()
         for service in services - self._stops.keys():
             self._stops[service] = self._reads.listen(service, self)
 
@@ -95,3 +96,8 @@ class Standby:
 
     def send_bookmark(self, revision: int) -> None:
         pass
+
+
+def _was_drained_by_others(record: Record) -> bool:
+    """Return True if an instance is draining although its own client has not disabled it."""
+    return record.health == "draining" and record.cause != "nacos_disabled"

@@ -69,7 +69,8 @@ class PushSubscription(ABC):
         """The approximate number of bytes that the subscription's names and filters use."""
         self.usage: Usage | None = identity_usage(principal)
         self.client_info = client.client_info_of(principal)
-        self.is_due = self.is_dropped = False
+        self.is_due = False
+        self.is_dropped = False
         self.push_id = ""
         """The id of the most recent push."""
         self.pushed_ns = 0
@@ -249,10 +250,11 @@ class Subscriber:
             subscription.confirm()
             return
 
-        subscription.push_id, subscription.pushed_ns = push_id, self.pusher.clock()
+        subscription.push_id = push_id
+        subscription.pushed_ns = self.pusher.clock()
         self._unacknowledged[push_id] = subscription
         if self._connection.is_slow():
-            subscription.pushed_ns -= REPEAT_NS
+            subscription.pushed_ns -= REPEAT_NS  # The next tick tries again.
         else:
             self._connection.push(payload)
 
