@@ -111,7 +111,8 @@ class Backend(ABC):
         before = self.services
         self.services = services
         self.is_current = True
-        self._notify([name for name in before | services if before.get(name) != services.get(name)])
+        names = before | services
+        self._notify([name for name in names if before.get(name) != services.get(name)])
 
     def show(self, old: Iterable[BackendEntry], new: Iterable[BackendEntry]) -> None:
         """Replace the ``old`` entries in the view with the ``new`` ones, and notify listeners."""
@@ -178,7 +179,10 @@ class SingleWrites(Backend):
         async def take(number: int) -> None:
             step = steps[number]
             try:
-                await (self.put(step.copy) if step.copy else self.delete(step.entry))
+                if step.copy:
+                    await self.put(step.copy)
+                else:
+                    await self.delete(step.entry)
             except Rejected as error:
                 refusals[number] = error.message
 

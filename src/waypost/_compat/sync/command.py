@@ -91,7 +91,7 @@ def sync(
     dry_run: bool,
     ready_file: Path | None,
     verbose: bool,
-    **given: Any,
+    **options: Any,
 ) -> int:
     """Continuously copy instances between two registries.
 
@@ -115,12 +115,14 @@ def sync(
     from waypost._compat.sync.location import parse_location
     from waypost._compat.sync.loop import Sync
 
-    source, target = (
-        open_backend(
-            parse_location(given[f"{side}_url"], given[f"{side}_token_file"], given[f"{side}_ca"])
+    def backend_of(side: str) -> "Backend":
+        url = options[f"{side}_url"]
+        return open_backend(
+            parse_location(url, options[f"{side}_token_file"], options[f"{side}_ca"])
         )
-        for side in ("from", "to")
-    )
+
+    source = backend_of("from")
+    target = backend_of("to")
     work = Sync(source, target, both_ways=both_ways, hold_s=hold, services=services)
     log_to_stderr(verbose=verbose)
 
@@ -134,19 +136,23 @@ def sync(
         # If the URL specifies the wrong data layout, none of the source's entries can be parsed, so
         # no differences are found. Detect this case to avoid reporting that the registries are in
         # sync.
-        is_blind = source.unreadable and all(
-            entry.source for entries in source.services.values() for entry in entries.values()
-        )
-        _print_steps(
-            steps,
-            "No instances could be read from the source."
-            if is_blind
-            else "The registries are in sync.",
-        )
+        is_blind = bool(source.unreadable) and not _has_originals(source)
+        if is_blind:
+            _print_steps(steps, "No instances could be read from the source.")
+        else:
+            _print_steps(steps, "The registries are in sync.")
         return exits.NOT_AS_WANTED if operation and (steps or is_blind) else exits.OK
 
     asyncio.run(run_until_stopped(work, ready_file))
     return exits.OK
+
+
+def _has_originals(backend: "Backend") -> bool:
+    """Return True if a registry has an instance that no sync has written."""
+    for entries in backend.services.values():
+        if any(not entry.source for entry in entries.values()):
+            return True
+    return False
 
 
 async def run_until_stopped(work: "Sync", ready_file: Path | None) -> None:
@@ -208,11 +214,13 @@ def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
 
     shown = ("in", "action", "service", "address", "why")
     counts = Counter(row["action"] for row in rows)
-    more = f" (showing the first {ROWS_MAX}; use --json to see all)" * (len(rows) > ROWS_MAX)
+    summary = ", ".join(f"{action}: {count}" for action, count in counts.items())
+    if len(rows) > ROWS_MAX:
+        summary += f" (showing the first {ROWS_MAX}; use --json to see all)"
     print_list(
         {"differences": rows},
         ("REGISTRY", "ACTION", "SERVICE", "ADDRESS", "REASON"),
         [[row[name] for name in shown] for row in rows[:ROWS_MAX]],
-        ", ".join(f"{action}: {count}" for action, count in counts.items()) + more,
+        summary,
         if_empty=if_none,
     )

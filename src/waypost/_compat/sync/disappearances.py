@@ -57,23 +57,23 @@ class Disappearances:
         instances. A failure is also assumed if several instances disappeared together and none
         remain.
         """
-        left = self._counts[0]
+        left, _ = self._counts
         lost = self._lost_since(now_s - WINDOW_S)
         # Use a lower threshold after an outage, because the registry may have restarted without its
         # data.
         many = 2 if after_outage else MANY
-        return (lost >= many and lost > left) or (left == 0 and self.is_in_doubt(now_s))
+        most_are_lost = lost >= many and lost > left
+        all_are_lost = left == 0 and self.is_in_doubt(now_s)
+        return most_are_lost or all_are_lost
 
     def is_in_doubt(self, now_s: float) -> bool:
         return self._lost_since(now_s - DOUBT_S) >= SEVERAL
 
     def _lost_since(self, since_s: float) -> int:
         at_source, moved = self._counts
-        return max(
-            (
-                source_had - at_source - max(0, moved - had_moved)
-                for until_s, source_had, had_moved in self._earlier
-                if until_s >= since_s
-            ),
-            default=0,
-        )
+        losses: list[int] = []
+        for until_s, source_had, had_moved in self._earlier:
+            if until_s >= since_s:
+                newly_moved = max(0, moved - had_moved)
+                losses.append(source_had - at_source - newly_moved)
+        return max(losses, default=0)

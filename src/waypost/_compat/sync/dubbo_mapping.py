@@ -45,12 +45,11 @@ async def missing_mappings(source: Backend, target: Backend) -> list[SyncStep]:
 
 def _applications(source: Backend, target: Backend) -> dict[str, dict[str, BackendEntry]]:
     """Return one instance of each application that needs a mapping, by namespace and name."""
-    entries = [
-        entry
-        for service in filter(source.is_selected, source.services)
-        for entry in source.services[service].values()
-        if target.name not in entry.path
-    ]
+    entries: list[BackendEntry] = []
+    for service in filter(source.is_selected, source.services):
+        entries += [
+            entry for entry in source.services[service].values() if target.name not in entry.path
+        ]
 
     # Consumers fall back to interfaces if an application also registers those.
     with_interfaces = {
@@ -61,12 +60,17 @@ def _applications(source: Backend, target: Backend) -> dict[str, dict[str, Backe
 
     applications: dict[str, dict[str, BackendEntry]] = {}
     for entry in entries:
-        if not entry.instance.meta.keys().isdisjoint(_APPLICATION_KEYS):
-            in_nacos = name_of(entry.instance)
-            name = entry.spelling or (in_nacos.name if in_nacos else entry.written_service)
-            if name not in with_interfaces:
-                namespace = in_nacos.namespace if in_nacos else PUBLIC
-                applications.setdefault(namespace, {})[name] = entry
+        if entry.instance.meta.keys().isdisjoint(_APPLICATION_KEYS):
+            continue
+
+        if in_nacos := name_of(entry.instance):
+            namespace = in_nacos.namespace
+            name = entry.spelling or in_nacos.name
+        else:
+            namespace = PUBLIC
+            name = entry.written_service
+        if name not in with_interfaces:
+            applications.setdefault(namespace, {})[name] = entry
     return applications
 
 

@@ -24,6 +24,8 @@ _PAUSES_PER_READ: Final = 3
 
 With this value, the sync spends about a quarter of its time polling.
 """
+_PAUSE_S_MAX: Final = 10
+"""The longest pause between polls, so that one slow poll does not delay changes for long."""
 CONNECT_S: Final = 3.0
 """The connection timeout. A short timeout lets the sync quickly try the next server."""
 
@@ -66,7 +68,8 @@ class HttpBackend(SingleWrites):
         """Renew the leases of the instances that this sync wrote, every ``every_s`` seconds."""
 
         async def renew_present(place: tuple[str, str]) -> None:
-            entry = self.services.get(place[0], {}).get(place[1])
+            name, key = place
+            entry = self.services.get(name, {}).get(key)
             if entry is not None and entry.source == self.copies_from:
                 # Ignore a rejected renewal, which means that the instance no longer exists. The
                 # next poll detects the missing instance.
@@ -97,4 +100,6 @@ async def paced(read: Callable[[], Awaitable[object]]) -> None:
     """Call ``read`` once, and then sleep for a time that is proportional to the call's duration."""
     began_s = time.monotonic()
     await read()
-    await asyncio.sleep(min(max(POLL_S, _PAUSES_PER_READ * (time.monotonic() - began_s)), 10))
+    took_s = time.monotonic() - began_s
+    pause_s = max(POLL_S, _PAUSES_PER_READ * took_s)
+    await asyncio.sleep(min(pause_s, _PAUSE_S_MAX))

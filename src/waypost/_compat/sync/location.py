@@ -63,7 +63,8 @@ class Location(msgspec.Struct, frozen=True):
 
         parts += [scope.get(key, "") for key in _SCOPE]
 
-        name = "-".join(dict.fromkeys(filter(None, parts))).replace("localhost:", "127.0.0.1:")
+        distinct_parts = dict.fromkeys(part for part in parts if part)
+        name = "-".join(distinct_parts).replace("localhost:", "127.0.0.1:")
         name = re.sub(r"[^A-Za-z0-9._:-]", "_", name)
         short = name if len(name) <= 64 else f"{name[:47]}-{digest(name)}"
         return self.options.get("name", short)
@@ -75,9 +76,8 @@ class Location(msgspec.Struct, frozen=True):
 
     @property
     def urls(self) -> tuple[str, ...]:
-        return tuple(
-            f"{'https' if self.has_tls else 'http'}://{address}" for address in self.addresses
-        )
+        scheme = "https" if self.has_tls else "http"
+        return tuple(f"{scheme}://{address}" for address in self.addresses)
 
     def token(self) -> str:
         """Read the token file. The token is not cached, so it can be rotated without a restart."""
@@ -148,23 +148,11 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
 
     port, own_options = BACKENDS[backend_type]
     pairs = parse_qsl(query, keep_blank_values=True)
-    pairs += [(key, file) for key, file in (("token-file", token_file), ("ca", ca)) if file]
-    options = dict(pairs)
-    for key, value in pairs:
-        if key not in (known := ("name", "token-file", *own_options)):
-            raise Invalid(f"Unknown {backend_type} option: {none_of(key, known)}", field=key)
-        if value != options[key]:
-            raise Invalid(f"The option {key} has two values. Remove one.", field=key)
-        if key == "key" and "cert" not in options:
-            raise Invalid("The option key has no effect without cert. Add cert=FILE.", field=key)
-        if key in ("tls", "insecure", "flat") and value not in ("true", "false"):
-            raise Invalid(f"The option must be {key}=true or {key}=false.", field=key)
-        if key == "name" and not _NAME.fullmatch(value):
-            raise Invalid(
-                "The name must have 1 to 100 letters, digits, '.', '_', ':' or '-', and "
-                "start with a letter or digit.",
-                field=key,
-            )
+    if token_file:
+        pairs.append(("token-file", token_file))
+    if ca:
+        pairs.append(("ca", ca))
+    options = _validate_options(pairs, backend_type)
 
     if not hosts and backend_type not in ("kubernetes", "waypost"):
         hosts = "127.0.0.1"
@@ -183,6 +171,30 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
             field="token-file",
         )
     return location
+
+
+def _validate_options(pairs: list[tuple[str, str]], backend_type: str) -> dict[str, str]:
+    """Return the options of a URL by name, or raise ``Invalid``."""
+    _, own_options = BACKENDS[backend_type]
+    known = ("name", "token-file", *own_options)
+    options = dict(pairs)
+
+    for key, value in pairs:
+        if key not in known:
+            raise Invalid(f"Unknown {backend_type} option: {none_of(key, known)}", field=key)
+        if value != options[key]:
+            raise Invalid(f"The option {key} has two values. Remove one.", field=key)
+        if key == "key" and "cert" not in options:
+            raise Invalid("The option key has no effect without cert. Add cert=FILE.", field=key)
+        if key in ("tls", "insecure", "flat") and value not in ("true", "false"):
+            raise Invalid(f"The option must be {key}=true or {key}=false.", field=key)
+        if key == "name" and not _NAME.fullmatch(value):
+            raise Invalid(
+                "The name must have 1 to 100 letters, digits, '.', '_', ':' or '-', and "
+                "start with a letter or digit.",
+                field=key,
+            )
+    return options
 
 
 def _address(text: str, usual_port: int) -> str:

@@ -18,6 +18,7 @@ from waypost._client.link.backoff import Backoff
 from waypost._compat.sync.backend import Backend
 from waypost._compat.sync.disappearances import DOUBT_S
 from waypost._compat.sync.dubbo_mapping import missing_mappings
+from waypost._compat.sync.entries import BackendEntry
 from waypost._compat.sync.reconciler import Reconciler, SyncStep
 from waypost._os.rng import random
 from waypost._server.runtime.chunking import cooperatively
@@ -69,7 +70,9 @@ class Sync:
         """Set up a sync. If ``services`` has glob patterns, only matching services are synced."""
         _require_distinct(source, target)
         self._backends = (source, target)
-        self._directions = [(source, target), (target, source)][: 1 + both_ways]
+        self._directions = [(source, target)]
+        if both_ways:
+            self._directions.append((target, source))
         self._hold_s = hold_s
         self._patterns = [pattern.lower() for pattern in services]
         self._matches: dict[ServiceName, list[str]] = {}
@@ -108,11 +111,10 @@ class Sync:
                 reconciler = Reconciler(source, target, self._hold_s)
                 steps = reconciler.steps(self._chosen(source.services | target.services), 0.0)
                 steps |= reconciler.steps((), DOUBT_S)
-                differences += [
-                    (target, _unless_refusal_expected(step, target))
-                    for service_steps in steps.values()
-                    for step in service_steps
-                ]
+                for service_steps in steps.values():
+                    differences += [
+                        (target, _unless_refusal_expected(step, target)) for step in service_steps
+                    ]
                 differences += [(target, step) for step in await missing_mappings(source, target)]
 
                 self._warn_of_unreadable(source)
@@ -131,12 +133,7 @@ class Sync:
 
             async with connected(target):
                 _warn_of_other_names(source, target)
-                steps = [
-                    SyncStep("remove", entry, f"it is a copy from {source.name}")
-                    for name in self._chosen(target.services)
-                    for entry in target.services[name].values()
-                    if entry.source == source.name
-                ]
+                steps = self._removals(source, target)
                 try:
                     refusals = [""] * len(steps) if dry_run else await target.write(steps)
                 except Exception as error:
@@ -146,29 +143,46 @@ class Sync:
                 done.append((target, SyncStep("skip", step.entry, refusal) if refusal else step))
         return done
 
+    def _removals(self, source: Backend, target: Backend) -> list[SyncStep]:
+        """Return a ``remove`` step for each copy from ``source`` in the selected services."""
+        steps: list[SyncStep] = []
+        for name in self._chosen(target.services):
+            copies = _copies_in(target, name, source)
+            steps += [
+                SyncStep("remove", copy, f"it is a copy from {source.name}") for copy in copies
+            ]
+        return steps
+
     def _chosen(self, names: Iterable[ServiceName]) -> list[ServiceName]:
         return [name for name in names if self._is_chosen(name)]
 
     def _is_chosen(self, name: ServiceName) -> bool:
         """Return True if a pattern matches the service's Waypost, Nacos or Dubbo name."""
-        if not self._patterns:
+        if not self._patterns or name in self._matches:
             return True
 
-        if name not in self._matches:
-            entries = (
-                entry
-                for backend in self._backends
-                for entry in backend.services.get(name, {}).values()
-            )
-            in_nacos = {entry.instance.meta.get(NACOS_NAME_KEY, name).lower() for entry in entries}
-            known_as = {name, dotted_name(name), *in_nacos}
-            if found := [p for p in self._patterns if any(fnmatchcase(n, p) for n in known_as)]:
-                self._matches[name] = found
-        return name in self._matches
+        patterns = self._patterns_matching(name)
+        if patterns:
+            self._matches[name] = patterns
+        return bool(patterns)
+
+    def _patterns_matching(self, name: ServiceName) -> list[str]:
+        aliases = {name, dotted_name(name)}
+        for backend in self._backends:
+            for entry in backend.services.get(name, {}).values():
+                aliases.add(entry.instance.meta.get(NACOS_NAME_KEY, name).lower())
+
+        def is_match(pattern: str) -> bool:
+            return any(fnmatchcase(alias, pattern) for alias in aliases)
+
+        return [pattern for pattern in self._patterns if is_match(pattern)]
 
     def _warn_of_unused_patterns(self) -> None:
-        self._chosen(name for backend in self._backends for name in backend.services)
-        for pattern in sorted(set(self._patterns).difference(*self._matches.values())):
+        for backend in self._backends:
+            self._chosen(backend.services)  # This call records the matches.
+
+        unused = set(self._patterns).difference(*self._matches.values())
+        for pattern in sorted(unused):
             log.warning("The pattern --service %s matches no service in either registry.", pattern)
 
     def _warn_of_abandoned_copies(self, source: Backend, target: Backend) -> None:
@@ -176,21 +190,10 @@ class Sync:
 
         The copies are not removed, because another sync may be responsible for them.
         """
-        places = [(source, target, [name for name in target.services if not self._is_chosen(name)])]
+        unselected = [name for name in target.services if not self._is_chosen(name)]
+        _warn_of_copies(source, target, unselected)
         if (target, source) not in self._directions:
-            places.append((target, source, list(source.services)))
-
-        for origin, holder, names in places:
-            if abandoned := [
-                name
-                for name in sorted(names)
-                if any(entry.source == origin.name for entry in holder.services[name].values())
-            ]:
-                text = (
-                    "Registry %s has copies from %s that this sync does not update: %s. Unless "
-                    "another sync updates them, run 'waypost sync remove' with --service for each."
-                )
-                log.warning(text, holder.name, origin.name, ", ".join(abandoned))
+            _warn_of_copies(target, source, source.services)
 
     async def _follow(self, backend: Backend) -> None:
         def note_return(_: object) -> None:
@@ -200,6 +203,7 @@ class Sync:
 
         backend.listeners.append(note_return)
         failures = 1
+
         while True:
             try:
                 await _in_own_task(backend.follow())
@@ -247,7 +251,8 @@ class Sync:
 
             _require_distinct(source, target)
             if attempts != (source.attempts, target.attempts):
-                reconciler.note_outage(of_source=attempts[0] != source.attempts)
+                source_attempts, _ = attempts
+                reconciler.note_outage(of_source=source_attempts != source.attempts)
                 attempts = source.attempts, target.attempts
                 changed.update(source.services, target.services)
 
@@ -274,28 +279,41 @@ class Sync:
             self._warn_of_unreadable(source)
 
             if by_service:
-                undone = {
-                    name: left_over for name, left_over in undone.items() if name not in by_service
-                }
-                for step in steps:
-                    if step.action in ("hold", "skip"):
-                        undone.setdefault(step.entry.instance.service, []).append(step)
-                self._warn_of_undone(
-                    target, [step for name in sorted(undone) for step in undone[name]]
-                )
+                self._update_undone(target, undone, by_service, steps)
 
             if target not in self._synced:
-                self._synced.add(target)
-                if source is self._backends[0]:
-                    self._warn_of_unused_patterns()
-                _warn_of_other_names(source, target)
-                self._warn_of_abandoned_copies(source, target)
-                if undone:
-                    text = "Registry %s still differs from %s in %d services."
-                    log.info(text, target.name, source.name, len(undone))
-                else:
-                    log.info("Registry %s is now in sync with %s.", target.name, source.name)
-                self.on_ready(source, target)
+                self._finish_initial_sync(source, target, differing=len(undone))
+
+    def _update_undone(
+        self,
+        target: Backend,
+        undone: dict[ServiceName, list[SyncStep]],
+        compared: Iterable[ServiceName],
+        steps: list[SyncStep],
+    ) -> None:
+        """Replace the held and skipped steps of the compared services, and update the warnings."""
+        for name in compared:
+            undone.pop(name, None)
+        for step in steps:
+            if step.action in ("hold", "skip"):
+                undone.setdefault(step.entry.instance.service, []).append(step)
+
+        self._warn_of_undone(target, [step for name in sorted(undone) for step in undone[name]])
+
+    def _finish_initial_sync(self, source: Backend, target: Backend, *, differing: int) -> None:
+        """Report the result of the first comparison, after which ``differing`` services differ."""
+        self._synced.add(target)
+        if source is self._backends[0]:
+            self._warn_of_unused_patterns()
+        _warn_of_other_names(source, target)
+        self._warn_of_abandoned_copies(source, target)
+
+        if differing:
+            text = "Registry %s still differs from %s in %d services."
+            log.info(text, target.name, source.name, differing)
+        else:
+            log.info("Registry %s is now in sync with %s.", target.name, source.name)
+        self.on_ready(source, target)
 
     async def _write(
         self, reconciler: Reconciler, steps: list[SyncStep], target: Backend
@@ -429,7 +447,11 @@ async def connected(backend: Backend) -> AsyncGenerator[None]:
                     settled.set()
                     return _failure(backend, error)
 
-    backend.listeners.append(lambda _: settled.set() if backend.is_current else None)
+    def note_change(_: object) -> None:
+        if backend.is_current:
+            settled.set()
+
+    backend.listeners.append(note_change)
     following = asyncio.create_task(follow())
 
     try:
@@ -454,7 +476,8 @@ async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
     except Exception as error:
         # If a TaskGroup fails while it is being canceled, it raises its own errors instead of
         # CancelledError. Restore the cancellation here, or the caller would retry and never stop.
-        if (task := asyncio.current_task()) and task.cancelling():
+        task = asyncio.current_task()
+        if task and task.cancelling():
             raise asyncio.CancelledError from error
         raise
 
@@ -489,6 +512,22 @@ def _warn_of_other_names(source: Backend, target: Backend) -> None:
                 "add ?name=%s to its URL."
             )
             log.warning(text, target.name, name, source.name, name)
+
+
+def _copies_in(holder: Backend, name: ServiceName, origin: Backend) -> list[BackendEntry]:
+    """Return the entries of a service that were synced from ``origin`` to ``holder``."""
+    return [entry for entry in holder.services[name].values() if entry.source == origin.name]
+
+
+def _warn_of_copies(origin: Backend, holder: Backend, names: Iterable[ServiceName]) -> None:
+    """Name those of the services in which ``holder`` has copies from ``origin``."""
+    abandoned = [name for name in sorted(names) if _copies_in(holder, name, origin)]
+    if abandoned:
+        text = (
+            "Registry %s has copies from %s that this sync does not update: %s. Unless "
+            "another sync updates them, run 'waypost sync remove' with --service for each."
+        )
+        log.warning(text, holder.name, origin.name, ", ".join(abandoned))
 
 
 def _require_distinct(source: Backend, target: Backend) -> None:

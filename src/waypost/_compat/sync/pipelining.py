@@ -69,16 +69,20 @@ async def get_each(
             )
 
         first = done
+        end = first + len(ahead)
         responses = ResponseReader()
         response = PipelinedResponse()
         for _ in ahead:
             responses.expect(b"GET")
 
         try:
-            writer.write(
-                "".join(f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead).encode()
-            )
-            while done < first + len(ahead) and (data := await _read(reader)):
+            requests = [f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead]
+            writer.write("".join(requests).encode())
+
+            while done < end:
+                data = await _read(reader)
+                if not data:
+                    break
                 for part in responses.read(data):
                     if part.head is not None:
                         response = PipelinedResponse(part.head.status, part.head.by_name)
@@ -93,7 +97,7 @@ async def get_each(
                         "the address and its scheme."
                     )
 
-                if len(data) < _FEW_BYTES and done < first + len(ahead):
+                if len(data) < _FEW_BYTES and done < end:
                     await _let_responses_gather(writer)
         finally:
             writer.transport.abort()

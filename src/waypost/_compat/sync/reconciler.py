@@ -49,6 +49,11 @@ It is enough for the services that restart together, and uses about 200 KB.
 """
 _FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
 
+_Origin = tuple[str, str]
+"""The registry in which an instance was first registered, and the instance's address."""
+_Route = tuple[int, list[str]]
+"""The length of a copy's path, and the path. Shorter routes sort first."""
+
 
 class BackendView(Protocol):
     """The last known state of a registry."""
@@ -191,7 +196,8 @@ class Reconciler:
         then does it compare them, because the decision to delete an instance depends on how many
         instances have disappeared in total.
         """
-        names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
+        names = set(changed)
+        names.update(name for name in self._waiting if self._is_due(name, now_s))
         names = names | self._outdated
         self._outdated = set()
 
@@ -203,11 +209,7 @@ class Reconciler:
         # Many instances have disappeared together. Deletions that are already pending probably have
         # the same cause, so extend their delay too.
         if wait_s > DOUBT_S:
-            for name in self._waiting:
-                for gone in self._services[name].gone.values():
-                    if gone.wait_s < wait_s:
-                        gone.wait_s = wait_s
-                        names.add(name)
+            names.update(self._extend_deletions(wait_s))
 
         for name in sorted(names):
             service = self._services[name]
@@ -223,20 +225,34 @@ class Reconciler:
                 self._forget(name)
             yield name, steps
 
+    def _extend_deletions(self, wait_s: float) -> set[ServiceName]:
+        """Delay the pending deletions by at least ``wait_s``, and return the affected services."""
+        extended: set[ServiceName] = set()
+        for name in self._waiting:
+            for gone in self._services[name].gone.values():
+                if gone.wait_s < wait_s:
+                    gone.wait_s = wait_s
+                    extended.add(name)
+        return extended
+
     def _forget(self, name: ServiceName) -> None:
         del self._services[name]
         if name in self._spellings:
             self._former_spellings[name] = self._spellings.pop(name)
             if len(self._former_spellings) > FORMER_SPELLINGS_MAX:
-                del self._former_spellings[next(iter(self._former_spellings))]
+                oldest = next(iter(self._former_spellings))
+                del self._former_spellings[oldest]
 
     def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
         """Record the result of a write, so that the same write is not repeated immediately."""
         name = step.entry.instance.service
         key = step.entry.key
         service = self._services[name]
-        written = _Written(step, now_s + (RETRY_S if refusal else self._target.lag_s), refusal)
-        if step.action == "update" and not refusal and service.lost.get(key, 0) >= LOST_WRITES_MIN:
+        wait_s = RETRY_S if refusal else self._target.lag_s
+        written = _Written(step, now_s + wait_s, refusal)
+
+        was_often_lost = service.lost.get(key, 0) >= LOST_WRITES_MIN
+        if step.action == "update" and was_often_lost and not refusal:
             present = self._target.services.get(name, {}).get(key)
             if present is not None:
                 written = _Written(step, now_s + LOST_RETRY_S, "", present)
@@ -266,16 +282,34 @@ class Reconciler:
 
     def _read(self, name: ServiceName, now_s: float) -> None:
         service = self._services.setdefault(name, _ServiceState())
+        count_before = len(service.prepared)
+        self._read_target(name, service)
+        self._read_source(name, service)
+
+        if len(service.prepared) > count_before or service.others_before is None:
+            service.others_before = len(service.others)
+            service.prepared_before = len(service.prepared)
+        service.others_before = min(service.others_before, len(service.others))
+
+        _apply_recent_writes(service, now_s)
+
+    def _read_target(self, name: ServiceName, service: _ServiceState) -> None:
+        """Divide the target's entries into the copies of this sync and all others."""
         service.copies = {}
         service.others = {}
         for key, entry in self._target.services.get(name, {}).items():
-            is_ours = entry.source == self._source.name
-            (service.copies if is_ours else service.others)[key] = entry
+            if entry.source == self._source.name:
+                service.copies[key] = entry
+            else:
+                service.others[key] = entry
 
+    def _read_source(self, name: ServiceName, service: _ServiceState) -> None:
+        """Convert the source's entries to the target's format, unless they are unchanged."""
         spelling = self._spelling(name, service)
         before = service.prepared
         service.prepared = {}
         service.unusable = []
+
         for key, entry in self._source.services.get(name, {}).items():
             known = before.get(key)
             if entry.problem:
@@ -284,25 +318,6 @@ class Reconciler:
                 service.prepared[key] = known
             elif self._target.name not in entry.path:
                 service.prepared[key] = self._prepare(entry, spelling)
-
-        if len(service.prepared) > len(before) or service.others_before is None:
-            service.others_before = len(service.others)
-            service.prepared_before = len(service.prepared)
-        service.others_before = min(service.others_before, len(service.others))
-
-        for key, written in list(service.written.items()):
-            if service.copies.get(key) == written.entry or key in service.others:
-                del service.written[key]
-                service.lost.pop(key, None)
-            elif written.until_s <= now_s or written.stuck not in (None, service.copies.get(key)):
-                del service.written[key]
-                service.lost[key] = 0 if written.refusal else service.lost.get(key, 0) + 1
-            elif written.refusal:
-                continue
-            elif written.entry is None:
-                del service.copies[key]
-            else:
-                service.copies[key] = written.entry
 
     def _spelling(self, name: ServiceName, service: _ServiceState) -> str:
         """Return the spelling of the service name that consumers use in the target registry.
@@ -316,10 +331,15 @@ class Reconciler:
 
         known = self._spellings.get(name, "")
         own = {entry.spelling for entry in service.others.values() if not entry.source}
-        seen = own or {known or entry.spelling for entry in service.copies.values()}
-        if known not in seen and (known := min(seen, default=known)):
-            self._spellings[name] = known
-        return known
+        copied = {known or entry.spelling for entry in service.copies.values()}
+        seen = own or copied
+        if known in seen:
+            return known
+
+        spelling = min(seen, default=known)
+        if spelling:
+            self._spellings[name] = spelling
+        return spelling
 
     def _prepare(self, entry: BackendEntry, spelling: str) -> _Prepared:
         copy = copy_of(entry, self._source.name, spelling)
@@ -327,9 +347,8 @@ class Reconciler:
 
         try:
             for name in entry.path:
-                if backend_type != self._source.backend_type and name.startswith(
-                    f"{backend_type}-"
-                ):
+                has_targets_type = name.startswith(f"{backend_type}-")
+                if has_targets_type and backend_type != self._source.backend_type:
                     raise Invalid(
                         f"The instance came from {name}, which may be this registry at another "
                         f"address. If so, add ?name={name} to the registry's URL."
@@ -382,14 +401,20 @@ class Reconciler:
             elif present != stored:
                 yield SyncStep("update", stored, _what_differs(present, stored), copy)
 
+        unwanted = sorted(service.copies.keys() - wanted.keys())
+        yield from self._removals(service, unwanted, wait_s, now_s)
+
+    def _removals(
+        self, service: _ServiceState, unwanted: list[str], wait_s: float, now_s: float
+    ) -> Iterator[SyncStep]:
+        """Yield the steps for the copies with the ``unwanted`` keys, and update their timers."""
+        source = self._source.name
         before = service.gone
         service.gone = {}
-        unwanted = sorted(service.copies.keys() - wanted.keys())
-        ids = (
-            {prepared.copy.instance.id for prepared in service.prepared.values()}
-            if unwanted
-            else ()
-        )
+        if not unwanted:
+            return
+
+        ids_in_source = {prepared.copy.instance.id for prepared in service.prepared.values()}
         if service.arrivals >= len(unwanted):
             # At least as many instances were registered directly in the target as are being
             # removed, so the service has probably migrated to the target. Remove the old addresses
@@ -399,7 +424,7 @@ class Reconciler:
         for key in unwanted:
             entry = service.copies[key]
             gone = before.get(key) or _Gone(now_s, wait_s)
-            if entry.instance.id in ids:
+            if entry.instance.id in ids_in_source:
                 yield SyncStep("remove", entry, f"it changed in {source} or is unhealthy")
             elif gone.since_s + gone.wait_s <= now_s:
                 yield SyncStep("remove", entry, f"it no longer exists in {source}")
@@ -418,12 +443,37 @@ def _skipped(service: _ServiceState) -> Iterator[SyncStep]:
     for prepared in service.prepared.values():
         if prepared.refusal:
             yield SyncStep("skip", prepared.copy, prepared.refusal)
-        elif prepared.stored and (other := service.others.get(prepared.stored.key)):
-            # An entry with the same address makes the copy unnecessary, so nothing is missing.
-            address = address_of(other.instance)
-            if address != address_of(prepared.stored.instance):
-                why = f"The copy would replace the instance at {address}. Change one of the ids."
-                yield SyncStep("skip", prepared.copy, why)
+            continue
+        if prepared.stored is None or prepared.stored.key not in service.others:
+            continue
+
+        # An entry with the same address makes the copy unnecessary, so nothing is missing.
+        address = address_of(service.others[prepared.stored.key].instance)
+        if address != address_of(prepared.stored.instance):
+            why = f"The copy would replace the instance at {address}. Change one of the ids."
+            yield SyncStep("skip", prepared.copy, why)
+
+
+def _apply_recent_writes(service: _ServiceState, now_s: float) -> None:
+    """Adjust ``service.copies`` for the writes that the target registry does not show yet."""
+    for key, written in list(service.written.items()):
+        present = service.copies.get(key)
+        stuck_copy_has_changed = written.stuck not in (None, present)
+
+        if present == written.entry or key in service.others:
+            # The write has taken effect, or another instance now uses the key.
+            del service.written[key]
+            service.lost.pop(key, None)
+        elif written.until_s <= now_s or stuck_copy_has_changed:
+            # Stop waiting, so that the next comparison repeats the write.
+            del service.written[key]
+            service.lost[key] = 0 if written.refusal else service.lost.get(key, 0) + 1
+        elif written.refusal:
+            continue
+        elif written.entry is None:
+            del service.copies[key]
+        else:
+            service.copies[key] = written.entry
 
 
 def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntry]]:
@@ -431,12 +481,12 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
 
     Each value is a pair of the entry as the target would report it and the entry to write.
     """
+    if not service.prepared:
+        return {}
+
     # If several syncs form a ring, the same instance can reach the target by two routes. Keep only
     # the entry that passed through fewer registries.
-    rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
-    for entry in service.others.values() if service.prepared else ():
-        if path := entry.path:
-            rivals.setdefault((path[0], address_of(entry.instance)), []).append((len(path), path))
+    shortest = _shortest_routes(service.others.values())
 
     wanted: dict[str, tuple[BackendEntry, BackendEntry]] = {}
     for prepared in service.prepared.values():
@@ -445,17 +495,39 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
         if stored is None or stored.key in service.others:
             continue
 
-        if rivals:
-            path = copy.path
-            paths = rivals.get((path[0], address_of(copy.instance)))
-            if paths and min(paths) < (len(path), path):
+        if shortest:
+            route = _route_of(copy)
+            if shortest.get(_origin_of(copy), route) < route:
                 continue
 
         # A registry without instance ids can store only one instance per address, so keys can
         # collide. Prefer a healthy instance in that case.
-        if stored.key not in wanted or _rank(copy) > _rank(wanted[stored.key][1]):
-            wanted[stored.key] = stored, copy
+        if stored.key in wanted:
+            _, rival = wanted[stored.key]
+            if _rank(copy) <= _rank(rival):
+                continue
+        wanted[stored.key] = stored, copy
     return wanted
+
+
+def _shortest_routes(entries: Iterable[BackendEntry]) -> dict[_Origin, _Route]:
+    """Return the shortest route by which each original has reached the target registry."""
+    shortest: dict[_Origin, _Route] = {}
+    for entry in entries:
+        if entry.path:
+            origin = _origin_of(entry)
+            route = _route_of(entry)
+            shortest[origin] = min(route, shortest.get(origin, route))
+    return shortest
+
+
+def _origin_of(copy: BackendEntry) -> _Origin:
+    return copy.path[0], address_of(copy.instance)
+
+
+def _route_of(copy: BackendEntry) -> _Route:
+    path = copy.path
+    return len(path), path
 
 
 def _rank(copy: BackendEntry) -> tuple[bool, str]:
@@ -463,13 +535,20 @@ def _rank(copy: BackendEntry) -> tuple[bool, str]:
 
 
 def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
+    """Replace a step that the target registry has recently rejected."""
     written = service.written.get(step.entry.key)
-    if written and written.refusal and written.entry in (None, step.copy and step.entry):
-        present = service.copies.get(step.entry.key)
-        if written.entry and present and _called_at(present) not in ("", _called_at(step.entry)):
-            return SyncStep("remove", present, f"the update was rejected: {written.refusal}")
+    if written is None or not written.refusal:
+        return step
+    if written.entry is None:  # A removal was rejected.
         return SyncStep("skip", step.entry, written.refusal)
-    return step
+    if step.copy is None or step.entry != written.entry:
+        return step
+
+    # If the old copy stayed, consumers would call an address that they should no longer use.
+    present = service.copies.get(step.entry.key)
+    if present and _called_at(present) not in ("", _called_at(step.entry)):
+        return SyncStep("remove", present, f"the update was rejected: {written.refusal}")
+    return SyncStep("skip", step.entry, written.refusal)
 
 
 def _lost_writes(steps: list[SyncStep], service: _ServiceState) -> list[SyncStep]:

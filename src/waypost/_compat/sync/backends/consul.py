@@ -140,10 +140,13 @@ class ConsulBackend(HttpBackend):
         self.headers["Accept-Encoding"] = "identity"
 
         await self._require_read_access()
-        self._known, has_changed = {}, asyncio.Event()
+        self._known = {}
+        has_changed = asyncio.Event()
+        queries: dict[str, dict[str, str]] = {_SERVICES: {}}
+        queries |= dict.fromkeys(_TABLES, _NO_NODE)
 
         async with asyncio.TaskGroup() as tasks:
-            for path, query in {_SERVICES: {}, **dict.fromkeys(_TABLES, _NO_NODE)}.items():
+            for path, query in queries.items():
                 self._responses[path] = await self._get(path, query)
                 tasks.create_task(self._block_on(path, query, has_changed))
             while True:
@@ -171,7 +174,8 @@ class ConsulBackend(HttpBackend):
             index, _ = self._responses[path]
             waiting = {"index": index, "wait": f"{WAIT_S}s"}
             self._responses[path] = await self._get(path, query | waiting)
-            if self._responses[path][0] != index:
+            new_index, _ = self._responses[path]
+            if new_index != index:
                 has_changed.set()
             await asyncio.sleep(PAUSE_S)
 
@@ -206,9 +210,8 @@ class ConsulBackend(HttpBackend):
     def _names(self) -> set[str]:
         # Consul's service list is case-sensitive, but its service queries are case-insensitive.
         # Keep only one spelling of each name, so that no instance is read twice.
-        names = {
-            name.lower(): name for name in sorted(_decode_names(self._responses[_SERVICES][1]))
-        }
+        _, body = self._responses[_SERVICES]
+        names = {name.lower(): name for name in sorted(_decode_names(body))}
         names.pop("consul", None)
         for name in list(filter(_NOT_IN_PATH.search, names)):
             self.unreadable[names.pop(name)] = _ODD_NAME
@@ -222,7 +225,8 @@ class ConsulBackend(HttpBackend):
         def take_response(number: int, response: PipelinedResponse) -> None:
             if response.status != 200:
                 raise refusal("GET", f"/{paths[number]}", response.status, response.body)
-            take(names[number], response.headers[_INDEX.lower().encode()].decode(), response.body)
+            index = response.headers[_INDEX.lower().encode()].decode()
+            take(names[number], index, response.body)
 
         ending = urlencode(self._scope | query)
         paths = [f"v1/health/service/{quote(name, safe='')}?{ending}" for name in names]
@@ -312,17 +316,20 @@ def _entry_of(row: _Row) -> BackendEntry:
     meta = dict(row.service.meta or {})
     is_copy = node.node == NODE and MARK in meta
 
-    tagged = {
-        name: (address.address, address.port)
-        for name, address in (service.tagged_addresses or {}).items()
-    }
-    # A copy has its ports in the metadata, because Consul has had the field only since 1.22.
-    ports = ports_in(meta, "port_") if is_copy else from_addresses(tagged, meta)[1]
+    if is_copy:
+        instance_id = service.id.rpartition("~")[2]
+        # A copy has its ports in the metadata, because Consul has had the field only since 1.22.
+        ports = ports_in(meta, "port_")
+    else:
+        instance_id = f"{service.id}@{node.node}"
+        addresses = service.tagged_addresses or {}
+        tagged = {name: (address.address, address.port) for name, address in addresses.items()}
+        _, ports = from_addresses(tagged, meta)
     locality = service.locality or node.locality
 
     instance = read_instance(
         service.service,
-        service.id.rpartition("~")[2] if is_copy else f"{service.id}@{node.node}",
+        instance_id,
         service.address or node.address,
         service.port or NO_PORT,
         meta,
@@ -352,22 +359,26 @@ def _id_of(copy: BackendEntry) -> str:
     instance's key is not lowercase, a hash is used as the prefix to avoid collisions.
     """
     name = copy.instance.service
-    return f"{name if copy.key.islower() else digest(name + copy.key)}~{copy.key}"
+    prefix = name if copy.key.islower() else digest(name + copy.key)
+    return f"{prefix}~{copy.key}"
 
 
 def _service_of(copy: BackendEntry) -> _Service:
     instance = copy.instance
     meta = flat_meta(replace(instance, tags=()))
     added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_own=False)
+    pairs = sorted((meta | added).items())
+    tagged = {name: _Address(*address) for name, address in urls.items()}
+
     return _Service(
         _id_of(copy),
         copy.written_service,
         instance.host,
         instance.port,
         instance.tags + tags,
-        {_NOT_IN_KEY.sub("_", key): value for key, value in sorted((meta | added).items())},
+        {_NOT_IN_KEY.sub("_", key): value for key, value in pairs},
         _Weights(whole_weight(instance.weight) or 1),
-        tagged_addresses={name: _Address(*address) for name, address in urls.items()} or None,
+        tagged_addresses=tagged or None,
     )
 
 

@@ -65,12 +65,14 @@ class EtcdBackend(SingleWrites):
 
         layout = location.layout(*_LAYOUTS)
         self._decode, self._encode = _LAYOUTS[layout]
-        prefix = location.path[1:] or ("v1/instances" if layout == "dynamo" else "")
-        self._prefix = prefix and f"{prefix}/"
+        default_prefix = "v1/instances" if layout == "dynamo" else ""
+        prefix = location.path[1:] or default_prefix
+        self._prefix = f"{prefix}/" if prefix else ""
         self._client: EtcdClient
 
     async def follow(self) -> None:
-        urls, (user, password) = self.location.urls, self.location.login()
+        urls = self.location.urls
+        user, password = self.location.login()
         first = self.attempts % len(urls)
         files = {name: self.location.options.get(name, "") for name in ("ca", "cert", "key")}
         self._client = EtcdClient(
@@ -89,7 +91,12 @@ class EtcdBackend(SingleWrites):
         # The prefix ends with "/", and "0" is the next ASCII character, so this range covers
         # exactly the keys with the prefix. Without a prefix, the special range ("\0", "\0") covers
         # all keys.
-        start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")
+        if prefix:
+            start = prefix
+            end = prefix[:-1] + b"0"
+        else:
+            start = b"\0"
+            end = b"\0"
 
         known: dict[bytes, list[BackendEntry]] = {}
         after = start
@@ -151,9 +158,10 @@ class EtcdBackend(SingleWrites):
                 if response.succeeded:
                     return
                 present = response.ranges[0].one
-                if present.mod_revision and [entry.source for entry in self._read(present)] != [
-                    source
-                ]:
+                if not present.mod_revision:
+                    continue  # The key has been deleted meanwhile.
+                sources = [entry.source for entry in self._read(present)]
+                if sources != [source]:
                     raise Rejected(NOT_A_COPY)
         except Invalid as error:
             raise Rejected(error.message) from None
@@ -214,7 +222,7 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
 
     meta = flat_meta(instance) | {ID_KEY: instance.id}
     path = "/".join(parts)
-    number = int(digest(instance.id), 16) >> 1
+    number = int(digest(instance.id), 16) >> 1  # A positive number that fits in 63 bits.
     record: dict[str, Any] = {
         "type": "Endpoint",
         **dict(zip(("namespace", "component", "endpoint"), parts, strict=True)),
@@ -222,10 +230,11 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
         "transport": {"tcp": f"{address_of(instance)}/{number:x}/{path}"},
     }
 
-    value = msgspec.json.encode(
-        record | _decode_object(meta.pop(_DYNAMO, "{}")) | {"waypost": meta}
-    )
-    return f"{path}/{msgspec.json.decode(value, type=_Worker).instance_id:x}", value
+    # A worker that came from Dynamo keeps its original fields, including its id.
+    original = _decode_object(meta.pop(_DYNAMO, "{}"))
+    value = msgspec.json.encode(record | original | {"waypost": meta})
+    worker = msgspec.json.decode(value, type=_Worker)
+    return f"{path}/{worker.instance_id:x}", value
 
 
 _LAYOUTS: Final = {

@@ -77,7 +77,8 @@ class EurekaBackend(HttpBackend):
         entries: list[BackendEntry] = []
         self.unreadable.clear()
         for app in apps if isinstance(apps, list) else [apps]:
-            for fields in app.instance if isinstance(app.instance, list) else [app.instance]:
+            instances = app.instance if isinstance(app.instance, list) else [app.instance]
+            for fields in instances:
                 with self.reading(f"{fields.get('app')}/{fields.get('instanceId')}"):
                     entries.append(_entry_of(fields))
         self.show_all(entries)
@@ -94,7 +95,8 @@ class EurekaBackend(HttpBackend):
         # Set a current timestamp, because Eureka ignores a registration whose timestamp is older
         # than that of the existing registration.
         fields = _fields_of(copy) | {"lastDirtyTimestamp": str(time.time_ns() // 1_000_000)}
-        await self.request("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
+        app_path, _, _ = _path_of(copy).rpartition("/")
+        await self.request("POST", app_path, json={"instance": fields})
 
     async def delete(self, entry: BackendEntry) -> None:
         await self.request("DELETE", _path_of(entry), accept=(404,))
@@ -108,7 +110,7 @@ def _entry_of(fields: bodies.Fields) -> BackendEntry:
     info = replace(bodies.read_info(fields), dirty_ms=0, duration_s=bodies.DURATION_S)
     instance = bodies.instance_of(info)
     instance = replace(instance, tags=read_tags(instance.meta))
-    health = bodies.health_of(info.status)[0]
+    health, *_ = bodies.health_of(info.status)
     return BackendEntry(info.instance_id, instance, health, is_spare=bodies.is_spare(fields))
 
 

@@ -87,10 +87,12 @@ class KubernetesBackend(SingleWrites):
         if not addresses:
             return KubeConfig.from_env()
 
-        ca, cert, key = (
-            str(Path(options[name]).absolute()) if name in options else None
-            for name in ("ca", "cert", "key")
-        )
+        def path_of(option: str) -> str | None:
+            return str(Path(options[option]).absolute()) if option in options else None
+
+        ca = path_of("ca")
+        cert = path_of("cert")
+        key = path_of("key")
         server = f"https://{addresses[self.attempts % len(addresses)]}"
         return KubeConfig.from_one(
             cluster=Cluster(server=server, certificate_auth=ca),
@@ -167,17 +169,19 @@ class KubernetesBackend(SingleWrites):
                 entries += _originals_in(self._prefix + service, originals, self._port_name)
         return sorted(entries, key=lambda entry: entry.is_pickable)
 
-    def _copies_in(self, found: EndpointSlice) -> list[BackendEntry]:
-        ports = _ports_of(found)
+    def _copies_in(self, endpoint_slice: EndpointSlice) -> list[BackendEntry]:
+        ports = _ports_of(endpoint_slice)
         if not ports:
             raise Invalid("The EndpointSlice has no port. Delete the EndpointSlice.")
 
         # A sync with a different ``port`` option may have written the slice. The main port is last.
         port = ports.get("") or ports.get(self._port_name) or list(ports.values())[-1]
-        service = self._prefix + _service_of(found)
+        service = self._prefix + _service_of(endpoint_slice)
         return [
-            replace(_entry_of(service, found, endpoint, port), key=_name_of(found))
-            for endpoint in found.endpoints or ()
+            replace(
+                _entry_of(service, endpoint_slice, endpoint, port), key=_name_of(endpoint_slice)
+            )
+            for endpoint in endpoint_slice.endpoints or ()
         ]
 
     def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
@@ -258,29 +262,32 @@ def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> lis
         names = _main_port_names(offered, wanted)
         problem = f"The pod has no port {names[0]!r}. Check the Service's targetPort."
     except Invalid as error:
-        names, problem = [], error.message
+        names = []
+        problem = error.message
 
-    def main_port(found: EndpointSlice) -> int | None:
-        ports = _ports_of(found)
+    def main_port(endpoint_slice: EndpointSlice) -> int | None:
+        ports = _ports_of(endpoint_slice)
         return next((ports[name] for name in names if name in ports), None)
 
+    def preference(endpoint_slice: EndpointSlice) -> tuple[bool, bool]:
+        return main_port(endpoint_slice) is None, endpoint_slice.addressType != "IPv4"
+
     entries: list[BackendEntry] = []
-    families: dict[str, str] = {}
+    families: dict[str, str] = {}  # The address type of the first slice that has each pod.
     # A pod can be in several slices. Prefer those with the main port, and among them IPv4.
-    for endpoint_slice in sorted(
-        slices, key=lambda s: (main_port(s) is None, s.addressType != "IPv4")
-    ):
+    for endpoint_slice in sorted(slices, key=preference):
         port = main_port(endpoint_slice)
+        family = endpoint_slice.addressType
         for endpoint in endpoint_slice.endpoints or ():
             pod = _pod_of(endpoint)
-            if port is None:
-                if pod not in families:
-                    entries.append(
-                        replace(_entry_of(service, endpoint_slice, endpoint, None), problem=problem)
-                    )
-            elif families.get(pod, endpoint_slice.addressType) == endpoint_slice.addressType:
+            is_new_pod = pod not in families
+            families.setdefault(pod, family)
+
+            if port is None and is_new_pod:
+                entry = _entry_of(service, endpoint_slice, endpoint, None)
+                entries.append(replace(entry, problem=problem))
+            elif port is not None and families[pod] == family:
                 entries.append(_entry_of(service, endpoint_slice, endpoint, port))
-            families.setdefault(pod, endpoint_slice.addressType)
     return entries
 
 
@@ -335,12 +342,12 @@ def _labeled(ports: dict[str, int]) -> dict[str, int]:
 
 
 def _entry_of(
-    service: str, found: EndpointSlice, endpoint: Endpoint, port: int | None
+    service: str, endpoint_slice: EndpointSlice, endpoint: Endpoint, port: int | None
 ) -> BackendEntry:
     host = endpoint.addresses[0]
     name = f"{host}:{port}" if port else host
-    instance = read_instance(service, name, host, port or NO_PORT, _meta_of(found))
-    ports = {name: number for name, number in _ports_of(found).items() if name}
+    instance = read_instance(service, name, host, port or NO_PORT, _meta_of(endpoint_slice))
+    ports = {name: number for name, number in _ports_of(endpoint_slice).items() if name}
     instance = replace(instance, zone=endpoint.zone or "", ports=ports)
     return BackendEntry(instance.id, instance, _health_of(endpoint.conditions))
 
@@ -348,25 +355,29 @@ def _entry_of(
 def _pod_of(endpoint: Endpoint) -> str:
     """Return a key that is equal for all addresses of a pod, or the address if it is unknown."""
     target = endpoint.targetRef
-    return (target and (target.uid or target.name)) or endpoint.hostname or endpoint.addresses[0]
+    if target and target.uid:
+        return target.uid
+    if target and target.name:
+        return target.name
+    return endpoint.hostname or endpoint.addresses[0]
 
 
-def _ports_of(found: EndpointSlice) -> dict[str, int]:
-    return {port.name or "": port.port for port in found.ports or () if port.port}
+def _ports_of(endpoint_slice: EndpointSlice) -> dict[str, int]:
+    return {port.name or "": port.port for port in endpoint_slice.ports or () if port.port}
 
 
-def _meta_of(found: EndpointSlice) -> dict[str, str]:
-    annotations = (found.metadata or ObjectMeta()).annotations or {}
+def _meta_of(endpoint_slice: EndpointSlice) -> dict[str, str]:
+    annotations = (endpoint_slice.metadata or ObjectMeta()).annotations or {}
     return msgspec.json.decode(annotations.get(MARK, "{}"), type=dict[str, str])
 
 
-def _service_of(found: EndpointSlice) -> str:
-    labels: dict[str, str] = (found.metadata or ObjectMeta()).labels or {}
+def _service_of(endpoint_slice: EndpointSlice) -> str:
+    labels: dict[str, str] = (endpoint_slice.metadata or ObjectMeta()).labels or {}
     return labels.get(_SERVICE, _API_SERVER)
 
 
-def _name_of(found: EndpointSlice) -> str:
-    return (found.metadata or ObjectMeta()).name or ""
+def _name_of(endpoint_slice: EndpointSlice) -> str:
+    return (endpoint_slice.metadata or ObjectMeta()).name or ""
 
 
 def _health_of(conditions: EndpointConditions | None) -> Health:

@@ -138,7 +138,8 @@ class NacosBackend(HttpBackend):
         if time.monotonic() < self._log_in_at_s or not self.location.token():
             return
 
-        form = dict(zip(("username", "password"), self.location.login(), strict=True))
+        user, password = self.location.login()
+        form = {"username": user, "password": password}
         for path in ("/v1/auth/users/login", "/v3/auth/user/login"):
             response = await self.request("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
             if response.is_success:
@@ -149,6 +150,20 @@ class NacosBackend(HttpBackend):
         raise Unauthenticated("The Nacos login failed. Check the USER:PASSWORD in the token file.")
 
     async def _read(self) -> None:
+        known, owners = self._previous_poll()
+        # Also query every service from the previous poll. If the service list changes between
+        # pages, a service can be missing from the list, and its instances would wrongly be treated
+        # as removed.
+        names = set(known)
+        await self._add_listed_names(names)
+
+        # Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
+        # only in case, one of them maps to the normal Waypost name, and the others map to names
+        # that include a hash.
+        for name in sorted(names, key=lambda name: name.name, reverse=True):
+            owners.setdefault(name.plain, name)
+        self._owners = owners
+
         entries: list[BackendEntry] = []
         persistent: set[NacosName] = set()
 
@@ -167,44 +182,35 @@ class NacosBackend(HttpBackend):
                 with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
                     entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
-        # Also query every service from the previous poll. If the service list changes between
-        # pages, a service can be missing from the list, and its instances would wrongly be treated
-        # as removed.
-        known: dict[NacosName, list[BackendEntry]] = {}
-        owners: dict[str, NacosName] = {}
-        for service, by_key in self.services.items():
-            for entry in by_key.values():
-                if nacos_name := name_of(entry.instance):
-                    known.setdefault(nacos_name, []).append(entry)
-                    owners[service] = nacos_name
-
-        names = set(known)
-        for group in self._groups:
-            for name in await self._names(group):
-                with self.reading(name):
-                    names.add(read_name(self._namespace, group, name))
-
-        # Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
-        # only in case, one of them maps to the normal Waypost name, and the others map to names
-        # that include a hash.
-        for nacos_name in sorted(names, key=lambda name: name.name, reverse=True):
-            owners.setdefault(nacos_name.plain, nacos_name)
-        self._owners = owners
-
         await for_each(names, read_service)
         self._persistent = persistent
 
         # Entries are keyed by address, and ``show_all`` keeps the last entry for each key. Sort so
         # that instances registered directly in Nacos take precedence, followed by healthy
         # instances.
-        self.show_all(
-            sorted(
-                entries, key=lambda entry: (not entry.source, entry.is_pickable, entry.instance.id)
-            )
-        )
+        entries.sort(key=lambda entry: (not entry.source, entry.is_pickable, entry.instance.id))
+        self.show_all(entries)
 
         recent_s = time.monotonic() - RENEW_S
         self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
+
+    def _previous_poll(self) -> tuple[dict[NacosName, list[BackendEntry]], dict[str, NacosName]]:
+        """Return the known entries of each Nacos name, and the Nacos name of each service."""
+        known: dict[NacosName, list[BackendEntry]] = {}
+        owners: dict[str, NacosName] = {}
+        for service, entries in self.services.items():
+            for entry in entries.values():
+                if name := name_of(entry.instance):
+                    known.setdefault(name, []).append(entry)
+                    owners[service] = name
+        return known, owners
+
+    async def _add_listed_names(self, names: set[NacosName]) -> None:
+        """Fetch the service names of every group that the sync covers."""
+        for group in self._groups:
+            for name in await self._names(group):
+                with self.reading(name):
+                    names.add(read_name(self._namespace, group, name))
 
     async def _names(self, group: str) -> set[str]:
         seen: set[_Named] = set()
@@ -253,12 +259,14 @@ class NacosBackend(HttpBackend):
             raise Invalid("The service is outside the namespace and groups that this sync covers.")
 
         instance = copy.instance
-        weight = copy.instance.weight
+        weight = instance.weight
+        if weight:
+            weight = min(max(weight, 0.01), 10_000.0)  # The range that Nacos accepts.
         instance = replace(
             instance,
             meta=flat_meta(replace(instance, weight=None)) | _TIMEOUTS | {ID_KEY: instance.id},
             zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
-            weight=weight and min(max(weight, 0.01), 10_000.0),
+            weight=weight,
         )
 
         host = host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
@@ -269,7 +277,8 @@ class NacosBackend(HttpBackend):
 
     def expected_refusal(self, copy: BackendEntry, /) -> str:
         name, host = self._translate(copy)
-        if (length := _length(host.metadata or {})) > META_CHARS_MAX:
+        length = _length(host.metadata or {})
+        if length > META_CHARS_MAX:
             return (
                 f"The copy has {length:,} characters of metadata, but Nacos accepts "
                 f"{META_CHARS_MAX:,} by default. Shorten the metadata or raise the limit in Nacos."
@@ -378,9 +387,9 @@ class NacosBackend(HttpBackend):
             params=_place(name, host),
             accept=(400, 500, *_NO_SUCH_API),
         )
-        return response.is_success and not _is_copy(
-            _decode(response.content, _Registration, self._api)
-        )
+        if not response.is_success:
+            return False
+        return not _is_copy(_decode(response.content, _Registration, self._api))
 
     async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
         """Fetch the Nacos instances that currently have the same IP address and port as ``host``.
@@ -431,4 +440,5 @@ def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
         meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
 
     instance = replace(instance, meta=meta, tags=read_tags(meta))
-    return BackendEntry(address_of(instance), instance, health_of(host)[0])
+    health, _, _ = health_of(host)
+    return BackendEntry(address_of(instance), instance, health)

@@ -61,7 +61,7 @@ class WaypostBackend(Backend):
         addresses = tuple(map(str, _connection_string(location).addresses))
         super().__init__(replace(location, addresses=addresses))
         self.is_named = "name" in location.options
-        self._given = location
+        self._given_location = location
         self._members: tuple[str, ...] = ()
         self._connection: NodeConnection
         self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
@@ -73,11 +73,13 @@ class WaypostBackend(Backend):
         """The services in which the health of an instance depends on the other instances."""
 
     async def follow(self) -> None:
-        registry = _connection_string(self._given)
+        registry = _connection_string(self._given_location)
         addresses = parse_addresses(",".join((*map(str, registry.addresses), *self._members)))
         address = addresses[self.attempts % len(addresses)]
         connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
-        self._connection, self._members, self._snapshot = connection, connection.welcome.members, []
+        self._connection = connection
+        self._members = connection.welcome.members
+        self._snapshot = []
         self._next_rules = {}
 
         try:
@@ -87,7 +89,8 @@ class WaypostBackend(Backend):
                 # registry gets a new cluster id on each start, so in that case keep the name that
                 # was derived from the URL.
                 status = wire.decode_status(await connection.request(wire.STATUS))
-                self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
+                if status.durable:
+                    self.name = f"waypost-{status.cluster[:12]}"
                 self.is_named = True
 
             connection.on_event = self._take
@@ -138,26 +141,29 @@ class WaypostBackend(Backend):
         if kind == wire.SNAPSHOT:
             part = wire.decode_snapshot(body)
             self._snapshot += part.records
-            if part.more:
-                return
-
-            self._records = {}
-            self._rules = {}
-            self._ranked = set()
-            for record in self._snapshot:
-                self._records.setdefault(record.instance.service, {})[record.instance.id] = record
-            self._snapshot = []
-
-            self._take_rules(())
-            self.show_all(
-                entry for name, ids in self._records.items() for entry in self._entries(name, ids)
-            )
+            if not part.more:
+                self._show_snapshot()
         elif kind == wire.CHANGES:
             self._apply(wire.decode_changes(body).changes)
         elif kind == wire.BOOKMARK:
             self._apply(())
         elif kind == wire.CONFIRM:
             self._connection.send_frame(wire.SEEN, watch_id, body)
+
+    def _show_snapshot(self) -> None:
+        """Replace all records with those of the snapshot that has just been completed."""
+        self._records = {}
+        self._rules = {}
+        self._ranked = set()
+        for record in self._snapshot:
+            self._records.setdefault(record.instance.service, {})[record.instance.id] = record
+        self._snapshot = []
+        self._take_rules(())
+
+        entries: list[BackendEntry] = []
+        for name, ids in self._records.items():
+            entries += self._entries(name, ids)
+        self.show_all(entries)
 
     def _apply(self, changes: Iterable[Change]) -> None:
         touched: dict[ServiceName, list[InstanceId]] = {}
@@ -173,10 +179,8 @@ class WaypostBackend(Backend):
         for name in self._take_rules(touched):
             ids = touched.get(name, [])
             shown = self.services.get(name, {})
-            self.show(
-                [shown[instance_id] for instance_id in ids if instance_id in shown],
-                self._entries(name, ids),
-            )
+            old = [shown[instance_id] for instance_id in ids if instance_id in shown]
+            self.show(old, self._entries(name, ids))
             if not self._records[name]:
                 del self._records[name]
 
@@ -204,8 +208,10 @@ class WaypostBackend(Backend):
 
         if rule or name in self._ranked or any(record.suspect for record in records):
             records = list(everyone.values())
-            is_ranked = rule or any(record.suspect for record in records)
-            (self._ranked.add if is_ranked else self._ranked.discard)(name)
+            if rule or any(record.suspect for record in records):
+                self._ranked.add(name)
+            else:
+                self._ranked.discard(name)
 
         offers = Offers(rule, records)
         return [
@@ -231,12 +237,13 @@ class WaypostBackend(Backend):
         return {key.removeprefix(prefix): text for key, text in texts.items()}
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
-        commands = [
-            (step_index, command)
-            for step_index, step in enumerate(steps)
-            for command in _commands(step)
-        ]
-        body = wire.encode([command for _, command in commands])
+        commands: list[ClientCommand] = []
+        step_indexes: list[int] = []  # The step to which each command belongs.
+        for step_index, step in enumerate(steps):
+            for command in _commands(step):
+                commands.append(command)
+                step_indexes.append(step_index)
+        body = wire.encode(commands)
         try:
             if len(body) > REQUEST_BYTES_MAX - 64 or len(commands) > COMMANDS_PER_WRITE_MAX:
                 raise Invalid("The instance exceeds the maximum request size.")
@@ -251,7 +258,7 @@ class WaypostBackend(Backend):
 
         refusals = [""] * len(steps)
         outcomes = provider_wire.decode_outcomes(response).outcomes if response else []
-        for (step_index, _), outcome in zip(commands, outcomes, strict=True):
+        for step_index, outcome in zip(step_indexes, outcomes, strict=True):
             if isinstance(outcome, Refused) and outcome.code not in _ALREADY_GONE:
                 refusals[step_index] = outcome.message
         return refusals

@@ -84,10 +84,13 @@ class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
 
 class ZookeeperBackend(SingleWrites):
     def __init__(self, location: Location) -> None:
-        layouts = ("curator", "spring", "dubbo")
-        self._layout = location.layout(*(layouts[::-1] if location.path == "/dubbo" else layouts))
+        if location.path == "/dubbo":  # The first layout is the default.
+            self._layout = location.layout("dubbo", "spring", "curator")
+        else:
+            self._layout = location.layout("curator", "spring", "dubbo")
         self._is_dubbo = self._layout == "dubbo"
-        self._root = location.path or ("/dubbo" if self._is_dubbo else "/services")
+        default_root = "/dubbo" if self._is_dubbo else "/services"
+        self._root = location.path or default_root
         super().__init__(replace(location, path=self._root))
         location.login()
         self._client: Any = None
@@ -105,12 +108,16 @@ class ZookeeperBackend(SingleWrites):
             keyfile=location.options.get("key"),
         )
 
+        def disconnect() -> None:
+            client.stop()
+            client.close()
+
         try:
             lookups_s = sum(lookup_allowance_s(host) for host, _ in client.hosts)
             await asyncio.to_thread(client.start, CONNECT_S + lookups_s)
             await self._watch()
         finally:
-            await asyncio.to_thread(lambda: (client.stop(), client.close()))
+            await asyncio.to_thread(disconnect)
 
     async def _watch(self) -> None:
         """Read all znodes, and then reread each changed znode until the connection is lost."""
@@ -144,12 +151,11 @@ class ZookeeperBackend(SingleWrites):
             self.unreadable[path] = error.message
 
     async def _read_node(self, path: str) -> None:
+        # The root has depth 0, and a service has depth 1. At depth 2 is an instance, or in Dubbo's
+        # layout the list of providers.
         depth = path.removeprefix(self._root).count("/")
         if depth == 2 and not self._is_dubbo:
-            data = None
-            with suppress(errors.NoNodeError):
-                data = (await _call(self._client.get_async, path, self._on_event))[0] or b""
-            self._take(path, data)
+            self._take(path, await self._data_of(path))
             return
 
         names = await self._list(path)
@@ -160,12 +166,22 @@ class ZookeeperBackend(SingleWrites):
             self._children[path] = children
 
         if depth == 2:
-            for child in (*(children - before), *(before - children)):
-                self._take(child, b"" if child in children else None)
+            for child in children - before:
+                self._take(child, b"")
+            for child in before - children:
+                self._take(child, None)
         # Read only the new children. The existing children are already being watched, so their
         # deletion is detected separately.
         else:
             await for_each(children - self._entries.keys() - self._children.keys(), self._read)
+
+    async def _data_of(self, path: str) -> bytes | None:
+        """Read and watch a znode's data. Return None if the znode does not exist."""
+        try:
+            data, _ = await _call(self._client.get_async, path, self._on_event)
+        except errors.NoNodeError:
+            return None
+        return data or b""
 
     async def _list(self, path: str) -> list[str]:
         while True:
@@ -180,7 +196,8 @@ class ZookeeperBackend(SingleWrites):
             if data is not None:
                 self._entries[path] = self._entry_of(path, data)
         if self.is_current:
-            self.show(old, [self._entries[path]] if path in self._entries else [])
+            new = [self._entries[path]] if path in self._entries else []
+            self.show(old, new)
 
     def _entry_of(self, path: str, data: bytes) -> BackendEntry:
         return _from_dubbo(path) if self._is_dubbo else _from_curator(path, data)
@@ -264,13 +281,14 @@ def _shown(path: str) -> str:
     Dubbo URLs may contain credentials, so any URL in the path is replaced with a hash.
     """
     parent, providers, url = path.partition("/providers/")
-    return f"{parent}{providers}{url and digest(url)}"
+    return parent + providers + (digest(url) if url else "")
 
 
 def _from_curator(path: str, data: bytes) -> BackendEntry:
     node = msgspec.json.decode(data, type=_ServiceInstance)
     payload = node.payload if isinstance(node.payload, dict) else {}
-    meta = msgspec.convert(payload.get("metadata", payload) or {}, dict[str, Any]) | node.waypost
+    pairs: object = payload.get("metadata", payload) or {}
+    meta = msgspec.convert(pairs, dict[str, Any]) | node.waypost
     meta.pop("@class", None)
     is_up = meta.pop("instance_status", "UP") == "UP" and node.enabled
 
@@ -312,9 +330,11 @@ def _from_dubbo(path: str) -> BackendEntry:
     protocol, address, location, query = match.groups()
     # Do not URL-decode the individual parameters. Dubbo encodes the URL as a whole, and the code
     # above has already decoded the URL.
-    meta = {
-        key: value for key, _, value in (pair.partition("=") for pair in query.split("&")) if key
-    }
+    meta: dict[str, str] = {}
+    for pair in query.split("&"):
+        key, _, value = pair.partition("=")
+        if key:
+            meta[key] = value
     service = meta.pop(_SERVICE_KEY, "")
     if not service:
         version = meta.get("version", "")
