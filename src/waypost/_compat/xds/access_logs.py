@@ -43,9 +43,12 @@ from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficRepor
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, ServiceName
 
-_DOWNSTREAM_END, _UPSTREAM_PERIODIC, _UPSTREAM_END = 6, 8, 9
+_DOWNSTREAM_END = 6
+_UPSTREAM_PERIODIC = 8
+_UPSTREAM_END = 9
 """The values of ``AccessLogType`` for a call, an open attempt and a finished attempt."""
-_NO_INSTANCE, _REFUSED = "no_instance", "refused"
+_NO_INSTANCE = "no_instance"
+_REFUSED = "refused"
 """The causes of a call that Envoy has failed without an attempt."""
 _CAUSES: Final = {
     "no_healthy_upstream": _NO_INSTANCE,
@@ -122,15 +125,18 @@ class AccessLogs(ReportReader):
                 self._count_call(target, common, entry.response)
                 if target is None:
                     cost += _LOOKUP_COST + len(common.route_name) // CHARS_PER_ENTRY
-            elif target is not None and target[1]:
-                if kind == _UPSTREAM_END:
+            elif target is not None:
+                _, instance_id, _ = target
+                if instance_id and kind == _UPSTREAM_END:
                     self._count_attempt(target, common, entry.response)
-                elif kind == _UPSTREAM_PERIODIC and entry.response.response_code.value:
-                    self._count_open_stream(target, common, entry.response)
-                elif kind == _UPSTREAM_PERIODIC:
-                    self._count_overdue(target, hash(common.start_time))
+                elif instance_id and kind == _UPSTREAM_PERIODIC:
+                    if entry.response.response_code.value:
+                        self._count_open_stream(target, common, entry.response)
+                    else:
+                        self._count_overdue(target, hash(common.start_time))
 
-            if (cost := cost + 1) >= STEP_COST:
+            cost += 1
+            if cost >= STEP_COST:
                 yield cost
                 cost = 0
         yield cost
@@ -139,7 +145,10 @@ class AccessLogs(ReportReader):
         """Return None if the cluster is not a service. The id is "" for an unknown address."""
         service = self._service_of(cluster)
         steps = self._addresses_of(service) if service else None
-        if steps is None or not (addresses := (yield from steps)):
+        if steps is None:
+            return None
+        addresses = yield from steps
+        if not addresses:
             return None
 
         address = parse("envoy.config.core.v3.Address", encoded_address).socket_address
@@ -159,7 +168,12 @@ class AccessLogs(ReportReader):
         bucket = _bucket_of(status, common)
         is_open_ended = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
 
-        if self._served and self._served.pop(hash((target, common.start_time)), 0.0):
+        # An open stream counts as a success before it ends, so its end can only correct that count.
+        was_counted = False
+        if self._served:
+            was_counted = bool(self._served.pop(hash((target, common.start_time)), 0.0))
+
+        if was_counted:
             if _is_old(common, response):
                 return
             if bucket == FAILED:
@@ -180,7 +194,8 @@ class AccessLogs(ReportReader):
         now_s = monotonic()
         if served.pop(attempt, None) is None:
             if len(served) >= STREAMS_MAX:
-                if now_s - served[oldest := next(iter(served))] < STREAM_S:
+                oldest = next(iter(served))
+                if now_s - served[oldest] < STREAM_S:
                     return
                 del served[oldest]  # The entry for its end was lost or skipped.
             self.tally.attempts[*target, "", _bucket_of("", common)] += 1
@@ -191,7 +206,8 @@ class AccessLogs(ReportReader):
             self.tally.attempts[*target, "", OVERDUE] += 1
             self._overdue[attempt] = None
             if len(self._overdue) > OVERDUE_MAX:
-                del self._overdue[next(iter(self._overdue))]
+                oldest = next(iter(self._overdue))
+                del self._overdue[oldest]
 
     def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
         cause = _cause_of(common)
@@ -199,10 +215,10 @@ class AccessLogs(ReportReader):
 
         if target is None:
             # Envoy logs no cluster for a call that has found no instance.
-            route = common.route_name if cause == _NO_INSTANCE else ""
-            cluster = route.removeprefix(ROUTE_PREFIX)
-            if cluster != route and (service := self._service_of(cluster)):
-                calls[service, "no_instance"] += 1
+            if cause == _NO_INSTANCE and common.route_name.startswith(ROUTE_PREFIX):
+                service = self._service_of(common.route_name.removeprefix(ROUTE_PREFIX))
+                if service:
+                    calls[service, "no_instance"] += 1
             return
 
         service, instance_id, _ = target
@@ -233,10 +249,12 @@ class AccessLogs(ReportReader):
         attempts = self.tally.attempts
         timeouts = self._timeouts
 
-        without_response_first = sorted(self._abandoned, key=lambda key: key[1] != CANCELED)
+        without_response_first = sorted(self._abandoned, key=_has_response)
         for key in without_response_first:
-            (target, status, bucket), count = key, self._abandoned[key]
-            if timed_out := min(count, timeouts[target]):
+            target, status, bucket = key
+            count = self._abandoned[key]
+            timed_out = min(count, timeouts[target])
+            if timed_out:
                 timeouts[target] -= timed_out
                 attempts[*target, TIMEOUT, FAILED] += timed_out
             if bucket == RETRACTED:  # These streams have already counted as successes.
@@ -261,12 +279,20 @@ def _uncharged(steps: Steps[_T]) -> Generator[int, None, _T]:
         yield 0
 
 
+def _has_response(attempt: tuple[_Target, str, int]) -> bool:
+    _, status, _ = attempt
+    return status != CANCELED
+
+
 def _cause_of(common: Any) -> str:
     """Return the cause that an entry's response flags name, or "" if they name none."""
     if not common.HasField("response_flags"):
         return ""
     flags = common.response_flags
-    return next((cause for flag, cause in _CAUSES.items() if getattr(flags, flag)), "")
+    for flag, cause in _CAUSES.items():
+        if getattr(flags, flag):
+            return cause
+    return ""
 
 
 def _is_old(common: Any, response: Any) -> bool:

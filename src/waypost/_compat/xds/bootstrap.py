@@ -93,7 +93,8 @@ def xds_bootstrap(
         GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # connects to xds:///orders
     """
     files = None
-    namespace = namespace and validate_namespace(namespace)
+    if namespace:
+        namespace = validate_namespace(namespace)
 
     if folder is not None:
         if language not in (None, *_WITH_CERTIFICATES):
@@ -147,22 +148,21 @@ def bootstrap_of(
     namespace: str = "",
 ) -> dict[str, Any]:
     """Build the bootstrap configuration for ``servers``, given as ``HOST:PORT[,HOST:PORT]``."""
-    return {
-        "xds_servers": [
-            {
-                "server_uri": uri,
-                "channel_creds": [{"type": "tls", "config": tls} if tls else {"type": "insecure"}],
-                "server_features": ["xds_v3"],
-            }
-            for uri in _targets(_addresses(servers), language, has_tls=tls is not None)
-        ],
-        "node": {
-            "id": socket.gethostname(),
-            **({"cluster": NAMESPACE_PREFIX + namespace} if namespace else {}),
-            # grpc-js requires all three fields, even if they are empty.
-            "locality": {"region": "", "zone": zone, "sub_zone": ""},
-        },
-    }
+    xds_servers = [
+        {
+            "server_uri": uri,
+            "channel_creds": [{"type": "tls", "config": tls} if tls else {"type": "insecure"}],
+            "server_features": ["xds_v3"],
+        }
+        for uri in _targets(_addresses(servers), language, has_tls=tls is not None)
+    ]
+
+    node: dict[str, Any] = {"id": socket.gethostname()}
+    if namespace:
+        node["cluster"] = NAMESPACE_PREFIX + namespace
+    # grpc-js requires all three fields, even if they are empty.
+    node["locality"] = {"region": "", "zone": zone, "sub_zone": ""}
+    return {"xds_servers": xds_servers, "node": node}
 
 
 def _addresses(servers: str) -> list[_Address]:
@@ -184,7 +184,9 @@ def _targets(addresses: list[_Address], language: str | None, *, has_tls: bool) 
     versions = {_version(host) for host, _ in addresses}
     shown = [join_host_port(host, port) for host, port in addresses]
     # With TLS, gRPC would compare the server's certificate with the whole list.
-    if has_tls or language not in _WITH_LISTS or len(shown) == 1 or versions not in ({4}, {6}):
+    accepts_list = language in _WITH_LISTS and not has_tls
+    has_one_ip_version = versions in ({4}, {6})
+    if len(shown) == 1 or not (accepts_list and has_one_ip_version):
         return shown
     return [f"ipv{versions.pop()}:{','.join(shown)}"]
 
@@ -198,19 +200,22 @@ def _version(host: str) -> int:
 
 def _failover_warning(addresses: list[_Address], language: str | None, *, has_tls: bool) -> str:
     """Return the failure that a client would not survive, or "" for the agent's address."""
-    (host, _), *others = addresses
+    host, _ = addresses[0]
+    has_others = len(addresses) > 1
     if len(_targets(addresses, language, has_tls=has_tls)) > 1:
         may_combine = len(_targets(addresses, _WITH_LISTS[0], has_tls=has_tls)) == 1
-        hint = " For Python or Node, --language also helps." * (may_combine and not language)
+        hint = ""
+        if may_combine and not language:
+            hint = " For Python or Node, --language also helps."
         return (
             "This file cannot fail over, because a running client stays with its first node. "
             f"{_FIX}{hint}"
         )
 
-    if not others and not has_tls and is_loopback(host):
+    if not has_others and not has_tls and is_loopback(host):
         return ""
 
-    if others or max(Counter(map(_version, _resolve(host))).values(), default=0) > 1:
+    if has_others or _has_several_addresses(host):
         return (
             "The client fails over if its node stops, but it needs five minutes to notice a node "
             f"that hangs. To shorten that to seconds, use {_AGENT}."
@@ -219,6 +224,12 @@ def _failover_warning(addresses: list[_Address], language: str | None, *, has_tl
         f"This file cannot fail over, unless {host} is an agent or stands for several nodes where "
         f"the client runs. {_FIX}"
     )
+
+
+def _has_several_addresses(host: str) -> bool:
+    """Return True if a name resolves to several addresses of the same IP version."""
+    counts = Counter(_version(ip) for ip in _resolve(host))
+    return any(count > 1 for count in counts.values())
 
 
 def _resolve(host: str) -> list[str]:

@@ -6,7 +6,7 @@ A client consumes the services whose endpoints it requests and may see.
 from collections.abc import Callable
 from typing import Any, Final
 
-from waypost._compat.xds.stream import Receipt, XdsStream
+from waypost._compat.xds.stream import Receipt, Subscription, XdsStream
 from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.needs import RESOLVE
@@ -45,7 +45,8 @@ class XdsConsumer:
 
     def update(self, name: str) -> None:
         """Apply the changes to the stream's subscriptions. ``name`` is the client's own name."""
-        self._name, endpoints = name[:CONSUMER_CHARS_MAX], self._stream.endpoints
+        self._name = name[:CONSUMER_CHARS_MAX]
+        endpoints = self._stream.endpoints
         if endpoints is None:
             return
         if changes := endpoints.take_service_changes():
@@ -68,7 +69,8 @@ class XdsConsumer:
                 self._denied.add(service)
                 self._client_info.note("denied", f"resolve {service}")
 
-        self._list(set(self._services) if len(self._services) <= _PROXY_SERVICES else set())
+        is_proxy = len(self._services) > _PROXY_SERVICES
+        self._list(set() if is_proxy else set(self._services))
 
     def _list(self, services: set[ServiceName]) -> None:
         consumers = self._registry.node.observers.consumers
@@ -80,12 +82,10 @@ class XdsConsumer:
 
     def request_receipt(self, service: ServiceName, done: Callable[[], None]) -> Receipt | None:
         """Request a receipt for a service's endpoints, or return None if the client has none."""
-        endpoints = self._stream.endpoints
-        return (
-            endpoints.request_receipt(service, done)
-            if endpoints and service in self._services
-            else None
-        )
+        endpoints: Subscription[Any] | None = self._stream.endpoints
+        if endpoints is None or service not in self._services:
+            return None
+        return endpoints.request_receipt(service, done)
 
     def end(self, *, is_cut_off: bool) -> None:
         """Handle the end of the stream. Running drains count a cut-off client as unconfirmed."""

@@ -102,9 +102,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
 
         for name, version in versions.items():
             if lists_all or name in subscription.names:
-                subscription.sent[name] = (
-                    version if 0 < len(version) <= _VERSION_CHARS_MAX else _UNKNOWN
-                )
+                is_storable = 0 < len(version) <= _VERSION_CHARS_MAX
+                subscription.sent[name] = version if is_storable else _UNKNOWN
                 subscription.dirty[name] = None
 
     def _compose(self, subscription: _DeltaSubscription) -> Response | None:
@@ -134,7 +133,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             elif before not in (None, _GONE) and subscription.covers(name):
                 gone.append(name)
 
-        if not (changed or gone or (subscription.owes and not subscription.dirty)):
+        owes_empty_response = subscription.owes and not subscription.dirty
+        if not (changed or gone or owes_empty_response):
             return None
 
         subscription.owes = False

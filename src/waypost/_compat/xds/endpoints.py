@@ -84,7 +84,8 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
         weight = offers[candidate].exact_weight if offers.shares else own_weight
         # The name must not depend on the share, or each step would replace the locality.
         group = record.site, record.instance.zone, own_weight, candidate.version
-        endpoint = _endpoint_of(record.instance, address[0], weight, taken)
+        host, _ = address
+        endpoint = _endpoint_of(record.instance, host, weight, taken)
         groups.setdefault(group, []).append(endpoint)
         yield
 
@@ -96,9 +97,8 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
             sub_zone = sub_zone_of(version, own_weight)
         else:
             sub_zone = "" if commonest[zone] == own_weight else f"weight-{own_weight}"
-        localities.append(
-            Locality(zone, sub_zone, sum(member.weight for member in members), members, site)
-        )
+        total_weight = sum(member.weight for member in members)
+        localities.append(Locality(zone, sub_zone, total_weight, members, site))
         yield
     return localities
 
@@ -111,10 +111,13 @@ def _endpoint_of(
     if not instance.ports:
         return main
 
-    http, grpc = (
-        main if (host, to.port) in taken else XdsEndpoint(host, to.port, weight, to.uses_tls)
-        for to in (destination_of(instance, ""), destination_of(instance, "", GrpcPort()))
-    )
+    def endpoint_at(port: int, uses_tls: bool) -> XdsEndpoint:
+        return main if (host, port) in taken else XdsEndpoint(host, port, weight, uses_tls)
+
+    for_http = destination_of(instance, "")
+    for_grpc = destination_of(instance, "", GrpcPort())
+    http = endpoint_at(for_http.port, for_http.uses_tls)
+    grpc = endpoint_at(for_grpc.port, for_grpc.uses_tls)
     taken.update(((host, http.port), (host, grpc.port)))
     return http if http == grpc else msgspec.structs.replace(http, for_grpc=grpc)
 
@@ -134,7 +137,8 @@ def _by_address(
     by_address: dict[tuple[str, int], Record] = {}
     for key in sorted(by_id):
         record = by_id.pop(key)
-        if offers.serves(record) and (host := numeric(record.instance.host)):
+        host = numeric(record.instance.host) if offers.serves(record) else ""
+        if host:
             address = host, record.instance.port
             if address not in by_address or record.revision > by_address[address].revision:
                 by_address[address] = record
@@ -167,6 +171,7 @@ def _weights(weights: list[float]) -> list[int]:
 
 
 def _commonest(groups: dict[_Group, list[XdsEndpoint]]) -> dict[str, int]:
+    """Return the most common weight in each zone. In a tie, the lowest weight is chosen."""
     counts: dict[str, Counter[int]] = {}
     for (_, zone, weight, _), members in groups.items():
         counts.setdefault(zone, Counter())[weight] += len(members)

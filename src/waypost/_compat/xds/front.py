@@ -126,7 +126,7 @@ class Front:
             return
 
         tls = writer.get_extra_info("ssl_object")
-        certificate = tls and tls.getpeercert(binary_form=True)
+        certificate = tls.getpeercert(binary_form=True) if tls else None
         if certificate and tls.context is not self._context():
             # The TLS context was replaced during the handshake, for example by a secret rotation.
             # The client certificate may no longer be valid, so drop the connection.
@@ -158,15 +158,19 @@ class Front:
         try:
             newcomer.count_as_unauthenticated()
         except Overloaded:
-            usage, clients = newcomer.usage, self._clients.values()
-            idle = (
-                client for client in clients if client.is_idle and client.client_info.usage is usage
-            )
-            if (oldest := next(idle, None)) is None:
+            oldest = self._oldest_idle_beside(newcomer)
+            if oldest is None:
                 raise
             oldest.abort()
             oldest.client_info.leave()
             newcomer.count_as_unauthenticated()
+
+    def _oldest_idle_beside(self, newcomer: ClientInfo) -> FrontClient | None:
+        """Return the oldest idle client that counts toward the same limit as ``newcomer``."""
+        for client in self._clients.values():
+            if client.is_idle and client.client_info.usage is newcomer.usage:
+                return client
+        return None
 
     def verify_again(self) -> None:
         """Disconnect all clients that authenticated with a certificate.

@@ -17,7 +17,8 @@ class XdsListener(ExtensionListener):
 
     def __init__(self, config: ServerConfig) -> None:
         super().__init__(config)
-        port, tls_port = map(config.api_options.get, ("xds_port", "xds_tls_port"))
+        port = config.api_options.get("xds_port")
+        tls_port = config.api_options.get("xds_tls_port")
         if port is None and tls_port is None:
             port = XDS_PORT if config.native_port else 0
         self.needs_certificate = tls_port is not None

@@ -58,11 +58,13 @@ class LoadReports(ReportReader):
                     self.tally.calls[service, "failed"] += cluster.total_dropped_requests
                 for stats in cluster.upstream_locality_stats:
                     self._count(service, stats)
-                    if (cost := cost + _ITEM_COST) >= STEP_COST:
+                    cost += _ITEM_COST
+                    if cost >= STEP_COST:
                         yield cost
                         cost = 0
 
-            if (cost := cost + _ITEM_COST + len(name) // CHARS_PER_ENTRY) >= STEP_COST:
+            cost += _ITEM_COST + len(name) // CHARS_PER_ENTRY
+            if cost >= STEP_COST:
                 yield cost
                 cost = 0
         yield cost

@@ -60,7 +60,11 @@ _parse_cached: Final = name_cache(_CACHED)(_parse)
 def variant_of(name: str) -> Variant:
     """Return the variant that a resource name selects."""
     suffix = name.partition(":")[2]
-    return HTTP2 if suffix == HTTP2 else GRPC if suffix == GRPC else HTTP1
+    if suffix == HTTP2:
+        return HTTP2
+    if suffix == GRPC:
+        return GRPC
+    return HTTP1
 
 
 def is_canonical(name: str) -> bool:
@@ -86,7 +90,8 @@ def short_resource(name: str, namespace: str) -> str:
 
 
 def _renamed(name: str, convert: Callable[[str, str], str], namespace: str) -> str:
-    if not namespace or not (service := service_of(name)):
+    service = service_of(name) if namespace else ""
+    if not service:
         return name
     _, colon, suffix = name.partition(":")
     return name_of(convert(service, namespace)) + colon + suffix

@@ -117,10 +117,13 @@ class ReportBudget:
 
         ``cost`` is the estimate in log entries. It is charged if there is no measurement.
         """
-        if (second := floor(self._clock())) != self._second:
-            self._second, self._spent = second, SharedLimit(CPU_US_PER_S)
+        second = floor(self._clock())
+        if second != self._second:
+            self._second = second
+            self._spent = SharedLimit(CPU_US_PER_S)
 
-        if has_room := self._spent.room(account) > 0:
+        has_room = self._spent.room(account) > 0
+        if has_room:
             cost_us = cost * _ENTRY_US
             if measured_us is not None:
                 cost_us = min(round(measured_us), cost_us * _OVERRUN_MAX)
@@ -166,14 +169,18 @@ class ReportStream:
     async def run(self, context: _Context) -> None:
         """Read the stream until the client closes it."""
         await context.send_initial_metadata(())
-        if request := self._reader.request(interval_s := self._wanted_interval_s()):
+        interval_s = self._wanted_interval_s()
+        if request := self._reader.request(interval_s):
             self._requested_s = interval_s
             await context.write(request)
 
         try:
             async with asyncio.TaskGroup() as group:
                 reporting = group.create_task(self._report_regularly())
-                while isinstance(data := cast("object", await context.read()), bytes):
+                while True:
+                    data = cast("object", await context.read())
+                    if not isinstance(data, bytes):
+                        break  # The client closed its side of the stream.
                     await self._receive(data)
                     del data  # An idle stream must not hold its last message.
                     self._check_interval()
@@ -187,11 +194,14 @@ class ReportStream:
 
     def _check_interval(self) -> None:
         """End the stream if its interval must change, as grpc-go reads only the first response."""
-        if (requested_s := self._requested_s) is None:
+        requested_s = self._requested_s
+        if requested_s is None:
             return
         # The store does not wait for the start of a longer period.
-        self._is_partial |= requested_s > _LEEWAY * self._traffic.interval_ms / 1000
-        if not 1 / _LEEWAY <= requested_s / self._wanted_interval_s() <= _LEEWAY:
+        if requested_s > _LEEWAY * self._traffic.interval_ms / 1000:
+            self._is_partial = True
+        ratio = requested_s / self._wanted_interval_s()
+        if not 1 / _LEEWAY <= ratio <= _LEEWAY:
             raise Unavailable("The interval between load reports has changed. Reconnect.")
 
     async def _receive(self, data: bytes) -> None:
@@ -217,7 +227,8 @@ class ReportStream:
         began_s = thread_time()
         for cost in self._reader.read(data):
             self._note_counts()
-            if cost and not budget.take(account, cost, (thread_time() - began_s) * 1e6):
+            took_us = (thread_time() - began_s) * 1e6
+            if cost and not budget.take(account, cost, took_us):
                 self._is_partial = True
                 break
             await pause()

@@ -19,7 +19,6 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
-from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -186,10 +185,14 @@ def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Messa
 
 
 def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
-    for_grpc = () if variant_of(name) == HTTP1 else assignments.grpc_localities
-    if variant_of(name) == GRPC:
-        for_grpc = assignments.ring_localities or for_grpc
-    return {"cluster_name": name, "endpoints": for_grpc or assignments.localities}
+    variant = variant_of(name)
+    if variant == GRPC and assignments.ring_localities:
+        localities = assignments.ring_localities
+    elif variant != HTTP1 and assignments.grpc_localities:
+        localities = assignments.grpc_localities
+    else:
+        localities = assignments.localities
+    return {"cluster_name": name, "endpoints": localities}
 
 
 def assignments_of(
@@ -197,13 +200,16 @@ def assignments_of(
 ) -> Steps[Assignments]:
     """Encode the localities of a service."""
     usable = yield from localities_of(records, rule)
-    has_peers = sum(len(locality.endpoints) for locality in usable) > 1
+    endpoints = [endpoint for locality in usable for endpoint in locality.endpoints]
+    has_peers = len(endpoints) > 1
 
     for_grpc: tuple[bytes, ...] = ()
-    if any(any(map(attrgetter("for_grpc"), locality.endpoints)) for locality in usable):
+    if any(endpoint.for_grpc for endpoint in endpoints):
         for_grpc = yield from _localities(usable, is_grpc=True)
 
-    for_ring = yield from _localities(_ring_localities(usable) if grpc_hash_policy(calls) else ())
+    for_ring: tuple[bytes, ...] = ()
+    if grpc_hash_policy(calls):
+        for_ring = yield from _localities(_ring_localities(usable))
     localities = yield from _localities(usable)
     return Assignments(localities, has_peers, grpc_localities=for_grpc, ring_localities=for_ring)
 
@@ -239,7 +245,10 @@ def _localities(
         # Concatenating encoded messages merges their fields.
         parts = [encode(_LOCALITY, header)]
         for endpoint in locality.endpoints:
-            parts.append(_endpoint((endpoint.for_grpc or endpoint) if is_grpc else endpoint))
+            if is_grpc and endpoint.for_grpc:
+                parts.append(_endpoint(endpoint.for_grpc))
+            else:
+                parts.append(_endpoint(endpoint))
             yield
         encoded.append(b"".join(parts))
     return tuple(encoded)
@@ -301,7 +310,8 @@ class ResourceCache:
         If a large service changes meanwhile, ``find`` returns the earlier state, and
         ``is_outdated`` returns True.
         """
-        service = service_of(name := full_resource(requested, namespace))
+        name = full_resource(requested, namespace)
+        service = service_of(name)
         key = kind, requested, _spelling_of(kind, requested, namespace)
         if not self._is_known(service) or key in self._cache.get(service, ()):
             return
@@ -314,7 +324,8 @@ class ResourceCache:
                 is_needed = not before or self.is_outdated(kind, name)
                 if self._prepared.get(service) is before and is_needed:
                     revision = catalog.service_revision(service)
-                    rule, calls = catalog.routing(service), catalog.call_settings(service)
+                    rule = catalog.routing(service)
+                    calls = catalog.call_settings(service)
                     steps = assignments_of(catalog.records(service), rule, calls)
                     self._prepared[service] = revision, await in_slices(steps)
 
@@ -322,10 +333,12 @@ class ResourceCache:
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
-        prepared = self._prepared.get(service := service_of(name))
+        service = service_of(name)
+        prepared = self._prepared.get(service)
         if prepared is None or not _uses_instances(kind, name):
             return False
-        return prepared[0] != self._catalog().service_revision(service)
+        revision, _ = prepared
+        return revision != self._catalog().service_revision(service)
 
     def _is_known(self, service: ServiceName) -> bool:
         return self._catalog().service(service) is not None
@@ -338,7 +351,8 @@ class ResourceCache:
         listener. Keeping the listener also avoids a problem in grpc-js 1.14, which ignores a
         listener that is deleted and later restored unchanged.
         """
-        service = service_of(name := full_resource(requested, namespace))
+        name = full_resource(requested, namespace)
+        service = service_of(name)
         if not service:
             return None
 
@@ -375,7 +389,8 @@ class ResourceCache:
             return _EMPTY
 
         if service in self._prepared and is_large(catalog.rows(service)):
-            return self._prepared[service][1]
+            _, assignments = self._prepared[service]
+            return assignments
 
         self._prepared.pop(service, None)
         if service not in self._current:

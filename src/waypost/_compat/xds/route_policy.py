@@ -90,7 +90,8 @@ def grpc_routes(calls: CallSettings) -> list[Route]:
 
     routes: list[Route] = []
     # gRPC rejects a policy with no retries.
-    if retries := (calls.max_attempts or DEFAULT_MAX_ATTEMPTS) - 1:
+    retries = (calls.max_attempts or DEFAULT_MAX_ATTEMPTS) - 1
+    if retries:
         retry = {"retry_on": "unavailable", "num_retries": {"value": retries}}
         repeatable = {**action, "retry_policy": retry}
         routes = [Route(path, [], GRPC, repeatable) for path in _grpc_matches(calls)]
@@ -118,16 +119,23 @@ def _envoy_hash_policy(calls: CallSettings) -> list[Message]:
 
 def _grpc_matches(calls: CallSettings) -> Iterator[Message]:
     """Yield the path of each idempotent gRPC call."""
-    return filter(None, (_path_match(glob) for glob in calls.idempotent if " " not in glob))
+    for glob in calls.idempotent:
+        if " " in glob:  # The pattern has an HTTP method.
+            continue
+        if path := _path_match(glob):
+            yield path
 
 
 def _http_matches(calls: CallSettings) -> Iterator[tuple[Message, list[Message]]]:
     """Yield the path and the headers of each idempotent HTTP request."""
     for glob in calls.idempotent:
         method, _, path_glob = glob.partition(" ")
-        if not glob.startswith("/") and (path := _path_match(path_glob or "*")):
-            is_method = {"name": ":method", "string_match": {"exact": method}}
-            yield path, [] if method == "*" else [is_method]
+        if glob.startswith("/"):
+            continue
+        if path := _path_match(path_glob or "*"):
+            is_method: Message = {"name": ":method", "string_match": {"exact": method}}
+            headers: list[Message] = [] if method == "*" else [is_method]
+            yield path, headers
 
 
 def _path_match(glob: str) -> Message | None:

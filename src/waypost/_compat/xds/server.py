@@ -193,7 +193,8 @@ class XdsServer:
         self._listener: TlsListener | None = None
         self._certificates = ClientCertificates(node.keys)
 
-        self._dismissals = self._dismisses_ns = 0
+        self._dismissals = 0
+        self._dismisses_ns = 0
         node.on_tick.append(self._dismiss_if_cut_off)
         self._is_stopping = False
         registry.metrics.add(self.streams.metrics)
@@ -305,13 +306,15 @@ class XdsServer:
             front_client = None
             certificate = b""
             if isinstance(call, TunneledCall):
-                host, is_exposed = call.address, call.is_exposed
+                host = call.address
+                is_exposed = call.is_exposed
             elif not is_behind_front:
                 host, is_exposed = _peer_of(context, self._host)
             elif self._front is not None:
                 front_client = self._front.client_of(context.peer())
                 is_exposed = False
-                host, certificate = front_client.client_info.address, front_client.certificate
+                host = front_client.client_info.address
+                certificate = front_client.certificate
             else:
                 raise Unavailable("The xDS server is starting. Try again.")
 
@@ -333,7 +336,10 @@ class XdsServer:
             if front_client is not None:
                 at_end.enter_context(front_client.carrying_stream())
             with share_of(identity_usage(principal), what, STREAMS_MAX):
-                yield None if self.mode == "open" else principal, client_info
+                if self.mode == "open":
+                    yield None, client_info
+                else:
+                    yield principal, client_info
 
     def namespace_of(self, context: _Context, client_info: ClientInfo) -> str:
         """Return the default namespace of an admitted stream, unless its client selects one."""
@@ -357,7 +363,10 @@ class XdsServer:
         """End the open streams, because their clients would miss the changes of the other nodes."""
         if not self._node.is_cut_off:
             self._dismisses_ns = 0
-        elif (now_ns := self._node.clock()) >= self._dismisses_ns:
+            return
+
+        now_ns = self._node.clock()
+        if now_ns >= self._dismisses_ns:
             self._dismisses_ns = now_ns + _DISMISS_NS
             self._dismissals += 1
             self.streams.wake_all()
@@ -483,7 +492,8 @@ class _StreamHandler:
             has_left = False
             raise
         finally:
-            endpoints, waited_s = self.stream.endpoints, time.monotonic() - self._written_s
+            endpoints = self.stream.endpoints
+            waited_s = time.monotonic() - self._written_s
             is_silent = bool(endpoints and endpoints.outstanding) and waited_s > _UNANSWERED_S
             self.consumer.end(is_cut_off=not has_left or is_silent or is_cut_off())
 
@@ -520,7 +530,8 @@ class _StreamHandler:
 
         self._client_info.hold_more(WATCHED, stream.size - self._size)
         self._size = stream.size
-        self._client = self._view.client = self._client or client
+        self._client = self._client or client
+        self._view.client = self._client
         self.consumer.update(self._client)
 
         if refusal is not None:
@@ -536,7 +547,7 @@ class _StreamHandler:
 
     async def _write(self) -> None:
         principal = self._principal
-        grants = principal and principal.identity.grants
+        grants = None if principal is None else principal.identity.grants
         while True:
             self._check()
 
@@ -568,14 +579,20 @@ class _StreamHandler:
         namespace = self._view.namespace
         prepared: set[Kind] = set()
         # An ACK that arrives meanwhile can make the resources of another kind due.
-        while pending := [each for each in self.stream.due() if each[0] not in prepared]:
+        while True:
+            pending = [(kind, name) for kind, name in self.stream.due() if kind not in prepared]
+            if not pending:
+                break
             async for kind, name in cooperatively(pending):
                 prepared.add(kind)
                 await cache.prepare(kind, name, namespace)
 
         self._check()
-        due = ((kind, full_resource(name, namespace)) for kind, name in self.stream.due())
-        outdated = [service_of(name) for kind, name in due if cache.is_outdated(kind, name)]
+        outdated: list[str] = []
+        for kind, name in self.stream.due():
+            full_name = full_resource(name, namespace)
+            if cache.is_outdated(kind, full_name):
+                outdated.append(service_of(full_name))
 
         response = self.stream.take()
         self.consumer.update(self._client)
@@ -592,8 +609,9 @@ async def ending_with_status(context: _Context) -> AsyncGenerator[None]:
     try:
         yield
     except* WaypostError as errors:
-        status = code_of(errors.exceptions[0], _STATUSES), str(errors.exceptions[0])
-        if isinstance(errors.exceptions[0], TokenExpired):
+        error = errors.exceptions[0]
+        status = code_of(error, _STATUSES), str(error)
+        if isinstance(error, TokenExpired):
             context.set_trailing_metadata(((ERROR_HEADER, TokenExpired.code),))
     except* grpc.aio.InternalError:
         is_gone = True  # A write failed, because the client has disconnected.
@@ -608,7 +626,8 @@ async def ending_with_status(context: _Context) -> AsyncGenerator[None]:
 @contextlib.asynccontextmanager
 async def room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
     """Wait until a client has room for another unread response, and limit the time to send it."""
-    if size <= WRITE_BUFFER_BYTES or (usage := client_info.usage) is None:
+    usage = client_info.usage
+    if size <= WRITE_BUFFER_BYTES or usage is None:
         yield
         return
 

@@ -70,9 +70,11 @@ class SotwStream(XdsStream[_SotwSubscription]):
             return None
 
         refusal = subscription.settle(request.nonce, request.error)
-        subscription.has_responded = subscription.has_responded or bool(request.nonce)
+        if request.nonce:
+            subscription.has_responded = True
         has_changed = self._set_names(subscription, request.names)
-        if not request.nonce and (subscription.has_responded or not has_changed):
+        starts_over = not request.nonce and (subscription.has_responded or not has_changed)
+        if starts_over:
             self._begin_again(subscription)
         return refusal
 
@@ -85,10 +87,10 @@ class SotwStream(XdsStream[_SotwSubscription]):
 
     def _set_names(self, subscription: _SotwSubscription, names: tuple[str, ...]) -> bool:
         """Replace the subscribed names, and return True if that changed the subscription."""
-        subscription.has_named = subscription.has_named or bool(names)
-        is_wild = WILDCARD in names or (
-            subscription.kind in FULL_STATE_KINDS and not subscription.has_named
-        )
+        if names:
+            subscription.has_named = True
+        is_implicitly_wild = subscription.kind in FULL_STATE_KINDS and not subscription.has_named
+        is_wild = WILDCARD in names or is_implicitly_wild
         was_wild = subscription.wildcard
 
         # Every ACK repeats the subscription, and this comparison is much faster than the rest.
@@ -139,7 +141,8 @@ class SotwStream(XdsStream[_SotwSubscription]):
                 subscription.owes = True
 
         # A full-state response must wait for all steps, because it deletes the omitted resources.
-        if not subscription.owes or (subscription.dirty and (is_whole or not changed)):
+        needs_more_steps = bool(subscription.dirty) and (is_whole or not changed)
+        if needs_more_steps or not subscription.owes:
             return None
 
         subscription.owes = False

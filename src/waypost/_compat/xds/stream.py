@@ -254,7 +254,10 @@ class Subscription(Generic[_Sent]):
 
     def check_receipts(self) -> None:
         """Confirm the receipts whose resources the client has accepted or no longer uses."""
-        for receipt in list(self._receipts) if self.outstanding is None else ():
+        if self.outstanding is not None:
+            return
+
+        for receipt in list(self._receipts):
             if not receipt.unread and receipt.names.isdisjoint(self._rejected):
                 receipt.confirm()
 
@@ -296,7 +299,8 @@ class Subscription(Generic[_Sent]):
 
             # This is a faster form of ``covers``. A name without a service is dirty, so ``refresh``
             # will check it.
-            if not (self.lists_all and (service is None or is_canonical(name))):
+            is_covered = self.lists_all and (service is None or is_canonical(name))
+            if not is_covered:
                 self.sent.pop(name, None)
 
     def begin_wildcard(self, source: Source) -> None:
@@ -308,7 +312,8 @@ class Subscription(Generic[_Sent]):
     def end_wildcard(self) -> None:
         """End the wildcard subscription, if there is one."""
         if self.wildcard:
-            self.wildcard, self._unlisted = False, iter(())
+            self.wildcard = False
+            self._unlisted = iter(())
             self.sent = {name: sent for name, sent in self.sent.items() if name in self.names}
 
     @property
@@ -359,8 +364,14 @@ class Subscription(Generic[_Sent]):
 
     def due(self) -> list[str]:
         """Return the dirty names for the next step."""
-        names = list(islice(self.dirty, NAMES_AT_ONCE)) if self.outstanding is None else []
-        return names[: bisect(list(accumulate(map(len, names))), _CHARS_AT_ONCE) + 1]
+        if self.outstanding is not None:
+            return []
+
+        # Stop after the name that exceeds ``_CHARS_AT_ONCE``, so that a step has at least one name.
+        names = list(islice(self.dirty, NAMES_AT_ONCE))
+        running_lengths = list(accumulate(map(len, names)))
+        fitting = bisect(running_lengths, _CHARS_AT_ONCE)
+        return names[: fitting + 1]
 
     def end_step(self) -> bool:
         """Return True if the step has completed a pass, and then make the postponed names dirty."""
@@ -382,7 +393,8 @@ class Subscription(Generic[_Sent]):
             self._list_more()
 
         if name in self.names and self.names[name] is None:
-            service = self.names[name] = service_of(full_resource(name, source.namespace))
+            service = service_of(full_resource(name, source.namespace))
+            self.names[name] = service
             self._by_service.setdefault(service, {})[name] = None
             self._note_service(service, is_subscribed=True)
         if self.lists_all and ":" not in name:
@@ -499,14 +511,17 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
         for kind in IN_ORDER:
             subscription = self._subscriptions.get(kind)
-            if subscription is not None and self._may_send(subscription):
-                if subscription.is_unsupported:
-                    # An empty response would make Envoy delete its listeners without a warning.
-                    subscription.owes = False
-                subscription.outstanding = self._compose(subscription)
-                subscription.check_receipts()
-                if not subscription.end_step() or subscription.outstanding is not None:
-                    return subscription.outstanding
+            if subscription is None or not self._may_send(subscription):
+                continue
+
+            if subscription.is_unsupported:
+                # An empty response would make Envoy delete its listeners without a warning.
+                subscription.owes = False
+            subscription.outstanding = self._compose(subscription)
+            subscription.check_receipts()
+            has_finished_pass = subscription.end_step()
+            if not has_finished_pass or subscription.outstanding is not None:
+                return subscription.outstanding
 
         if clusters and (routes is None or routes.is_idle):
             clusters.remove_retired()
@@ -517,7 +532,8 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
         Envoy holds back a changed cluster, and all later ones, until it gets the endpoints again.
         """
-        if (endpoints := self.endpoints) is not None:
+        endpoints = self.endpoints
+        if endpoints is not None:
             for name in clusters.replaced:
                 if endpoints.sent.pop(name, None) is not None:
                     endpoints.dirty[name] = None

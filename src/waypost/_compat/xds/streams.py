@@ -87,7 +87,8 @@ class XdsStreams:
         self._stop: Callable[[], None] | None = None
         self._changed: dict[ServiceName, None] = {}
         self._to_wake: dict[OpenStream, None] = {}
-        self._is_in_round = self._is_touched = False
+        self._is_in_round = False
+        self._is_touched = False
         self._loop = asyncio.get_running_loop()
         self._refusals: set[tuple[Kind, str]] = set()
         self.responses = 0
@@ -213,9 +214,8 @@ class XdsStreams:
         self._begin_round()
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        self._touch(
-            [*batch.rerouted, *(change.record.instance.service for change in batch.changes)]
-        )
+        changed = [change.record.instance.service for change in batch.changes]
+        self._touch([*batch.rerouted, *changed])
 
     def _touch(self, names: Iterable[ServiceName]) -> None:
         services = dict.fromkeys(names)

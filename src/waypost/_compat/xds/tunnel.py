@@ -228,5 +228,10 @@ class TunnelProtocol(QuietStreamProtocol):
 def _close(transport: asyncio.BaseTransport) -> None:
     """Close a connection, without waiting for an agent that does not read."""
     writable = cast("asyncio.WriteTransport", transport)
-    if not writable.is_closing():
-        (writable.abort if writable.get_write_buffer_size() else writable.close)()
+    if writable.is_closing():
+        return
+
+    if writable.get_write_buffer_size():
+        writable.abort()
+    else:
+        writable.close()
