@@ -53,6 +53,7 @@ def read_connection_file(path: str) -> str:
         _private[path] = os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode()
     if path in _private:
         return _private[path]
+
     try:
         with open(path) as file:
             text = file.read()
@@ -60,6 +61,7 @@ def read_connection_file(path: str) -> str:
         if path in _read_as_root:
             return _read_as_root[path]
         raise
+
     if _links_to_private(path, path):
         _private[path] = text
     elif hasattr(os, "geteuid") and os.geteuid() == 0:
@@ -81,11 +83,13 @@ def retain_connection_file(env: MutableMapping[Any, Any]) -> None:
     """
     if not str(env.get(ADDRESS_VARIABLE)).startswith("@"):
         return
+
     path = str(env[ADDRESS_VARIABLE])[1:]
     is_held = inherited_descriptor(path) is not None
     if is_held or os.path.isfile(path):  # A pipe can be read only once.
         with suppress(OSError, UnicodeDecodeError):  # The first call reports the error.
             read_connection_file(path)
+
     if path in _private and not (is_held and os.access(path, os.R_OK)):
         env[ADDRESS_VARIABLE] = in_private_file(_private[path])
 

@@ -50,13 +50,13 @@ class Extension(NamedTuple):
 def extensions() -> dict[str, Extension]:
     """Return the extensions by the names of their folders, in alphabetical order."""
     modules = pkgutil.iter_modules([str(Path(__file__).with_name("_compat"))])
-    names = sorted(each.name for each in modules if each.ispkg)
+    names = sorted(module.name for module in modules if module.ispkg)
     return {name: import_module(f"{_PACKAGE}.{name}").EXTENSION for name in names}
 
 
 def apis() -> dict[str, Extension]:
     """Return the extensions that ``serve --with`` can enable."""
-    return {name: each for name, each in extensions().items() if each.listener}
+    return {name: extension for name, extension in extensions().items() if extension.listener}
 
 
 def absolute(name: str, part: str) -> str:

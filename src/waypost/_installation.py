@@ -44,6 +44,7 @@ class Installation:
         """
         if 0 <= time() - self._loaded_at < _STARTING_S or not self._has_changed(module):
             return
+
         message = (
             f"Waypost's files in {self._directory} have changed since this program started. "
             "Restart the whole program, because a reload would mix two builds."
@@ -52,6 +53,7 @@ class Installation:
         if self._logged_pid != os.getpid():
             self._logged_pid = os.getpid()
             _log(message)
+
         if not _is_application_loading():
             refused_modules.add(module)
             raise RestartNeededError(message, name=module)
@@ -64,6 +66,7 @@ class Installation:
         if self._stamp_of("__init__.py") != self._stamp:
             # An installer replaces every file, which is harmless if it installs the same commit.
             return not self._commit
+
         # Git and rsync replace only the files that differ. Their times mean nothing if the files
         # are newer than this machine's clock.
         path = os.path.join(*module.split(".")[1:])

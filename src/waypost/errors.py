@@ -408,6 +408,7 @@ def shortened(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
     if len(text) > 2 * (scanned := chars_max + _SECRET_CHARS_MAX):
         text = f"{text[:scanned]}...{text[-scanned:]}"
     text = redacted(text)
+
     if len(text) <= chars_max:
         return text
     half = (chars_max - 3) // 2

@@ -166,6 +166,7 @@ class ServiceRegistry:
                 )
             self._embedded = _start_embedded()
             self.address = self._embedded.server.native_address
+
         try:
             # Don't cache an embedded registry's data on disk, because the registry exits with this
             # process.
@@ -176,6 +177,7 @@ class ServiceRegistry:
             if self._embedded is not None:
                 self._embedded.stop()
             raise
+
         self._views: dict[tuple[str, PolicyName | PolicyFunction | None], BlockingService] = {}
         self._registered: dict[tuple[str, str], BlockingRegistration] = {}
         self._lock = threading.Lock()
@@ -225,6 +227,7 @@ class ServiceRegistry:
         with self._lock:
             if (name, url) in self._registered:
                 return
+
         registration = self._client.register(
             name,
             host=host,
@@ -237,9 +240,10 @@ class ServiceRegistry:
             checks=checks,
             wait=wait,
         )
+
         with self._lock:
-            twin = self._registered.setdefault((name, url), registration)
-        if twin is not registration:  # Another thread registered the URL first.
+            first = self._registered.setdefault((name, url), registration)
+        if first is not registration:  # Another thread registered the URL first.
             registration.deregister()
 
     def deregister(self, name: str, url: str) -> None:
@@ -262,6 +266,7 @@ class ServiceRegistry:
         if registration is not None:
             registration.leave()
             return
+
         try:
             instances = self._client.resolve(name, health="any").instances
         except MissingSites:  # Only local instances can be deregistered, and there are none.
@@ -589,6 +594,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         self._url = url
         self._options = options
         self.key = choice.key
+
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
         self.needs_tls = url.startswith("https:")
@@ -598,10 +604,12 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
         self._chosen = choice.endpoint
+
         self._headers = httpx2.Headers(options.get("headers"))
         self._timeouts = timeouts = http.timeouts_of(options)
         self.read_timeout_s = timeouts["read"]
         timeout_s = timeout_of_call(timeouts["connect"], timeouts["read"])
+
         route = shared_route(choice.service)
         super().__init__(router, route, method, _is_replayable(options), timeout_s)
 
@@ -619,6 +627,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         if endpoint is not self._chosen:
             base = url_of(endpoint.instance)
             url = base.rstrip("/") + self._suffix if self._suffix else base
+
         keep_alive = self._may_reuse and self.is_idempotent and len(self.tried) == 1
         options = self._options.copy()
         instance = endpoint.instance
@@ -626,11 +635,13 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             client = self._http.secured_client(context, keep_alive=keep_alive)
         else:
             client = self._http.client(keep_alive=keep_alive)
+
         self._has_sent = False
         options["headers"] = headers = self._library.Headers(self._headers)
         headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
         if server_name := self.settings.server_name:
             headers.setdefault("host", server_name)
+
         options["timeout"] = self._library.Timeout(**timeouts_of_attempt(self._timeouts, self))
         extensions: Mapping[str, Any] = options.get("extensions") or {}
         trace = partial(self._trace, extensions.get("trace"))
@@ -719,6 +730,7 @@ class ServiceConsumer:
             validate_service(name)
         if policy is not None:
             validate_policy(policy)
+
         self.name = name
         self._given = registry
         self._registry = registry or ServiceRegistry()
@@ -764,10 +776,12 @@ class ServiceConsumer:
                 "ServiceConsumer('orders').",
                 field="name",
             )
+
         registry = registry or self._registry
         service = self._service(registry, name)
         endpoint = service.pick_for_call(key)
         url = url_of(endpoint.instance)
+
         with self._lock:
             last = self._chosen.pop(_origin(url), None)
             is_ambiguous = last is not None and (
@@ -842,6 +856,7 @@ class ServiceConsumer:
         choice = self._chosen.get(_origin(url))
         if choice is None:
             return self._http.client_for_other_hosts().request(method, url, **options)
+
         if choice.service.is_released:  # Failing over requires the current providers.
             with suppress(WaypostError):
                 service = self._service(choice.registry, verbatim(choice.service.name))

@@ -45,11 +45,13 @@ def modules_for(graph: Any) -> list[str]:
             modules.add(node.identifier)
             if "waypost" in (own := set(_words_in(node.code))):
                 words |= own
+
     # Also bundle an integration if its library is bundled, because its name may be computed.
     wanted = _WITHOUT_LIBRARY | words | modules
     needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
     patches = SERVER_PATCHES | CLIENT_PATCHES if "instrument" in words else SERVER_PATCHES
     needed += [f"waypost.integrations.{patches[name]}" for name in patches if name in modules]
+
     if "instrument" in words:
         needed.append("waypost.integrations._instrument.spawned_workers")
     if "ServiceConsumer" in words:

@@ -205,11 +205,14 @@ def _build_diagnostics(
     missing = MissingServices(node, registry.unfiltered, traffic)
     states = ServiceStates(node, missing, traffic, faults)
     monitor = Monitor(node, missing, traffic, survey, states)
+
     disk = DiskSpace(node)
     reports = NodeReports(node, node.peers, disk, backup_schedule)
+
     registry.metrics.add(disk.metrics)
     registry.metrics.add(monitor.agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
+
     return Diagnostics(
         registry,
         reports,
@@ -285,20 +288,20 @@ class Server:
             "--http-port": config.http_port,
             "--dns-port": config.dns_port,
         }
-        for each in self._extensions.values():
-            ports |= each.ports
+        for extension in self._extensions.values():
+            ports |= extension.ports
         return ports | self._tls_ports
 
     @property
     def _tls_ports(self) -> dict[str, int | None]:
         ports = {"--https-port": self.config.effective_https_port}
-        for each in self._extensions.values():
-            ports |= each.tls_ports
+        for extension in self._extensions.values():
+            ports |= extension.tls_ports
         return ports
 
     def listener(self, kind: type[_L]) -> _L | None:
         """Return the running listener of the given class, or None if there is none."""
-        return next((each for each in self._listeners if isinstance(each, kind)), None)
+        return next((listener for listener in self._listeners if isinstance(listener, kind)), None)
 
     async def start(self) -> None:
         """Recover the node's data, then start the listeners.
@@ -311,12 +314,14 @@ class Server:
             Invalid: The configuration is inconsistent.
         """
         self._extensions = load_apis(self.config)
+
         try:
             await self._open_links()
             port = await self._open_node()
         except BaseException:
             await self._close_links()
             raise
+
         try:
             await self._serve(port)
         except BaseException:
@@ -371,8 +376,9 @@ class Server:
         keys = await open_keys(config.node)
         if config.tls_files is not None:
             self._certificate = ServerCertificate(UsersFiles(*config.tls_files))
+
         wants_tls = config.https_port is not None or any(
-            each.needs_certificate for each in self._extensions.values()
+            extension.needs_certificate for extension in self._extensions.values()
         )
         if wants_tls and self._certificate is None and not keys.trusted:
             raise Invalid(
@@ -380,6 +386,7 @@ class Server:
                 "to generate one, or provide your own with --tls-cert and --tls-key.",
                 field="tls-cert",
             )
+
         port = NativePort(config.host, config.native_port, keys)
         self.addresses["native"] = join_host_port(*await port.open())
         try:
@@ -413,14 +420,17 @@ class Server:
         advertised, _ = split_host_port(config.node.address or self.native_address)
         own_host = "" if is_loopback(config.host) else advertised
         dialer = Dialer(AllowedAddresses(config.check_allow, own_host=own_host))
+
         links = self._links
         sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
         self.registry = registry = NodeRegistry(self.node, sites, self.addresses, config.limits)
+
         backups = None
         if config.backup_dir is not None:
             backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
         schedule = None if backups is None else backups.schedule
         self.features = features = build_features(registry, dialer, schedule, config)
+
         self._context = context = ListenerContext(
             config,
             self.node,
@@ -431,18 +441,22 @@ class Server:
             self._extensions,
             self._listeners,
         )
-        for each in self._extensions.values():
-            each.attach(context)
+        for extension in self._extensions.values():
+            extension.attach(context)
+
         native = NativeListener(context)
         self.native = native.server
         await self._start_listeners([native])
         self._checks = features.check_runner
         self._checks.start()
+
         await self._wait_for_peers()
         may_be_open = not self.config.node.must_be_secured
         await wait_until_secured(self.registry, may_be_open=may_be_open)
+
         await self._start_listeners(client_listeners(self._context))
         await self._open_secured_ports()
+
         self._start_task(self._follow_securing(), "task that opens the TLS ports")
         if backups is not None:
             self._start_task(backups.run(), "scheduled backup")
@@ -492,11 +506,13 @@ class Server:
             http = self.listener(HttpListener)
             operators = OperatorListener(self._context, None if http is None else http.server)
             await self._start_listeners([operators])
+
         if self._certificate is None and node.fingerprint:
             self._certificate = ServerCertificate(
                 SignedByRegistry(node.keys, lambda: _certificate_names(config)),
                 lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
             )
+
         if self._certificate is not None and not self._is_tls_started:
             self._is_tls_started = True
             await self._start_tls(self._certificate)
@@ -505,6 +521,7 @@ class Server:
         self.node.keys.on_change.append(certificate.renew)
         for listener in list(self._listeners):
             await listener.start_tls(certificate)
+
         if any(name == "https" or name.endswith("_tls") for name in self.addresses):
             self.registry.metrics.add(
                 lambda: [metric("waypost_certificate_left_seconds", round(certificate.left_s()))]

@@ -212,7 +212,7 @@ class HttpListener(Listener):
         self.server = HttpServer(dispatcher, registry.files, config.host, port, self._reserve)
 
     def _reserve(self, port: int) -> bool:
-        return all(each.reserve(port) for each in self._context.extensions.values())
+        return all(extension.reserve(port) for extension in self._context.extensions.values())
 
     async def start(self) -> None:
         self._context.publish("http", await self.server.start())
@@ -224,8 +224,8 @@ class HttpListener(Listener):
             self._context.publish("https", address)
 
     async def stop(self) -> None:
-        for each in self._context.extensions.values():
-            each.release()
+        for extension in self._context.extensions.values():
+            extension.release()
         await self.server.stop()
 
 
@@ -283,13 +283,20 @@ def client_listeners(context: ListenerContext) -> list[Listener]:
     listeners = [] if config.http_port is None else http_listeners(context, config.http_port)
     if _serves_dns(config):
         listeners.append(DnsListener(context, config.dns_port or 0))
-    others = (e for name, e in context.extensions.items() if not _extensions.apis()[name].path)
+
+    others = (
+        listener
+        for name, listener in context.extensions.items()
+        if not _extensions.apis()[name].path
+    )
     return [*listeners, *others]
 
 
 def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
     """Return the HTTP listener, and the listeners of the extensions that share its port."""
-    sharing = (each for name, each in context.extensions.items() if _extensions.apis()[name].path)
+    sharing = (
+        listener for name, listener in context.extensions.items() if _extensions.apis()[name].path
+    )
     return [HttpListener(context, port), *sharing]
 
 
@@ -304,7 +311,8 @@ def load_apis(config: ServerConfig) -> dict[str, ExtensionListener]:
     """
     modules = ["dns.server"] if _serves_dns(config) else []
     if config.http_port is not None:
-        modules += (each for each in _HTTP_MODULES if each.split(".")[0] not in config.without)
+        modules += (name for name in _HTTP_MODULES if name.split(".")[0] not in config.without)
+
     for module in modules:
         importlib.import_module(f"waypost._server.api.{module}")
     return {name: _load_listener(name, config) for name in config.apis}
@@ -338,6 +346,7 @@ def _mounted_apis(context: ListenerContext) -> "dict[str, AnyApi]":
             apis[extension.path] = context.extensions[name].http_api()
         elif extension.path:
             apis[extension.path] = DisabledApi(reads, _disabled_message(name, config))
+
     if "prometheus" in config.without:
         message = "The Prometheus API is disabled. Start the node without '--without prometheus'."
         apis["prometheus"] = DisabledApi(reads, message)

@@ -133,6 +133,7 @@ class SharedLimit:
         if capacity is None:
             assert limit is not None
             return max(0, limit - held)
+
         room = fair_room(capacity - self.total, held)
         return room if limit is None else max(0, min(room, limit - held))
 
@@ -146,11 +147,13 @@ class SharedLimit:
         """Count units without checking the limit, or release them if ``count`` is negative."""
         self.total += count
         tenant = tenant_of(account)
+
         accounts = self._accounts.get(tenant) or self._accounts.setdefault(tenant, {})
         if held := accounts.get(account, 0) + count:
             accounts[account] = held
         else:
             accounts.pop(account, None)
+
         if accounts:
             self._by_tenant[tenant] = self._by_tenant.get(tenant, 0) + count
         else:
@@ -190,13 +193,15 @@ class FairQueue(Generic[_T]):
         for tenant, accounts in self._tenants.items():
             if limit is not None and not limit.room_of_tenant(tenant):
                 continue
+
             # Each skipped account holds some units, so the limit also bounds this search.
-            account = next((each for each in accounts if limit is None or limit.room(each)), None)
+            account = next((name for name in accounts if limit is None or limit.room(name)), None)
             if account is not None:
                 accounts.move_to_end(account)
                 item, _ = (items := accounts[account]).popitem(last=False)
                 if not items:
                     del accounts[account]
+
                 self._tenants.move_to_end(tenant)
                 if not accounts:
                     del self._tenants[tenant]

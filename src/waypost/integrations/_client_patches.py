@@ -29,6 +29,7 @@ def is_service(host: str | None) -> bool:
     name = str(host).partition(":")[0].lower().removesuffix(".")
     if not name.endswith(".waypost"):
         return False
+
     from waypost._calls.service_names import candidates_of
 
     return bool(candidates_of(name))

@@ -15,6 +15,7 @@ def lazy_names(package: str, /, **modules: str) -> Callable[[str], object]:
     def load(name: str) -> object:
         if name not in modules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
         module = import_module(modules[name], package)
         names = vars(sys.modules[package])
         if name not in names:  # The import itself defines the name of a submodule.

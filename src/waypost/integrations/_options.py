@@ -92,6 +92,7 @@ def conceal_registry(options: ServeOptions) -> None:
 def validate_hook_options(options: HookOptions) -> None:
     """Raise an error for a wrong option now, because a hook's thread could only log it."""
     check_options(options, HookOptions.__annotations__)
+
     details: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
     details.pop("registry", None)
     if details.pop("drain", 0) < 0 or details.pop("linger", 0) < 0:
@@ -99,11 +100,12 @@ def validate_hook_options(options: HookOptions) -> None:
             "The drain and linger options must not be negative. Pass a number of seconds, or 0.",
             field="drain",
         )
+
     validate_types(**details)
     validate_choice("health", details.get("health", "passing"), HEALTHS)
     validate_tags(details.get("tags", ()))
     validate_own_meta(details.get("meta"))
-    if any(is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()):
+    if any(is_readiness_url(check.http) for check in validate_checks(details.get("checks")) or ()):
         raise Invalid(REASONS["circular"], field="checks")
 
 
@@ -111,7 +113,9 @@ def checked_options(name: str, options: HookOptions) -> dict[str, Any]:
     """Validate a hook's options, and add those of ``waypost.instrument`` that it does not set."""
     validate_service(name)
     validate_hook_options(options)
-    defaults = (values for each, values in automatic.items() if hook_key(each) == hook_key(name))
+    defaults = (
+        values for service, values in automatic.items() if hook_key(service) == hook_key(name)
+    )
     return next(defaults, dict[str, Any]()) | given(options)
 
 

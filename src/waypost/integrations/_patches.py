@@ -67,6 +67,7 @@ def install_on_import(library: str, patch: str, *arguments: object) -> None:
     disabled = os.environ.get(NO_PATCH_VARIABLE, "").lower().replace(",", " ").split()
     if "all" in disabled or library_of(library) in disabled:
         return
+
     if not _patches:
         sys.meta_path.insert(0, _Finder())
     if patch not in _patches.setdefault(library, {}):
@@ -111,11 +112,13 @@ class _Finder:
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         if name not in _patches or (search := (get_ident(), name)) in self._searches:
             return None
+
         self._searches.add(search)
         try:
             spec: Any = find_spec(name)
         finally:
             self._searches.discard(search)
+
         if spec is not None and hasattr(spec.loader, "exec_module"):
             spec.loader = _Loader(name, spec.loader)
         return spec  # type: ignore[no-any-return]
@@ -134,5 +137,6 @@ class _Loader:
         if module.__spec__ is not None:
             module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
+
         for patch in list(_patches[self._library]):
             _install(self._library, patch, module)

@@ -48,10 +48,13 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             f"{app!r} is not an ASGI application. Pass the application itself instead of its "
             "factory, or use waypost.wsgi.registered or waypost.aiohttp.registered."
         )
+
     if (hook := declare(name, options)) in hooks_in(app):
         return app
+
     if not inspect.iscoroutinefunction(type(app).__call__):
         return cast("_App", _HookedFunction(app, hook))
+
     if _is_sanic(app):
         from waypost.integrations._servers.sanic import add_listeners
 
@@ -102,8 +105,9 @@ def _hook_object(app: object, hook: AppHook) -> None:
         reduced = base.__reduce_ex__(app, protocol)
         if isinstance(reduced, str):  # The name of a global object.
             return reduced
+
         create, arguments, *state = reduced
-        create, *arguments = (base if each is type(app) else each for each in (create, *arguments))
+        create, *arguments = (base if part is type(app) else part for part in (create, *arguments))
         return _create_hooked, (hook, create, *arguments), *state
 
     members: dict[str, Any] = {

@@ -50,18 +50,22 @@ def instrument(
                 {"error.type": error} if error else {}
             )
 
-        of_call = labels(report.gave_up and report.attempts[-1].error)
-        duration.record(report.seconds, of_call)
+        call_labels = labels(report.gave_up and report.attempts[-1].error)
+        duration.record(report.seconds, call_labels)
+
         began_ns = time.time_ns() - int(report.seconds * 1e9)
-        span = tracer.start_span(f"call {report.service}", attributes=of_call, start_time=began_ns)
-        for each in report.attempts:
-            attempts.add(1, labels(each.error))
+        span = tracer.start_span(
+            f"call {report.service}", attributes=call_labels, start_time=began_ns
+        )
+        for attempt in report.attempts:
+            attempts.add(1, labels(attempt.error))
             span.add_event(
-                "waypost.attempt", labels(each.error) | {"waypost.choice": str(each.choice)}
+                "waypost.attempt", labels(attempt.error) | {"waypost.choice": str(attempt.choice)}
             )
-            if (chosen := each.choice.chosen) is not None and not each.error:
+            if (chosen := attempt.choice.chosen) is not None and not attempt.error:
                 host, port = split_host_port(chosen.address)
                 span.set_attributes({"network.peer.address": host, "network.peer.port": port})
+
         span.set_attribute("waypost.attempts", len(report.attempts))
         if report.gave_up:
             span.set_status(trace.StatusCode.ERROR, report.gave_up)

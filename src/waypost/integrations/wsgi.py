@@ -49,8 +49,10 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             f"{app!r} is not a WSGI application. Pass the application itself instead of its "
             "factory, or run its server under 'waypost run'."
         )
+
     if (hook := declare(name, options)) in hooks_in(app):
         return app
+
     flask: Any = app
     if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
         flask.wsgi_app = _HookedWsgi(flask.wsgi_app, hook)

@@ -117,6 +117,7 @@ class RegistryController:
                 f"The clock cannot move backward, but seconds is {seconds:g}. Pass 0 or more.",
                 field="seconds",
             )
+
         self._hung.clear()
         left_ns = round(seconds * 1e9)
         await self._ping_all()
@@ -128,13 +129,17 @@ class RegistryController:
             self._node.tick()
             await self._committed()
             await self._end_expired_sessions()
+
         await self._all_applied()
 
     async def _end_expired_sessions(self) -> None:
         """Treat silence as death, so that a removal does not depend on other providers."""
-        for held in list(self._node.sessions):
-            if held.silent is not None and self._clock() >= held.last_contact_ns + held.ttl_ns:
-                await self._server.registry.write([Expire(held.id, held.attachment)])
+        for session in list(self._node.sessions):
+            if (
+                session.silent is not None
+                and self._clock() >= session.last_contact_ns + session.ttl_ns
+            ):
+                await self._server.registry.write([Expire(session.id, session.attachment)])
 
     async def settle(self) -> None:
         """Wait until every responsive client has applied all changes so far."""
@@ -147,13 +152,19 @@ class RegistryController:
         loop = asyncio.get_running_loop()
         until = loop.time() + RESPONSE_TIMEOUT_S
         turns = 0
-        while [c for c in self._responding_connections() if not c.handler.poll_confirmations()]:
+        while [
+            connection
+            for connection in self._responding_connections()
+            if not connection.handler.poll_confirmations()
+        ]:
             if loop.time() > until:
                 return
             turns = await _turn(turns)
 
     def _step_ns(self) -> int:
-        leases = [held.ttl_ns for held in self._node.sessions if held.connection is not None]
+        leases = [
+            session.ttl_ns for session in self._node.sessions if session.connection is not None
+        ]
         return min([DEADLINE_MS * 1_000_000, *leases]) // PINGS_PER_LEASE
 
     async def _ping_all(self) -> None:
@@ -164,10 +175,14 @@ class RegistryController:
         turns = 0
         loop = asyncio.get_running_loop()
         until = loop.time() + RESPONSE_TIMEOUT_S
-        while silent := [each for each in self._responding_connections() if each.echoed < ping]:
+
+        while silent := [
+            connection for connection in self._responding_connections() if connection.echoed < ping
+        ]:
             if loop.time() > until:
                 self._hung.update(silent)
                 return
+
             for connection in silent:
                 if connection not in pinged and connection.handler.is_handshake_done:
                     pinged.add(connection)
@@ -241,6 +256,7 @@ class RegistryController:
         connection = self._connection_of(provider)
         if connection in self._cuts:
             return self._cuts[connection][0]
+
         session = self._node.catalog.sessions.find(connection.handler.session.id)
         assert session is not None, "A provider's connection must have a session."
         cut = Cut(connection, lambda: self._node.revision)
@@ -248,23 +264,25 @@ class RegistryController:
         return cut
 
     def _connection_of(self, provider: Provider) -> NativeConnection:
-        found = [record for record in self._records() if _is_meant(record, provider)]
-        if not found:
+        records = [record for record in self._records() if _is_meant(record, provider)]
+        if not records:
             listed = ", ".join(_described(record) for record in self._records()) or "none"
             raise UnknownInstance(
                 f"The provider {_shown(provider)} is not registered. Known instances: {listed}."
             )
-        sessions = {record.session for record in found}
+
+        sessions = {record.session for record in records}
         if len(sessions) > 1:
-            listed = ", ".join(_described(record) for record in found)
+            listed = ", ".join(_described(record) for record in records)
             raise Invalid(
                 f"The provider {_shown(provider)} is ambiguous. Specify one of these "
                 f"instances: {listed}.",
                 field="provider",
             )
-        held = self._node.sessions.find(sessions.pop())
+
+        session = self._node.sessions.find(sessions.pop())
         for connection in self._native.connections:
-            if held is not None and held.connection is connection.handler.session:
+            if session is not None and session.connection is connection.handler.session:
                 return connection
         raise Invalid(
             f"The provider {_shown(provider)} has no connection to the registry. Let its lease "
@@ -320,6 +338,7 @@ class RegistryController:
                 f"Expected {instances} usable {noun} of {service} within {timeout:g} s, but "
                 f"found {len(self._select(service))}. Registered instances: {registered}."
             ) from None
+
         await self.settle()
 
     async def open_http(self) -> str:
@@ -367,9 +386,11 @@ def _is_meant(record: Record, provider: Provider) -> bool:
             f"{instance.service.partition('/')[2]}/{instance.id}",
             join_host_port(instance.host, instance.port),
         )
+
     registered = getattr(provider, "instance", None)
     if isinstance(registered, Instance):
         return (instance.service, instance.id) == (registered.service, registered.id)
+
     url = getattr(provider, "url", None)
     return isinstance(url, str) and _is_meant(record, url)
 

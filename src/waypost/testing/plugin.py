@@ -37,11 +37,13 @@ def waypost_registry(
 
     if problem := server_problem():
         pytest.fail(problem, pytrace=False)
+
     with registry() as temporary:
         monkeypatch.setenv("WAYPOST", temporary.address)
         for local_setting in "WAYPOST_OVERRIDE", "WAYPOST_REGISTER":
             monkeypatch.delenv(local_setting, raising=False)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("waypost-cache")))
+
         # Discard shared registry clients, which may still be connected to an earlier test's
         # registry.
         close_shared_clients()

@@ -119,12 +119,12 @@ class AllowedAddresses:
         return bool(registered_from) and registered_from == self._own_host
 
     def _judge(self, address: str) -> Verdict:
-        found = read_address(address)
-        if found is None or _is_never_allowed(found):
+        parsed = read_address(address)
+        if parsed is None or _is_never_allowed(parsed):
             return "never"
         if self._networks is None:
             return "registrant" if self._own_host else "always"
-        if any(found in network for network in self._networks):
+        if any(parsed in network for network in self._networks):
             return "always"
         return "registrant" if self._own_host and self._networks else "never"
 
@@ -132,8 +132,10 @@ class AllowedAddresses:
 @name_cache(65_536)
 def network_of(host: str) -> str:
     """Return the key used to group a client's connections: its IPv4 address or IPv6 /64 prefix."""
-    found = read_address(host)
-    return str(IPv6Network((found, 64), False) if isinstance(found, IPv6Address) else found or host)
+    address = read_address(host)
+    return str(
+        IPv6Network((address, 64), False) if isinstance(address, IPv6Address) else address or host
+    )
 
 
 def _is_never_allowed(address: Address) -> bool:
@@ -141,12 +143,18 @@ def _is_never_allowed(address: Address) -> bool:
         return True
     if isinstance(address, IPv4Address):
         return False
-    last = IPv4Address(int(address) & 0xFFFF_FFFF)
+
+    last_32_bits = IPv4Address(int(address) & 0xFFFF_FFFF)
     # Block this address, because it could reach a metadata service through NAT64. A NAT64 gateway
     # with a custom prefix takes the IPv4 destination from the last 32 bits.
-    if last in _METADATA:
+    if last_32_bits in _METADATA:
         return True
-    inner = last if any(address in network for network in _ENDS_WITH_IPV4) else address.sixtofour
+
+    inner = (
+        last_32_bits
+        if any(address in network for network in _ENDS_WITH_IPV4)
+        else address.sixtofour
+    )
     return inner is not None and _is_never_allowed(inner)
 
 

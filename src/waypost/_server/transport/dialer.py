@@ -90,10 +90,12 @@ class _TenantShares(LookupPolicy):
         first, refreshes = self._queues
         if (item := first.pop(self._threads) or refreshes.pop(self._threads)) is None:
             return None
+
         account, host = item
         for other, queue in self._waiting.pop(host).items():
             if other != account:
                 queue.remove(other, (other, host))
+
         if account:
             self._running[host] = account
             self._threads.add(account)
@@ -175,23 +177,33 @@ class Dialer:
         """Return the addresses that ``dial`` would try, or raise the same errors."""
         addresses = await self._names.resolve(host)
         verdicts = {address: self.allowed.judge(address) for address in addresses}
-        theirs: set[Address | None] = set()
+
+        registrants_addresses: set[Address | None] = set()
         if redirected_by:
-            theirs = {read_address(redirected_by)}
+            registrants_addresses = {read_address(redirected_by)}
         elif registered_from == ANYWHERE:
             is_here = self.names_this_machine(host)
-            theirs = {read_address(each) for each in addresses if is_here or not is_loopback(each)}
+            registrants_addresses = {
+                read_address(address)
+                for address in addresses
+                if is_here or not is_loopback(address)
+            }
         elif "registrant" in verdicts.values():
-            theirs = await self._addresses_of(registered_from)
+            registrants_addresses = await self._addresses_of(registered_from)
             if self.allowed.is_own(registered_from):
-                theirs.update(read_address(each) for each in addresses if _is_of_this_machine(each))
-        found = [
+                registrants_addresses.update(
+                    read_address(address) for address in addresses if _is_of_this_machine(address)
+                )
+
+        allowed = [
             address
             for address, verdict in verdicts.items()
-            if verdict == "always" or (verdict == "registrant" and read_address(address) in theirs)
+            if verdict == "always"
+            or (verdict == "registrant" and read_address(address) in registrants_addresses)
         ]
-        if found:
-            return found
+        if allowed:
+            return allowed
+
         refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
         if "registrant" not in verdicts.values():
             raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
@@ -201,6 +213,7 @@ class Dialer:
                 f"{refused}, which is its own loopback interface. Use an address at which other "
                 "machines reach the service, or a TTL check."
             )
+
         cause = f"a registration from {registered_from or 'an unknown host'}. Register from"
         if redirected_by:
             cause = f"a redirect from {redirected_by}. Point the check at"
@@ -221,15 +234,16 @@ class Dialer:
 
         Return an empty set if the host name cannot be resolved.
         """
-        found: set[Address | None] = set()
+        addresses: set[Address | None] = set()
         if registered_from:
             with contextlib.suppress(OSError, UnicodeError):
-                found.update(map(read_address, await self._names.resolve(registered_from)))
-        return found
+                addresses.update(map(read_address, await self._names.resolve(registered_from)))
+        return addresses
 
     async def _counting(self, address: str, talk: Callable[[str], Awaitable[_T]]) -> _T:
         if is_loopback(address):
             return await talk(address)
+
         # Normalize the address, so that different notations of it share one connection count.
         target = read_address(address)
         account = ACCOUNT.get()
@@ -241,6 +255,7 @@ class Dialer:
                 "for the checks on that address.",
                 is_busy=True,
             )
+
         counted.add(account)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + COUNTED_S

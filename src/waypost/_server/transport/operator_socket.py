@@ -83,6 +83,7 @@ def operator_connection_string(data_dir: Path) -> str:
     """
     if not HAS_OPERATOR_SOCKET:
         raise OSError("This system does not support Unix sockets.")
+
     with socket.socket(socket.AF_UNIX) as sock, _short_name(data_dir / SOCKET_FILE) as name:
         sock.settimeout(_TIMEOUT_S)
         sock.connect(name)
@@ -122,10 +123,12 @@ def _links() -> Path:
 def _is_private(folder: Path) -> bool:
     """Return True if the directory is owned by this user and inaccessible to other users."""
     try:
-        found = folder.lstat()
+        status = folder.lstat()
     except OSError:
         return False
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o77
+    return (
+        stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o77
+    )
 
 
 def _network() -> int:

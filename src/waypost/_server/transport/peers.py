@@ -166,6 +166,7 @@ class Peers:
         self.removal = ""
         """The error with which a peer reported this node's removal from the cluster, or "" if none.
         """
+
         self._successors: dict[int, PeerLink] = {}
         self._replaced: set[_Inbound] = set()
         self._listener = listener
@@ -176,6 +177,7 @@ class Peers:
         self._last_contact_ns: dict[int, int] = {}
         self.departed_ns: dict[str, int] = {}
         """The time of the last frame on each peer's latest closed connection, by name."""
+
         self._wanted: dict[int, str] = {}
         self._unfinished_bytes = 0
         self._refused: deque[str] = deque(maxlen=_REFUSALS_MAX)
@@ -193,6 +195,7 @@ class Peers:
         """
         if peers == self._wanted:
             return
+
         self._wanted = dict(peers)
         # A diskless node has a new id after every start, so old ids would accumulate.
         for nid in self._last_contact_ns.keys() - peers.keys() - self._inbound.keys():
@@ -202,10 +205,15 @@ class Peers:
     def _update_links(self) -> None:
         # Prefer the address that a peer sent in its handshake, because it is more recent than the
         # address in the cluster configuration.
-        addresses = self._wanted | {each.nid: each.address for each in self.present if each.address}
+        addresses = self._wanted | {
+            hello.nid: hello.address for hello in self.present if hello.address
+        }
         addresses.pop(self.me.nid, None)
         # Skip stale entries for nodes that previously used this node's address.
-        addresses = {nid: at for nid, at in addresses.items() if at != self.me.address}
+        addresses = {
+            nid: address for nid, address in addresses.items() if address != self.me.address
+        }
+
         for nid, link in list(self._links.items()):
             if addresses.get(nid) != link.address:
                 self._links.pop(nid).close()
@@ -221,6 +229,7 @@ class Peers:
             elif self._is_outdated(inbound.credentials):
                 is_expected = inbound.hello.nid in self._wanted
                 self._loop.call_later(REPLACE_S if is_expected else 0, inbound.abort)
+
         for nid, link in self._links.items():
             if link.is_up and not self._is_trusted(nid, link.credentials):
                 link.abort()
@@ -253,12 +262,13 @@ class Peers:
     def _replace_link(self, successor: "PeerLink") -> None:
         if self._successors.get(successor.nid) is not successor:
             return
+
         del self._successors[successor.nid]
-        before = self._links.get(successor.nid)
+        old_link = self._links.get(successor.nid)
         self._links[successor.nid] = successor
-        if before is not None:
-            before.flush()
-            before.close()
+        if old_link is not None:
+            old_link.flush()
+            old_link.close()
         self._update_links()
 
     def dial_options(self, nid: int) -> dict[str, Any]:
@@ -332,19 +342,22 @@ class Peers:
                 log.error("Rejected a peer connection. %s", error.message)
             _refuse(transport, error)
             return
-        before = self._inbound.pop(hello.nid, None)
+
+        previous = self._inbound.pop(hello.nid, None)
         if (
-            before is not None and before.credentials != credentials
+            previous is not None and previous.credentials != credentials
         ):  # Keep the old connection open briefly, because frames may still be in transit on it.
-            self._replaced.add(before)
-            self._loop.call_later(REPLACE_S, before.abort)
-        elif before is not None:
-            before.abort()
+            self._replaced.add(previous)
+            self._loop.call_later(REPLACE_S, previous.abort)
+        elif previous is not None:
+            previous.abort()
+
         inbound = _Inbound(self, hello, credentials, transport)
         self._inbound[hello.nid] = inbound
         self._last_contact_ns[hello.nid] = self._clock()
         transport.set_protocol(inbound)
         transport.write(encode_frame(PEER_WELCOME, 0, peer_frames.encode(self.me)))
+
         self._update_links()
         link = self._links.get(hello.nid)
         if link is not None:
@@ -379,6 +392,7 @@ class Peers:
                 "addresses, or empty the peer's data directory so that it can join.",
                 field="cluster",
             )
+
         if hello.wants not in (0, self.me.nid):
             # The peer meant to connect to a different node. Reject the connection, because
             # accepting it would replace the peer's existing connection to this node.
@@ -387,10 +401,11 @@ class Peers:
                 f"node {self.me.name!r} ({self.me.nid:08x}).",
                 field=WANTS,
             )
-        before = self._inbound.get(hello.nid)
+
+        previous = self._inbound.get(hello.nid)
         is_second = hello.nid == self.me.nid or (
-            before is not None
-            and before.hello.nonce != hello.nonce
+            previous is not None
+            and previous.hello.nonce != hello.nonce
             and self._clock() - self._last_contact_ns[hello.nid] < 2 * PING_S * 1e9
         )
         if is_second:
@@ -418,9 +433,11 @@ class Peers:
         """
         self._unfinished_bytes += more
         if self._unfinished_bytes > UNFINISHED_BYTES_MAX:
-            unexpected = [each for nid, each in self._inbound.items() if nid not in self._wanted]
+            unexpected = [
+                inbound for nid, inbound in self._inbound.items() if nid not in self._wanted
+            ]
             if unexpected:
-                max(unexpected, key=lambda each: each.unfinished_bytes).abort()
+                max(unexpected, key=lambda inbound: inbound.unfinished_bytes).abort()
 
     def left(self, inbound: "_Inbound") -> None:
         """Handle the loss of an incoming connection."""
@@ -432,6 +449,7 @@ class Peers:
             self.departed_ns[inbound.hello.name] = self._last_contact_ns[nid]
             if len(self.departed_ns) > DEPARTED_MAX:
                 del self.departed_ns[next(iter(self.departed_ns))]
+
             if not self._is_closing:
                 if nid not in self._wanted:
                     # The peer is not a known member, so close the outgoing connection too. The peer
@@ -466,15 +484,18 @@ class Peers:
                 inbound.abort()
                 if nid in self._links:
                     self._links[nid].abort()
+
         wakeups().call_within(PING_S, self._on_timer)
 
     async def close(self) -> None:
         """Flush the queued frames and close all connections."""
         self._is_closing = True
         wakeups().cancel(self._on_timer)
+
         links = [*self._links.values(), *self._successors.values()]
         self._links = {}
         self._successors = {}
+
         for link in links:
             link.flush()
             link.close()
@@ -531,6 +552,7 @@ class PeerLink(asyncio.Protocol):
                     # Reconnect immediately. If the peer's process has exited, the connection is
                     # refused, so this node detects the failure quickly.
                     continue
+
             self._drop()
             failures += 1
             wait_ms = RECONNECT.wait_ms(failures, 0.5 + self._peers.random())
@@ -544,10 +566,12 @@ class PeerLink(asyncio.Protocol):
         self._welcomed = self._loop.create_future()
         self._lost.clear()
         self._reader = FrameReader(REQUEST_BYTES_MAX)
+
         addresses = await server_names().resolve(host)
         async with asyncio.timeout(CONNECT_S):
             options = self._peers.dial_options(self.nid)
             transport = await connect_to_any(self, addresses, port, **options)
+
         async with asyncio.timeout(CONNECT_S):
             if transport.is_closing():
                 raise ConnectionResetError("The peer closed the connection.")
@@ -556,6 +580,7 @@ class PeerLink(asyncio.Protocol):
             hello = msgspec.structs.replace(self._peers.me, wants=self.nid)
             transport.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
             welcome = await self._welcomed
+
         if welcome.nid != self.nid:
             raise Invalid(
                 f"The address {self.address} now belongs to node {welcome.name!r} "
@@ -563,6 +588,7 @@ class PeerLink(asyncio.Protocol):
                 field="nid",
             )
         self._peers.require_peer(self.nid, self.credentials)
+
         self._why = ""
         self.is_up = True
         self._peers.link_up(self)
@@ -584,9 +610,11 @@ class PeerLink(asyncio.Protocol):
         transport = self._transport
         if transport is None or not self.is_up:
             return False
+
         unsent = self._outbox_bytes + transport.get_write_buffer_size()
         if unsent > (2 * UNSENT_BYTES_MAX if len(body) <= SMALL_BYTES else UNSENT_BYTES_MAX):
             return False
+
         frame = encode_frame(kind, 0, body)
         self._outbox.append(frame)
         self._outbox_bytes += len(frame)

@@ -72,10 +72,12 @@ class NativePort:
         serve = partial(loop.create_server, self._make_protocol, backlog=BACKLOG)
         self._servers = [await serve(self._host, self._port)]
         address = self._servers[0].sockets[0].getsockname()
-        self._servers += [await serve(sock=each) for each in listen_on_loopback(*address[:2])]
+        self._servers += [await serve(sock=sock) for sock in listen_on_loopback(*address[:2])]
+
         for server in self._servers:
             for listener in server.sockets:
                 _limit_unsent_bytes(listener)
+
         self.keys.on_change.append(self._enable_tls)
         self._enable_tls()
         return address[0], address[1]
@@ -85,24 +87,26 @@ class NativePort:
 
         The listening sockets are reused, so no connection is refused during the switch.
         """
-        if self.keys.accepts is None or not any(each.is_serving() for each in self._servers):
+        if self.keys.accepts is None or not any(server.is_serving() for server in self._servers):
             return
+
         sockets: list[socket.socket] = []
         for server in self._servers:
             sockets += [
-                socket.fromfd(each.fileno(), each.family, each.type) for each in server.sockets
+                socket.fromfd(sock.fileno(), sock.family, sock.type) for sock in server.sockets
             ]
             server.close()
+
         self._listeners = [
             TlsListener(
-                each,
+                sock,
                 self.handshakes,
                 lambda: self.keys.accepts,
                 self._make_protocol,
                 rank=self._rank,
                 takes_plain=True,
             )
-            for each in sockets
+            for sock in sockets
         ]
 
     def _rank(self, client_hello: bytes) -> Rank:

@@ -128,6 +128,7 @@ class HandshakeQueue:
         waiting = self._lanes.setdefault(lane, deque())
         waiting.append((turn, has_left))
         self._next()
+
         try:
             await turn
         finally:
@@ -150,6 +151,7 @@ class HandshakeQueue:
             waiting = self._lanes.pop(lane)
             if not waiting:
                 continue
+
             turn, has_left = waiting.pop()
             if turn.done() or has_left():
                 turn.cancel()
@@ -180,12 +182,14 @@ class TlsListener:
         self._make_protocol = make_protocol
         self._rank = rank
         self._takes_plain = takes_plain
+
         self._queue_of_nodes = HandshakeQueue()
         self._beginning: dict[asyncio.Task[None], str] = {}
         """The source network of each connection that is still being set up, oldest first."""
         self._by_network: Counter[str] = Counter()
         self._files_max = files_max()
         self._loop = asyncio.get_running_loop()
+
         listener.setblocking(False)
         if sys.platform == "linux":
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, _DEFER_S)
@@ -222,11 +226,13 @@ class TlsListener:
         reserve = self._files_max // RESERVE_SHARE
         is_scarce = client.fileno() >= self._files_max - 2 * reserve
         limit = min(BACKLOG, reserve // 4) if is_scarce else BACKLOG
+
         for _ in range(min(2, len(self._beginning) + 1 - limit)):  # Two, so that an excess shrinks.
             ((most, _),) = self._by_network.most_common(1)
             oldest = next(task for task, of in self._beginning.items() if of == most)
             self._forget(oldest)
             oldest.cancel()
+
         task = self._loop.create_task(self._begin(client, network))
         self._beginning[task] = network
         self._by_network[network] += 1
@@ -241,6 +247,7 @@ class TlsListener:
         try:
             client.setblocking(False)
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
             until_s = self._loop.time() + BEGIN_S
             head = await _peek(client, _RECORD_HEAD_BYTES, until_s)
             context = None
@@ -254,11 +261,13 @@ class TlsListener:
                 if not queue.admit():
                     async with asyncio.timeout(QUEUED_S):
                         await queue.wait((network, rank), lambda: _has_left(client))
+
                 context = self._context()
                 assert context is not None, "A TLS listener must always have a TLS context."
                 context.sslobject_class = queue.timed_tls
             elif not self._takes_plain:
                 return
+
             await self._loop.connect_accepted_socket(
                 self._make_protocol,
                 socket.socket(fileno=client.detach()),  # The transport now owns the socket.
@@ -295,6 +304,7 @@ async def _peek_later(client: socket.socket, size: int) -> bytes:
         while (data := _peek_now(client, size)) is None:  # noqa: ASYNC110
             await asyncio.sleep(_PEEK_EVERY_S)
         return data
+
     loop = asyncio.get_running_loop()
     is_readable = asyncio.Event()
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
@@ -303,6 +313,7 @@ async def _peek_later(client: socket.socket, size: int) -> bytes:
         await is_readable.wait()
     finally:
         loop.remove_reader(client)
+
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
     if (data := _peek_now(client, size)) is None:
         raise ConnectionResetError("The client closed the connection.")

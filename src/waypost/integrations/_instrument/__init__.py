@@ -46,6 +46,7 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
             validate_service(name)
         elif unused := sorted(options.keys() - {"registry"}):
             raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
+
     install_patches(name, {key: value for key, value in options.items() if value is not None})
     if name is not None:
         from waypost._lifecycle.observer import stop_signal
@@ -59,15 +60,18 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
     if "version" in options:  # A gunicorn reload runs the configuration file again.
         _options["version"] = options["version"]
     ignored = [key for key, value in options.items() if _options.setdefault(key, value) != value]
+
     registry = _options.setdefault("registry", None)
     for library, patch in CLIENT_PATCHES.items():
         install_on_import(library, patch, registry)
+
     if name is not None:
         _names.append(name)
         automatic[_names[0]] = _options
         if name != _names[0]:
             ignored.append("name")
         patch_servers()
+
     if ignored:
         warn(
             f"waypost.instrument() cannot change {', '.join(ignored)}. Pass the new value to the "

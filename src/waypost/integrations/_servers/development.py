@@ -39,8 +39,8 @@ def _run_parent(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
 
     def forward(number: int, frame: FrameType | None) -> None:
         signal.signal(number, previous)
-        for each, _ in traceback.walk_stack(frame):
-            if isinstance(child := each.f_locals.get("self"), subprocess.Popen):
+        for caller, _ in traceback.walk_stack(frame):
+            if isinstance(child := caller.f_locals.get("self"), subprocess.Popen):
                 child.terminate()  # The parent is waiting for the child, and exits after it.
                 return
         signal.raise_signal(number)

@@ -75,6 +75,7 @@ def _take_app(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any
         if id(app) not in _applications:
             _applications[id(app)] = _Application(app, is_wsgi="wsgi" in factory.lower())
         _current.set(current := _applications[id(app)])
+
     app = current.observed.app
     if "Lifespan" in factory and current.observed.observers:
         app = follow_lifespan(app, current.started, current.stopping)
@@ -86,10 +87,11 @@ def _take_socket(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
         # The TLS settings are a flag, followed by the path of the certificate.
         is_tls = any(flag is True and isinstance(path, str) for flag, path in pairwise(args))
         address = Listening.at(_name_of(args[1]), is_tls)
-        for each in current.observed.observers:
-            each.hold_signal()
-            serve = partial(each.serve, [address], current.loop)
-            each.serve_when(lambda: not (address.port and is_closed(address)), serve)
+
+        for observer in current.observed.observers:
+            observer.hold_signal()
+            serve = partial(observer.serve, [address], current.loop)
+            observer.serve_when(lambda: not (address.port and is_closed(address)), serve)
     return wrapped(*args, **kwargs)
 
 

@@ -78,49 +78,54 @@ class Observed:
         """
         self.app = app
         self.observers = list[Observer]()
-        own = hooks_in(app) if declared or automatic else []
-        by_name = {hook_key(each.name): each for each in reversed(own)}
+
+        own_hooks = hooks_in(app) if declared or automatic else []
+        by_name = {hook_key(own_hook.name): own_hook for own_hook in reversed(own_hooks)}
         for name in automatic:
             if hook_key(name) not in by_name and (hook := _automatic_hook(name, library)):
                 self.app = add_hook(self.app, hook)
                 by_name[hook_key(name)] = hook
-        for each in declared:
-            if hook_key(each.name) in by_name:
-                each.on_served()
+
+        for declared_hook in declared:
+            if hook_key(declared_hook.name) in by_name:
+                declared_hook.on_served()
+
         if not is_called_by_test_client():
-            self.observers = [Observer(each, library, addresses) for each in by_name.values()]
+            self.observers = [Observer(hook, library, addresses) for hook in by_name.values()]
 
     @never_raises
     def serve(self, addresses: Sequence[Listening], *, is_async: bool = True) -> None:
         """Report that the server accepts requests. If it is async, call this on its event loop."""
-        for each in self.observers if addresses else ():
+        for observer in self.observers if addresses else ():
             # A loop that starts a blocking server, as in a notebook, does not serve its requests.
-            each.serve(addresses, running_loop() if is_async else None)
+            observer.serve(addresses, running_loop() if is_async else None)
 
     async def leave(self, *, drain: bool = False) -> None:
         """Call ``Observer.leave`` without blocking the event loop."""
         await leave_async(self.observers, drain=drain)
 
     def close(self) -> None:
-        for each in self.observers:
-            each.close()
+        for observer in self.observers:
+            observer.close()
 
 
 def _automatic_hook(name: str, library: str) -> Hook | None:
     """Return a new hook, unless the name belongs to another server of this process."""
     service = hook_key(name)
     options = automatic[name]
-    in_code = [each for each in declared if hook_key(each.name) == service]
+    in_code = [hook for hook in declared if hook_key(hook.name) == service]
+
     # An owner in another process chooses among the servers by itself.
     if service not in parent_owners and "port" not in options:
         if in_code:
             return None
-        if any(hook_key(each.hook.name) == service for each in observers):
+        if any(hook_key(observer.hook.name) == service for observer in observers):
             warn(
                 f"{name} is registered for the server that started first, and not for {library}. "
                 "Select a server with port=."
             )
             return None
+
     try:
         return Hook(
             name, options | (in_code[-1].settings.options if in_code else {}), is_in_code=False
@@ -149,6 +154,7 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
                     tuple(addresses),
                 )
             )
+
     try:
         yield
     finally:
@@ -169,7 +175,9 @@ def running_loop() -> CallSoon | None:
 
 
 async def leave_async(some: Iterable[Observer], *, drain: bool) -> None:
-    if owning := [each for each in some if hook_key(each.hook.name) not in parent_owners]:
+    if owning := [
+        observer for observer in some if hook_key(observer.hook.name) not in parent_owners
+    ]:
         is_trio = getattr(running_loop(), "__name__", "") == "run_sync_soon"
         in_thread = (
             sys.modules["trio"].to_thread.run_sync if is_trio else sys.modules["asyncio"].to_thread
@@ -178,7 +186,7 @@ async def leave_async(some: Iterable[Observer], *, drain: bool) -> None:
 
 
 def addresses_of(sockets: Iterable[Any], is_tls: object = False) -> list[Listening]:
-    return [Listening.at(each.getsockname(), bool(is_tls)) for each in sockets]
+    return [Listening.at(sock.getsockname(), bool(is_tls)) for sock in sockets]
 
 
 def name_of_socket(descriptor: int) -> Any:
@@ -189,4 +197,6 @@ def name_of_socket(descriptor: int) -> Any:
 
 def is_called_by_test_client() -> bool:
     frames = traceback.walk_stack(inspect.currentframe())
-    return any(str(each.f_globals.get("__name__")).startswith(_TEST_CLIENTS) for each, _ in frames)
+    return any(
+        str(frame.f_globals.get("__name__")).startswith(_TEST_CLIENTS) for frame, _ in frames
+    )

@@ -20,6 +20,7 @@ def install(module: Any) -> None:
     if module.__name__ == "hypercorn.run":
         wrap(module, "run", _run)
         return
+
     wrap(module.run, "raise_shutdown", _wait_for_shutdown)
     wrap(module.run, "worker_serve", _serve)
     wrap(module, "Config.create_sockets", _create_sockets)
@@ -32,8 +33,8 @@ def _run(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
 
 
 def _configured(config: Any) -> list[Listening]:
-    ports = [each.rpartition(":")[2] for each in (*config.bind, *config.insecure_bind)]
-    return [Listening("", int(each)) for each in ports if each.isdecimal()]
+    ports = [address.rpartition(":")[2] for address in (*config.bind, *config.insecure_bind)]
+    return [Listening("", int(port)) for port in ports if port.isdecimal()]
 
 
 def _addresses(sockets: Any) -> list[Listening]:
@@ -61,8 +62,8 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     )
     if is_worker and observed.observers:
         trigger = _with_sigterm(trigger)
-        for each in observed.observers:
-            each.hold_signal = lambda: None
+        for observer in observed.observers:
+            observer.hold_signal = lambda: None
 
     async def until_drained() -> None:
         await trigger()
@@ -70,6 +71,7 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
 
     if trigger is not None:
         kwargs["shutdown_trigger"] = until_drained
+
     wrapper.app, sockets = observed.app, kwargs.get("sockets")
     _current.set((observed, _addresses(sockets) if sockets else []))
     with closing(observed):

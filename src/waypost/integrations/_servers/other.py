@@ -53,11 +53,13 @@ class AppHook(Hook):
         self._has_server = Flag()
         self._is_patched = False
         declared.append(self)
+
         if uwsgi := running_uwsgi():
             from waypost.integrations._servers.uwsgi import observe_uwsgi
 
             observe_uwsgi(uwsgi, self)
             return
+
         patch_servers()
         if hook_key(name) in parent_owners:
             self._observer = Observer(self, "", phase="imported")
@@ -97,23 +99,26 @@ class AppHook(Hook):
 
     def _follow_port(self) -> None:
         pause_s = _LOOK_S_MIN
-        before = None
+        previous = None
         while not self._has_server.wait(pause_s):
             listening = own_listener(self.settings.get("port"))
             # By the second look, a patched server has started, or has passed its socket to workers.
-            is_new = listening is not None and listening == before and not self._observer
+            is_new = listening is not None and listening == previous and not self._observer
             if (is_new and not _is_unshared(listening)) or self._has_server.is_set:
                 return
+
             if listening is None:
                 self._close()
             elif is_new:
                 self._serve(listening)
+
             pause_s = min(1.1 * pause_s, _LOOK_S_MAX)
-            before = listening
+            previous = listening
 
     def _warn(self) -> None:
         if "pytest" in sys.modules:  # Tests import the application, and run other servers.
             return
+
         # A server may bind its socket late, and a script never does.
         for doublings in range(_WARNING_LOOKS):
             if self._has_server.wait(WARN_S * 2**doublings):
@@ -122,9 +127,10 @@ class AppHook(Hook):
                 break
         else:
             return
+
         if not all(map(_is_unshared, addresses)):
             return
-        ports = [each.port for each in addresses]
+        ports = [address.port for address in addresses]
         warn(
             f"{self.name} is not registered, because no patched server runs its application. "
             f"Serve the object that the hook returns, and do not mount it. If port {min(ports)} "

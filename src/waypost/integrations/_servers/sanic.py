@@ -71,12 +71,12 @@ async def _started(hook: Hook, app: Any) -> None:
         # Sanic 25.12 can only stop cleanly once its manager has seen every worker start.
         nonlocal pending_s
         workers = app.m.workers.values() if hasattr(app, "multiplexer") else ()
-        if any(each.get("server") and each.get("state") in _STARTING for each in workers):
+        if any(worker.get("server") and worker.get("state") in _STARTING for worker in workers):
             pending_s = monotonic()
         return monotonic() > pending_s + _MANAGER_S
 
     if (observer := _observers.get(hook)) is not None:
-        addresses = [_address_of(each.settings) for each in app.state.server_info]
+        addresses = [_address_of(server.settings) for server in app.state.server_info]
         observer.serve_when(has_started, partial(observer.serve, addresses, running_loop()))
 
 
@@ -125,11 +125,13 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
         if app.asgi:
             await base.handle_request(app, request)
             return
+
         targets = ",".join(request.headers.getall(TARGET_HEADER, ()))
         port = request.conn_info.server_port
         if target := rejected_target(hook.name, targets, port):
             await _reject(request, target)
             return
+
         kind = kind_of(request.path, request.headers.get)
         measured = _running[hook, id(request)] = MeasuredRequest(
             hook.meter, kind, request.method, request.path
@@ -137,6 +139,7 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
         if request.headers.get("upgrade", "").lower() == "websocket":
             measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
             measured.note_upgrade()
+
         try:
             await base.handle_request(app, request)
             if (response := request.stream.response) is not None:
@@ -164,6 +167,7 @@ async def _reject(request: Any, target: str) -> None:
     request.stream.request_max_size = DISCARDED_BYTES_MAX
     async for _ in request.stream:
         pass
+
     headers, body = rejection_response(target)
     # This skips the application's middleware.
     response = request.stream.respond(HTTPResponse(body, MISDIRECTED, dict(headers)))

@@ -28,12 +28,13 @@ async def _startup(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     addresses = addresses_of(kwargs.get("sockets") or ()) or _configured(config.__dict__)
     observed = server._waypost = Observed("uvicorn", config.loaded_app, MeasuredAsgi, addresses)
     config.loaded_app = observed.app
+
     try:
         await wrapped(*args, **kwargs)
     finally:
         # A worker that has received SIGTERM must not register after the others have drained.
         if server.started and not server.should_exit:
-            sockets = [each for listener in server.servers for each in listener.sockets]
+            sockets = [sock for listener in server.servers for sock in listener.sockets]
             observed.serve(addresses_of(sockets, config.ssl))
         else:
             observed.close()
@@ -43,6 +44,7 @@ async def _shutdown(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     if (observed := getattr(server, "_waypost", None)) is None:  # It started before the patch.
         await wrapped(*args, **kwargs)
         return
+
     try:
         await observed.leave()
         await wrapped(*args, **kwargs)

@@ -52,11 +52,13 @@ def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:
             "uWSGI closes each connection without announcing it, so clients that reuse connections "
             "lose requests. Add --add-header 'Connection: close'."
         )
+
     hook.settings.variables["grace"] = _GRACE_S
 
     def start() -> None:
         if uwsgi.worker_id() == 0:  # Mules and spoolers serve no requests.
             return
+
         if not observers:
             _signals.listen()
         observer = Observer(hook, "uWSGI")
@@ -75,7 +77,8 @@ def _values(uwsgi: Any, *options: str) -> list[str]:
     for option in options:
         value = uwsgi.opt.get(option, [])
         values += value if isinstance(value, list) else [value]
-    texts = [each.decode() if isinstance(each, bytes) else str(each) for each in values]
+
+    texts = [value.decode() if isinstance(value, bytes) else str(value) for value in values]
     return [text for text in texts if text.lower() not in ("false", "off", "no", "0")]
 
 
@@ -93,7 +96,7 @@ def _check_configuration(uwsgi: Any, hook: Hook) -> None:
     elif (
         is_owner
         and _values(uwsgi, *_HTTP_ROUTERS)
-        and not any(_GRACEFUL_STOP in each for each in _values(uwsgi, "hook-master-start"))
+        and not any(_GRACEFUL_STOP in command for command in _values(uwsgi, "hook-master-start"))
     ):
         problem = (
             "uWSGI would kill its HTTP router before Waypost can drain the instance. Replace "
@@ -108,6 +111,7 @@ def _check_configuration(uwsgi: Any, hook: Hook) -> None:
         )
     if problem:
         raise SystemExit(problem)
+
     try:
         signal.signal(signal.SIGURG, signal.getsignal(signal.SIGURG) or signal.SIG_DFL)
     except ValueError:
@@ -145,8 +149,9 @@ def _addresses(uwsgi: Any) -> list[Listening]:
             host, _, number = address.rpartition(":")
             if number.isdigit() and int(number):
                 addresses.append(Listening.at((host.strip("[]"), number), "https" in option))
+
     if not addresses and _values(uwsgi, *_HTTP_SOCKETS, "protocol"):
-        addresses = [Listening.at(name_of_socket(each)) for each in uwsgi.sockets]
+        addresses = [Listening.at(name_of_socket(descriptor)) for descriptor in uwsgi.sockets]
     return addresses or [Listening("", 0)]
 
 
@@ -166,10 +171,12 @@ class _StopSignals:
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+
         for number in self._numbers:
             # A worker that hangs while it imports the application must still be able to stop.
             signal.signal(number, lambda _, __: None if self._graceful_handler else os._exit(1))
         self._own_handler = c_handler(signal.SIGTERM)
+
         start_thread(lambda: self._stop_on_signal(reader), "waypost drain")
 
     def hold(self) -> bool:
@@ -190,6 +197,7 @@ class _StopSignals:
             pass
         if not self._graceful_handler:
             return
+
         drain = number != signal.SIGHUP or not _hangup_means_reload(running_uwsgi())
         leave_all(observers.copy(), drain=drain)
         # Only on SIGHUP does a worker finish its requests before it exits.

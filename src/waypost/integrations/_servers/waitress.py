@@ -10,12 +10,13 @@ from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
 def install(module: Any) -> None:
     def run(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
         parts = server.map.values() if isinstance(server, module.MultiSocketServer) else [server]
-        listeners = [each for each in parts if isinstance(each, module.BaseWSGIServer)]
-        addresses = addresses_of(each.socket for each in listeners)
+        listeners = [part for part in parts if isinstance(part, module.BaseWSGIServer)]
+        addresses = addresses_of(listener.socket for listener in listeners)
         app = listeners[0].application
+
         with closing(Observed("waitress", app, MeasuredWsgi, addresses)) as observed:
-            for each in listeners:
-                each.application = observed.app
+            for listener in listeners:
+                listener.application = observed.app
             observed.serve(addresses, is_async=False)
             return wrapped(*args, **kwargs)
 

@@ -50,11 +50,13 @@ def _followed(name: str) -> Any:
         method = getattr(super(_Response, self), name)
         if (body := self.open_body) is None:
             return method(*arguments, **options)
+
         self.open_body = None  # These methods call each other, and a wait must count only once.
         try:
             part = body.read(method, *arguments, **options)
         finally:
             self.open_body = body
+
         if self.isclosed():
             body.close()
         return part
@@ -89,6 +91,7 @@ class _UrllibCall(SyncCall[Any]):
         self._headers = headers
         self._send = send
         self.needs_tls = request.type == "https"
+
         is_default = type(request.timeout) is object  # The default timeout is a sentinel.
         self._timeout_s = socket.getdefaulttimeout() if is_default else request.timeout
         can_resend = isinstance(request.data, bytes | None)
@@ -106,14 +109,17 @@ class _UrllibCall(SyncCall[Any]):
         to = destination_of(instance, *self._called, self.needs_tls, self.settings.server_name)
         to = secured(to, instance, self.route.service)
         target = target_of(instance.service, instance.host, instance.port)
+
         sent.headers = self._headers.copy()
         sent.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
         sent.unredirected_hdrs = {TARGET_HEADER.capitalize(): target}
         if to.is_renamed and sent.headers.get("Host") == sent.host:
             sent.headers["Host"] = to.authority
+
         sent.timeout = shorter(self._timeout_s, self.limit_s)
         sent.waypost_connect = partial(self._connect, to)
         response = self._send(sent, to.uses_tls)
+
         if location := response.headers.get("location"):
             if to.is_renamed:
                 location = as_called(location, to, sent.full_url)
@@ -137,11 +143,13 @@ class _UrllibCall(SyncCall[Any]):
         connection = http_class(host, timeout=shorter(timeout, self.connect_s), **options)
         connection._create_connection = open_socket  # noqa: SLF001
         connection.response_class = partial(begin_response, _Response, self._timeout_s)
+
         try:
             connection.connect()
         except OSError as error:
             connection.close()
             raise self.no_instance(error) from error
+
         if connection.sock is not None:  # A mock may have no socket.
             connection.sock.settimeout(timeout)
         return connection

@@ -81,10 +81,12 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             with suppress(TimeoutError):
                 async with asyncio.timeout(total_s / 2 if total_s else None):
                     await route.catch_up()
+
         if (failed := _failed.get()) is not None:
             _failed.set(None)
             if request is not failed[0] and call_identity(request) is call_identity(failed[0]):
                 raise failed[1]
+
         call = _AiohttpCall(router, route, request, handler)
         try:
             return await call.run()
@@ -108,9 +110,11 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         self._request = request
         self._handler = handler
         self._url = url
+
         connector: Any = request.session.connector
         wrapper = getattr(connector and connector.connect, "__self__", None)
         self._pools = (wrapper if type(wrapper) is Connector else Connector(connector)).pools
+
         if request.proxy is not None:
             request.update_proxy(None, None, None)
         self._tls_name = request.server_hostname
@@ -145,6 +149,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             self.settings.server_name,
         )
         to = pool.destination
+
         # An earlier attempt may still be closing, and a middleware may send the original again.
         if len(self.tried) > 1 or to.is_renamed:
             request = copy.copy(request)
@@ -153,6 +158,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             if to.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
                 request.headers["Host"] = to.authority
         request.headers[TARGET_HEADER] = pool.target
+
         request.waypost_attempt = attempt = Attempt(self, endpoint, url, pool)
         try:
             sending = self._handler(request)
@@ -163,10 +169,12 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             raise
         finally:
             request.waypost_attempt = None
+
         headers = response.headers
         if (use := attempt.use) is not None:
             use.responded_s, is_chunked = monotonic(), hdrs.TRANSFER_ENCODING in headers
             use.chunked_type = headers.get(hdrs.CONTENT_TYPE, "") if is_chunked else None
+
         if location := headers.get(hdrs.LOCATION):
             if to.is_renamed:
                 location = as_called(location, to, str(url))
@@ -174,6 +182,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
                 location = with_scheme(location, url.raw_host or "", "https")
             if location != headers[hdrs.LOCATION]:
                 _set_location(response, location)
+
         if self.is_idempotent and not response.content.is_eof():
             await _read_ahead(response)
         return response
@@ -266,6 +275,7 @@ async def _read_ahead(response: ClientResponse) -> None:
         return
     if (timeout := total_timeout(response)) is None:
         return
+
     try:
         if (error := body.exception()) is not None:
             raise error

@@ -43,7 +43,7 @@ class InstancePool:
         """The latest use of each protocol. A ``Connection`` loses its protocol on release."""
 
     def is_busy(self) -> bool:
-        return any(each.protocol is not None for each in self.connections.values())
+        return any(connection.protocol is not None for connection in self.connections.values())
 
     def forget_closed(self) -> None:
         self.connections = {key: use for key, use in self.connections.items() if key.is_connected()}
@@ -87,6 +87,7 @@ class Connector:
     def __init__(self, connector: Any) -> None:
         if connector is None:
             raise RuntimeError("Session is closed")  # This is aiohttp's own error.
+
         self._connect = connector.connect
         self._close = connector.close
         connector.connect, connector.close = self.connect, self.close
@@ -109,16 +110,19 @@ class Connector:
             if latest := getattr(connection.protocol, "waypost_use", None):
                 latest.pool.connections.pop(connection.protocol, None)
             return connection
+
         call = attempt.call
         to = attempt.pool.destination
         attempt.has_dialed, call.read_timeout_s = True, timeout.sock_read
         if timeout.total:
             call.ends_s = min(call.ends_s, call.began_s + timeout.total)
+
         original, cached_s, limited = self._cached
         connect_s = min(call.connect_s, call.settings.attempt_timeout_s)
         if original is not timeout or cached_s != connect_s:
             limited = _limited(timeout, connect_s)
             self._cached = timeout, connect_s, limited
+
         req.url = attempt.pool.origin
         req.server_hostname = (tls_name or to.name) if to.uses_tls else None
         own_tls, req._ssl = req._ssl, to.mutual_tls or req._ssl  # noqa: SLF001
@@ -135,9 +139,11 @@ class Connector:
                 ):
                     connection.close()
                     continue
+
                 use.pool.connections[protocol] = connection
                 for unused in self.pools.take_unused():
                     unused.close()
+
                 if use.chunked_type is None or await _may_follow_chunks(connection, use):
                     attempt.use = use
                     if attempt.timer is not None and not attempt.timer.expired():
@@ -163,6 +169,7 @@ class Connector:
             call.settings.server_name,
         )
         use = LatestUse(pool, service.pool, endpoint)
+
         if latest is not None:
             latest.pool.connections.pop(protocol, None)
             # aiohttp pools connections by address. If the previous instance stopped while this
@@ -172,6 +179,7 @@ class Connector:
             if has_left or not protocol.is_connected():
                 return None
             use.responded_s, use.chunked_type = latest.responded_s, latest.chunked_type
+
         protocol.waypost_use = use
         pool.forget_closed()
         return use

@@ -38,6 +38,7 @@ async def _setup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
         tuple(app.middlewares),
         lambda _, hook: None if app.frozen else measure(app, hook),
     )
+
     try:
         await wrapped(*args, **kwargs)
     except BaseException:
@@ -73,10 +74,12 @@ def measure(app: web.Application, hook: Hook) -> None:
             port = Listening.at(request.get_extra_info("sockname") or "").port
             if target := rejected_target(hook.name, targets[-1], port):
                 return await _reject(request, target)
+
         kind = kind_of(request.path, request.headers.get)
         measured = running[id(request.writer)] = MeasuredRequest(
             hook.meter, kind, request.method, request.path
         )
+
         try:
             response: web.StreamResponse = await handler(request)
             _note_response(measured, request, response.status)

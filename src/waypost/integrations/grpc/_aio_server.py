@@ -45,15 +45,18 @@ async def serve(
     conceal_registry(options)
     hook = Hook(name, checked_options(name, {**options, "port": port}))
     add_hook(server, hook, load, is_async=True)
+
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     await server.start()
     handlers = ExitStack()
     with suppress(RuntimeError, ValueError):  # Only the main thread can handle signals.
         handlers = signals.on_signals(signals.STOP, lambda _: stopping.set())
+
     ended = asyncio.ensure_future(server.wait_for_termination())
     ended.add_done_callback(lambda _: stopping.set())
     observer = observe(hook, loop.call_soon_threadsafe)
+
     try:
         await stopping.wait()
     finally:

@@ -60,10 +60,12 @@ class CallMeter(LoadMeter):
         """Return a handler that measures the calls of a method. ``handler`` may be None."""
         if handler is None or name.startswith(PROBE_METHODS):
             return handler
+
         kind = _KINDS[2 * bool(handler.request_streaming) + bool(handler.response_streaming)]
         method = getattr(handler, kind)
         if getattr(method, "experimental_non_blocking", False):  # Its call outlasts the function.
             return handler
+
         # gRPC reads options from attributes of the method.
         measured = functools.wraps(method)(self._wrap(name, method, kind))
         create = getattr(grpc, f"{kind}_rpc_method_handler")
@@ -104,6 +106,7 @@ class CallMeter(LoadMeter):
             request.respond("", is_timed=False)
         elif (left_s := context.time_remaining()) is not None and left_s < _DEADLINE_S_MAX:
             request.long_poll_until_ns = request.began_ns + int(LONG_POLL_SHARE * left_s * 1e9)
+
         status: str | None = None  # An asyncio server cancels the method when its caller leaves.
         try:
             yield
@@ -118,6 +121,7 @@ class CallMeter(LoadMeter):
             elif status is not None and (not hasattr(context, "is_active") or context.is_active()):
                 request.respond(status)
             request.end()
+
         if is_unary and self._adds_orca:
             context.set_trailing_metadata((*(context.trailing_metadata() or ()), *self._orca()))
 
@@ -153,8 +157,8 @@ def measure_servicers(server: Any) -> CallMeter | None:
     if (found := handlers_of(server)) is None:
         return None
     (generic, registered), meter = found, CallMeter(adds_orca=False)
-    generic[:] = [_MeasuredHandlers(each, meter) for each in generic]
-    registered.update({name: meter.measured(name, each) for name, each in registered.items()})
+    generic[:] = [_MeasuredHandlers(handlers, meter) for handlers in generic]
+    registered.update({name: meter.measured(name, handler) for name, handler in registered.items()})
     return meter
 
 

@@ -44,8 +44,10 @@ def _channel(module: Any, name: str, registry: Any, settings: dict[str, Any]) ->
     api: Any = grpc
     if settings["credentials"] is not None:
         settings["credentials"] = api.ChannelCredentials(settings["credentials"])
+
     if "interceptors" not in settings:
         return SyncChannel(api, name, balancer_for(registry), **settings)
+
     # A tracer has already added its interceptors. The functions in ``module`` add none.
     settings["interceptors"] = list(settings["interceptors"] or ())
     channel = _AioChannel(module, name, balancer_for(registry), **settings)

@@ -77,6 +77,7 @@ def connects(channel: Any, timeout_s: float | None) -> bool:
     """Connect a blocking channel. Return False if that is known to have failed in time."""
     if (functions := _state_functions(channel)) is None:
         return True
+
     check, watch = functions
     ends_s = time.time() + (inf if timeout_s is None else timeout_s)
     while (state := check(True)) in _CORE_CONNECTING and time.time() < ends_s:
@@ -90,17 +91,19 @@ def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:
         if not isinstance(server, grpc.aio.Server):
             state = server._state
             return state.generic_handlers, getattr(state, "registered_method_handlers", {})
+
         # The fields of an asyncio server have no names outside of Cython.
         fields: list[Any] = gc.get_referents(vars(server)["_server"])
-        lists: list[list[Any]] = [each for each in fields if type(each) is list]
-        tables: list[dict[str, Any]] = [each for each in fields if type(each) is dict] or [{}]
+        lists: list[list[Any]] = [field for field in fields if type(field) is list]
+        tables: list[dict[str, Any]] = [field for field in fields if type(field) is dict] or [{}]
         (generic,), (registered,) = lists, tables
-        if all(hasattr(each, "service") for each in generic) and all(
-            hasattr(each, "unary_unary") for each in registered.values()
+        if all(hasattr(handler, "service") for handler in generic) and all(
+            hasattr(handler, "unary_unary") for handler in registered.values()
         ):
             return generic, registered
     except (AttributeError, KeyError, ValueError):
         pass
+
     warn_of_missing(
         grpc, "known list of handlers", "a server reports its calls only with a LoadInterceptor"
     )

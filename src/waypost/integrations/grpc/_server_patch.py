@@ -33,13 +33,15 @@ def _starting(server: Any, *, is_async: bool) -> Generator[None]:
     if not (automatic and hasattr(server, "_waypost_ports")) or hasattr(server, "waypost_has_hook"):
         yield
         return
+
     from waypost.integrations.grpc._server_setup import add_hook, address_of
 
     observed = server._waypost = Observed("grpcio", server, partial(add_hook, is_async=is_async))
     yield
+
     addresses = [address_of(port) for port in server._waypost_ports]
-    for each in observed.observers:  # A loop that starts a blocking server does not serve it.
-        each.serve(addresses, running_loop() if is_async else None, "grpc")
+    for observer in observed.observers:  # A loop that starts a blocking server does not serve it.
+        observer.serve(addresses, running_loop() if is_async else None, "grpc")
 
 
 def _start(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
@@ -54,8 +56,8 @@ async def _start_async(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Non
 
 def _stop(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
     if observed := server.__dict__.pop("_waypost", None):
-        for each in observed.observers:
-            each.leave(drain=True)
+        for observer in observed.observers:
+            observer.leave(drain=True)
         observed.close()
     return wrapped(*args, **kwargs)
 

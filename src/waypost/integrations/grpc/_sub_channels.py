@@ -78,9 +78,11 @@ class NamedChannel:
         candidates = candidates_of(name)
         self.name = candidates[0].service if candidates else name
         self.host = name + LITERAL if self.name == name else name.rpartition(".")[0] + SUFFIX
+
         self.router = router_of(balancer)
         self.is_closed = False
         self._authority = dotted_name(name.removeprefix("/")).replace("/", ".")
+
         settings = {
             # Don't use gRPC's global subchannel pool. An instance that restarts at the same address
             # would otherwise inherit the reconnect backoff of the old connection.
@@ -93,24 +95,30 @@ class NamedChannel:
         def connect(instance: Instance, to: Destination) -> SubChannel:
             target = join_host_port(to.host, to.port)
             key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
-            own: dict[str, Any] = {key: to.authority}
+            defaults: dict[str, Any] = {key: to.authority}
             agent = dict(options).get(_USER_AGENT, "")
             called = target_of(instance.service, instance.host, instance.port)
-            named = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
+            overrides = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
             if len(self._service().pool.endpoints) > 1:
                 # Despite its name, this option is the connect timeout. The default is 20 seconds.
-                own["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
-            secure = credentials
+                defaults["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
+
+            tls_credentials = credentials
             if (mutual_tls := to.mutual_tls) is not None:
                 private_key = mutual_tls.certificate.key
                 signed = mutual_tls.certificate.signed
-                secure = grpc.ssl_channel_credentials(signed.roots, private_key, signed.chain)
-                named["grpc.ssl_target_name_override"] = mutual_tls.server_name
-            arguments = more | {"options": list((settings | own | dict(options) | named).items())}
+                tls_credentials = grpc.ssl_channel_credentials(
+                    signed.roots, private_key, signed.chain
+                )
+                overrides["grpc.ssl_target_name_override"] = mutual_tls.server_name
+
+            arguments = more | {
+                "options": list((settings | defaults | dict(options) | overrides).items())
+            }
             if not to.uses_tls:
                 return SubChannel(api.insecure_channel(target, **arguments))
-            secure = secure or grpc.ssl_channel_credentials()
-            return SubChannel(api.secure_channel(target, secure, **arguments))
+            tls_credentials = tls_credentials or grpc.ssl_channel_credentials()
+            return SubChannel(api.secure_channel(target, tls_credentials, **arguments))
 
         self.subs = InstancePools(connect)
         self.method_classes: dict[str, Callable[..., Any]]
@@ -170,6 +178,7 @@ class NamedMethod:
         """Return the gRPC callable that invokes this method on the given instance."""
         if self.channel.is_closed:
             raise ValueError("The channel is closed. Open a new one.")
+
         sub = self.channel.sub_channel(call, endpoint)
         path, codecs, more = self._arguments
         # Key the cache by method path instead of by stub. Interceptors and some programs create a
@@ -214,6 +223,7 @@ class GrpcCall(BalancedCall[Any]):
         self.options = options
         self.needs_tls = method.channel.needs_tls
         self.is_timed = is_unary = method.kind == "unary_unary"
+
         timeout_s = inf if timeout_s is None else timeout_s
         super().__init__(method.channel.router, route, "POST", is_unary, timeout_s)
         self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
@@ -281,6 +291,7 @@ class GrpcCall(BalancedCall[Any]):
         rejection = REJECTED_HEADER, target_of(instance.service, instance.host, instance.port)
         if rejection in map(tuple, error.trailing_metadata() or ()):
             self._unsent_error = error
+
         channel = self.rpc.channel.sub_channel(self, endpoint).channel
         has_failed = not self.rpc.channel.is_closed and is_disconnected(channel)
         if has_failed and (error.details() or "").startswith(
@@ -333,13 +344,16 @@ class GrpcCall(BalancedCall[Any]):
                 yield step
                 step = self.next_step()
                 continue
+
             self._opened = started = self.begin(step)
             if self.rpc.channel.is_closed or self.attempt_options().get("wait_for_ready"):
                 return
             yield self.rpc.channel.sub_channel(self, step).channel
+
             # The state of a channel does not distinguish a refusal from other failures.
             self._opened, error = None, self.no_instance("The connection failed.")
             step = self.after_failure(started, error, "failed_before_sending", "refused")
+
         if started is None:
             self.result()
         else:  # Open the call anyway, because only gRPC's own error has the cause.

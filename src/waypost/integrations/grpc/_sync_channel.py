@@ -73,10 +73,12 @@ def _instrumented(named: "SyncChannel") -> grpc.Channel:
     create: Any = grpc.insecure_channel
     if type(create) is FunctionType and create.__globals__["__name__"] == "grpc":
         return named  # Don't start gRPC's core yet, because the process may still fork.
+
     *wrappers, unused = layers_of(create(named.name))
     unused.close()
     if not wrappers:
         return named
+
     replace_inner(wrappers[-1], named)
     outermost: grpc.Channel = wrappers[0]
     return outermost
@@ -135,10 +137,12 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         if channel := self.channel_to_connect(endpoint):
             connects(channel, min(self.connect_s, self.limit_s))
             self.require_connected(channel)
+
         start = self.rpc.at(self, endpoint)
         if self.with_call:
             start = start.with_call
         options = self.options and self.attempt_options()
+
         try:
             return start(self.request, None if self.limit_s == inf else self.limit_s, **options)
         except grpc.RpcError as error:
@@ -161,6 +165,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
             if isinstance(error, _NoInstanceError):
                 return error
             raise
+
         # gRPC cancels an abandoned stream when the call object is garbage collected. Use a weak
         # reference so that this callback does not keep the call alive.
         context = copy_context()
@@ -231,11 +236,13 @@ class _SyncMethod(NamedMethod):
         channel = self.channel
         for sub in channel.subs.take_unused():
             sub.channel.close()
+
         request = options.pop("request_iterator", request)
         if more:
             options.update(zip(_MORE_OPTIONS[: len(more)], more, strict=True))
         if metadata is not None:
             options["metadata"] = metadata
+
         route = channel.router.find(channel.host)
         assert route is not None
         call = _SyncGrpcCall(self, route, request, timeout, options)
@@ -257,7 +264,7 @@ class SyncChannel(NamedChannel, grpc.Channel):
 
     def unsubscribe(self, callback: _OnState) -> None:
         with self._subscribing:
-            self._subscribed = tuple(each for each in self._subscribed if each != callback)
+            self._subscribed = tuple(other for other in self._subscribed if other != callback)
 
     def _notify_states(self, callback: _OnState) -> None:
         self.router.find(self.host)

@@ -49,8 +49,10 @@ def serve(
     conceal_registry(options)
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
+
     hook = Hook(name, checked_options(name, {**options, "port": port}))
     add_hook(server, hook, load, is_async=False)
+
     received: list[int] = []
     is_serving = True
     server.start()

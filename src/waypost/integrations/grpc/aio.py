@@ -83,9 +83,11 @@ class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
         if channel := self.channel_to_connect(endpoint):
             await _connects(channel, min(self.connect_s, self.limit_s))
             self.require_connected(channel)
+
         timeout = None if self.limit_s == inf else self.limit_s
         options = self.options and self.attempt_options()
         call = self.rpc.at(self, endpoint)(self.request, timeout=timeout, **options)
+
         try:
             return call, await call
         except AioRpcError as error:
@@ -107,11 +109,14 @@ async def _run(
     host = method.channel.host
     route = router.routes.get(host) or await router.find_async(host)
     assert route is not None
+
     for sub in method.channel.subs.take_unused():
         await sub.channel.close()
+
     timeout_s = None if ends_s is None else max(0, ends_s - monotonic())
     if route.service.must_catch_up():  # A silent registry must not use up the timeout.
         await route.catch_up()
+
     call = _AioGrpcCall(method, route, request, timeout_s, options)
     while options and call.waits_for_instance:
         await asyncio.sleep(STATE_POLL_S)
@@ -121,7 +126,7 @@ async def _run(
 
 async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
     """Open a stream, pass it to ``opened``, and wait until the stream ends."""
-    real = None
+    grpc_call = None
     status: tuple[Any, ...] = ()
     try:
         for step in call.candidates():
@@ -129,13 +134,14 @@ async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
                 await call.route.pause(step)
             elif await _connects(step, call.connect_wait_s):
                 break
-        opened.set_result(real := call.open())
-        code, details = await real.code(), await real.details()
+
+        opened.set_result(grpc_call := call.open())
+        code, details = await grpc_call.code(), await grpc_call.details()
         if code is not grpc.StatusCode.CANCELLED or details not in _LOCAL_CANCELLATIONS:
-            status = code, details, await real.trailing_metadata()
+            status = code, details, await grpc_call.trailing_metadata()
     finally:
-        if real is not None:
-            real.cancel()
+        if grpc_call is not None:
+            grpc_call.cancel()
         call.closed(*status)
 
 
@@ -216,6 +222,7 @@ class _DeferredCall:
                 return (yield from asyncio.shield(self._outcome))[1]
             finally:
                 self.cancel()
+
         self._start.cancel()
         self._runner = task = asyncio.current_task()
         try:
@@ -227,6 +234,7 @@ class _DeferredCall:
                 task.uncancel()
             _end(self._outcome, error)
             raise
+
         _end(self._outcome, outcome)
         return outcome[1]
 

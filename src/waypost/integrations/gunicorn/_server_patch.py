@@ -40,7 +40,7 @@ def install(module: Any) -> None:
 
 def _announce(names: Any) -> None:
     with _announcement.pop_all():
-        _announcement.enter_context(announced("gunicorn", [Listening.at(each) for each in names]))
+        _announcement.enter_context(announced("gunicorn", [Listening.at(name) for name in names]))
 
 
 def _setup(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
@@ -49,6 +49,7 @@ def _setup(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     keeps_code = app.callable is not None  # A preloaded application is never loaded again.
     _announce(app.cfg.address)
     wrapped(*args, **kwargs)
+
     for name, options in automatic.items():
         if keeps_code and name in _versions:
             options["version"] = _versions[name]
@@ -57,35 +58,41 @@ def _setup(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
 
 def _start(wrapped: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
     wrapped(*args, **kwargs)
+
     settings = [
-        InstanceSettings(name, dict(each), read_variables()) for name, each in automatic.items()
+        InstanceSettings(name, dict(options), read_variables())
+        for name, options in automatic.items()
     ]
     for hook in hooks_in(arbiter.app.callable):
         hook.on_served()
         settings.append(hook.settings)
-    by_service = {hook_key(each.name): each for each in settings}
-    if unowned := [each for service, each in by_service.items() if service not in parent_owners]:
+
+    by_service = {hook_key(instance.name): instance for instance in settings}
+    if unowned := [
+        instance for service, instance in by_service.items() if service not in parent_owners
+    ]:
         _own(arbiter, unowned)
+
     # With socket activation, the sockets differ from the configuration.
-    _announce([each.getsockname() for each in arbiter.LISTENERS] or arbiter.cfg.address)
+    _announce([listener.getsockname() for listener in arbiter.LISTENERS] or arbiter.cfg.address)
 
 
 def _own(arbiter: Any, settings: list[InstanceSettings]) -> None:
     from waypost._lifecycle.owner import Owner
     from waypost._lifecycle.workers import SoleWorker
 
-    owners = {hook_key(each.name): Owner.start(each, SoleWorker()) for each in settings}
-    parent_owners.update({service: each.address for service, each in owners.items()})
+    owners = {hook_key(instance.name): Owner.start(instance, SoleWorker()) for instance in settings}
+    parent_owners.update({service: owner.address for service, owner in owners.items()})
 
     def drain() -> None:
-        steps = [partial(each.stop, "drain") for each in owners.values()]
+        steps = [partial(owner.stop, "drain") for owner in owners.values()]
         for has_ended in [start_thread(step, "waypost drain") for step in steps]:
             has_ended.wait()
 
     def halt(reason: str | None = None, exit_status: int = 0, halt: Any = arbiter.halt) -> None:
         """Stop the master, which gives up if a new worker cannot load the application."""
-        for each in owners.values() if exit_status else ():
-            each.server.crash = f"gunicorn exited with code {exit_status}"
+        for owner in owners.values() if exit_status else ():
+            owner.server.crash = f"gunicorn exited with code {exit_status}"
         halt(reason, exit_status)
 
     arbiter.halt = halt
@@ -97,9 +104,11 @@ def _init_worker(configured: Any, worker: Any) -> None:
     stop_signal.is_stopping = lambda: not worker.alive
     # Gunicorn's workers cancel their requests on SIGINT. Other servers treat it like SIGTERM.
     stop_signal.stop_server = partial(worker.handle_exit, signal.SIGTERM, None)
+
     classes = str(worker.__class__.__mro__).lower()
     if "uvicorn" in classes or "aiohttp" in classes:  # Their own patches apply.
         return
+
     addresses = addresses_of(worker.sockets, worker.cfg.is_ssl)
     if hasattr(worker, "asgi"):
         observed = Observed("gunicorn", worker.asgi, MeasuredAsgi, addresses)

@@ -48,6 +48,7 @@ def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
     """Return an adapter with a transport's settings, or None to send the request as usual."""
     if (adapter := transport.__dict__.get(POOLS)) or hasattr(transport, "waypost_is_instance"):
         return adapter
+
     from waypost.integrations._library_changes import warn_of_missing
     from waypost.integrations.httpx._transports import transport_over
 

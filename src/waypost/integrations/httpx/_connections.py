@@ -62,6 +62,7 @@ class InstanceTransport:
         self._chunked_class = as_stream_of(module, _ChunkedBody)
         transport.waypost_is_instance = True
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
+
         self.destination = destination
         host = destination.host
         port = destination.port
@@ -85,6 +86,7 @@ class InstanceTransport:
             # The pool can hand a connection to another thread without noticing that its socket was
             # just closed. With this header, the connection never returns to the pool.
             request.headers["connection"] = "close"
+
         began_s = monotonic()
         _checked.set(checked)
         try:
@@ -212,14 +214,16 @@ class _ResolvingBackend:
     async def connect_tcp(self, host: str, port: int, **options: Any) -> Any:
         if (loop := any_loop.asyncio_loop()) is None:
             return await self._backend.connect_tcp(host, port, **options)
+
         try:
             async with asyncio.timeout(lookup_limit_s.get()):
-                found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+                results = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except TimeoutError as error:
             raise self._core.ConnectTimeout(f"The lookup of {host} timed out.") from error
         except OSError as error:
             raise self._core.ConnectError(error) from error
-        *others, last = dict.fromkeys(each[4][0] for each in found)
+
+        *others, last = dict.fromkeys(each[4][0] for each in results)
         # The async backend would try the addresses concurrently. Don't let one of them use up the
         # caller's whole timeout.
         brief = options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}

@@ -183,6 +183,7 @@ class _AnyTransport:
         self._balancer = balancer = Balancer() if balancer is None else balancer
         self._router = router_of(balancer)
         self._twins: dict[type[_AnyTransport], Any] = {}
+
         module = self._library.module
         tls = {name: value for name, value in options.items() if name in _TLS_OPTIONS}
         # Share one SSL context among all instances, because creating a context takes about 80 ms.
@@ -191,6 +192,7 @@ class _AnyTransport:
         is_default = options.get("verify", True) is True and not options.get("cert")
         context = DeferredContext(create) if is_default else create()
         self._options: dict[str, Any] = {**options, "verify": context, "cert": None}
+
         make = self._make or getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
@@ -284,6 +286,7 @@ class _HttpxCall(BalancedCall[Any]):
         self.transport = transport
         self.request = request
         self.library = transport.library.module
+
         self.needs_tls = request.url.scheme in TLS_SCHEMES
         self.timeouts: dict[str, float | None] = request.extensions.get("timeout") or {}
         self.read_timeout_s = self.timeouts.get("read")
@@ -334,6 +337,7 @@ class _HttpxCall(BalancedCall[Any]):
         pool = self.transport.pools.of(
             service, endpoint, url.host, url.port, self.needs_tls, self.settings.server_name
         )
+
         timeout = timeouts_of_attempt(self.timeouts, self)
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
@@ -343,8 +347,10 @@ class _HttpxCall(BalancedCall[Any]):
             parts = {"raw_scheme": scheme, "raw_host": url.raw_host, "port": url.port}
             sent.url = object.__new__(self.transport.library.url_class)
             sent.url.__dict__ = url.__dict__ | parts | pool.url_parts
+
         if self.method in SAFE_METHODS and self.can_resend and not any(request.stream):
             sent.stream = self.transport.library.no_body
+
         sent.headers = headers = self.library.Headers(request.headers)
         headers[TARGET_HEADER] = pool.target
         if to.is_renamed and headers.get("host") == url.netloc.decode():
@@ -369,11 +375,14 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
         pool, sent = self.addressed(endpoint)
         response = pool.handle_request(sent, endpoint if self.checks_age else None)
         sent.extensions["timeout"]["read"] = self.read_timeout_s  # For the body
+
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
+
         if not self.reads_ahead(response):
             pool.watch(response)
             return response
+
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join(stream))
@@ -392,11 +401,14 @@ class _AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
             lookup_limit_s.set(shorter(self.timeouts.get("connect"), self.limit_s))
         response = await pool.handle_async_request(sent, endpoint if self.checks_age else None)
         sent.extensions["timeout"]["read"] = self.read_timeout_s  # For the body
+
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
+
         if not self.reads_ahead(response):
             pool.watch(response)
             return response
+
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join([chunk async for chunk in stream]))
@@ -433,11 +445,13 @@ class SyncHttpxTransport(_AnyTransport):
         """
         if not isinstance(request, self._library.module.Request):
             return self._twin(SyncHttpxTransport, request).handle_request(request)
+
         url = request.url
         scheme = request.url.scheme
         route = self._router.find(url.host, url.port, scheme)
         if route is None:
             return self._for_other_host(url).handle_request(request)
+
         for pool in self._pools.take_unused():
             pool.close()
         response = _SyncHttpxCall(self._state, route, request).run()
@@ -445,8 +459,8 @@ class SyncHttpxTransport(_AnyTransport):
 
     def close(self) -> None:
         """Close all connections."""
-        for each in self._take_all():
-            each.close()
+        for transport in self._take_all():
+            transport.close()
 
     async def handle_async_request(self, request: Any) -> Any:
         """Send a request for an async client, as ``AsyncTransport`` does.
@@ -489,11 +503,13 @@ class AsyncHttpxTransport(_AnyTransport):
         """
         if not isinstance(request, self._library.module.Request):
             return await self._twin(AsyncHttpxTransport, request).handle_async_request(request)
+
         url = request.url
         scheme = request.url.scheme
         route = await self._router.find_async(url.host, url.port, scheme)
         if route is None:
             return await self._for_other_host(url).handle_async_request(request)
+
         for pool in self._pools.take_unused():
             await pool.aclose()
         response = await _AsyncHttpxCall(self._state, route, request).run()
@@ -501,8 +517,8 @@ class AsyncHttpxTransport(_AnyTransport):
 
     async def aclose(self) -> None:
         """Close all connections."""
-        for each in self._take_all():
-            await each.aclose()
+        for transport in self._take_all():
+            await transport.aclose()
 
     def handle_request(self, request: Any) -> Any:
         """Send a request for a blocking client, as ``Transport`` does.

@@ -34,18 +34,22 @@ def send_by_name(
     route = router.find(host, port, url.scheme)
     if route is None:
         return None
+
     for pool in pools.take_unused():
         pool.manager.disconnect()
+
     sent = request
     if "Proxy-Authorization" in sent.headers:  # A redirect adds the credentials for a proxy.
         sent = sent.copy()
         del sent.headers["Proxy-Authorization"]
+
     target = f"{url.path}?{url.query}"
     called = (host, port, url.scheme == "https")
     new_call = partial(_RequestsCall, router, pools, route, sent, target, called, options)
     response = run_with_retry(
         new_call, adapter.max_retries, request.method or "", url.path, request.body
     )
+
     # Digest authentication resends requests through ``response.connection``. Point the
     # attribute at the adapter so that those requests are load balanced too.
     response.connection = adapter
@@ -127,6 +131,7 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         if pool.manager.host_header and "Host" not in request.headers:
             request = request.copy()
             request.headers["Host"] = pool.manager.host_header
+
         response = pool.send(request, **options)
         if not options["stream"]:
             _ = response.content  # Read the body now, so that truncation counts as a failure.

@@ -23,6 +23,7 @@ def install(module: Any, registry: Any) -> None:
     except UnsupportedVersionError:
         return  # The patch for urllib3 logs the warning.
     require(module, (2, 32, 3))
+
     kind = module.adapters.HTTPAdapter
     plain_send = kind.send
     plain_close = kind.close
@@ -44,6 +45,7 @@ def install(module: Any, registry: Any) -> None:
             make = with_method(InstanceAdapter, "send", plain_send)
             like = weakref.proxy(adapter)
             pools = adapter.__dict__.setdefault(POOLS, InstancePools(lambda _, to: make(to, like)))
+
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         return send_by_name(adapter, router_of(balancer_for(registry)), pools, request, options)
 

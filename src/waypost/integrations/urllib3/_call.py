@@ -105,6 +105,7 @@ class Urllib3Call(SyncCall[_R]):
         checked = endpoint if self.checks_age else None
         body_s = self.read_timeout_s or self._total_s
         attempt.set(Attempt(id(self), self.connect_s, target, checked, limit_s < inf, body_s))
+
         if limit_s == inf:
             return self._timeout
         connect_s = shorter(self._connect_s, limit_s)
@@ -119,6 +120,7 @@ def _parts_of(timeout: Any) -> tuple[float | None, float | None, float | None]:
     if not isinstance(timeout, Timeout):
         connect, read = timeout if hasattr(timeout, "__len__") else (timeout, timeout)
         timeout = Timeout(connect=connect, read=read)
+
     resolve = Timeout.resolve_default_timeout
     phases = timeout.clone()
     phases.total = None

@@ -78,6 +78,7 @@ class InstanceConnection(_Base):
         self._chunked_type = None
         timeout_s = Timeout.resolve_default_timeout(self.timeout)
         self.timeout = shorter(timeout_s, attempt.get().connect_s)
+
         try:
             super().connect()
         except Exception as error:
@@ -98,6 +99,7 @@ class InstanceConnection(_Base):
         if current.is_limited:
             limited: Any = partial(begin_response, response_class, current.body_timeout_s)
             self.response_class = limited
+
         try:
             response = super().getresponse()
         except ConnectionError:
@@ -106,6 +108,7 @@ class InstanceConnection(_Base):
             raise
         finally:
             self.response_class = response_class
+
         self._responded_s = monotonic()
         self._chunked_type = response.headers.get("content-type", "") if response.chunked else None
         return response
@@ -162,12 +165,14 @@ class InstanceManager(urllib3.PoolManager):
         super().__init__()
         self.destination = destination
         self.connection_pool_kw = defaults
+
         address = destination.host, destination.port
         self._keeps_host = use_pools(
             self,
             http=partial(HTTPConnectionPool, address),
             https=partial(HTTPSConnectionPool, address),
         )
+
         is_derived = self._keeps_host and not destination.is_renamed
         self.host_header = "" if is_derived else destination.authority
         self._latest: tuple[object, Any] = None, None
@@ -181,9 +186,10 @@ class InstanceManager(urllib3.PoolManager):
         pool_kwargs: dict[str, Any] | None = None,
     ) -> Any:
         lookup = host, port, pool_kwargs, self.connection_pool_kw.copy()
-        latest, pool = self._latest
-        if lookup == latest:
+        latest_lookup, pool = self._latest
+        if lookup == latest_lookup:
             return pool
+
         to = self.destination
         options = dict(pool_kwargs or {})
         if to.uses_tls:
@@ -195,9 +201,11 @@ class InstanceManager(urllib3.PoolManager):
                 )
             # The default port of the URL's scheme must not appear in ``Host``.
             scheme, port = "https", None if (scheme, port) == ("http", 80) else port
+
         if not self._keeps_host:
             host = to.host
             port = to.port
+
         pool = super().connection_from_host(host, port, scheme, options)
         self._latest = lookup, pool
         return pool

@@ -42,11 +42,13 @@ def open_by_name(
     options["retries"] = Retry.from_int(options.get("retries"), redirect, pool.retries)
     if options.get("assert_same_host", True) and not pool.is_same_host(url):
         raise exceptions.HostChangedError(pool, url, options["retries"])
+
     if options.get("headers") is None:
         options["headers"] = pool.headers
     if options.get("timeout", Timeout.DEFAULT_TIMEOUT) is Timeout.DEFAULT_TIMEOUT:
         options["timeout"] = pool.timeout
     options["body_pos"] = set_file_position(options.get("body"), options.get("body_pos"))
+
     sent = options.copy()
     sent.update(redirect=False, assert_same_host=False, body_pos=None)
     if text_of(sent["headers"].get("Authorization")).startswith("AWS4-"):
@@ -55,6 +57,7 @@ def open_by_name(
             "Host" if name.lower() == "host" else name: value
             for name, value in sent["headers"].items()
         }
+
     # A request that was meant for a proxy has an absolute URL.
     target = url if url.startswith("/") else parse_url(url).request_uri
     response = _named(pool, balancer, urlopen).urlopen(url=target, **sent)
@@ -69,8 +72,10 @@ def _named(pool: Any, balancer: Balancer, urlopen: Any) -> NamedPool:
         pools = pool.__dict__.setdefault(
             POOLS, InstancePools(lambda _, to: _Copy(like, to, urlopen))
         )
+
     for unused in pools.take_unused():
         unused.disconnect()
+
     router = router_of(balancer)
     route = router.find(pool.host, pool.port, pool.scheme)
     assert route is not None
@@ -87,8 +92,10 @@ def _follow_redirect(pool: Any, url: str, response: Any, options: dict[str, Any]
             return response
         response.drain_conn()
         raise
+
     response.drain_conn()
     retries.sleep_for_retry(response)
+
     if response.status == 303:
         headers = HTTPHeaderDict(options["headers"])
         for name in [name for name in headers if name.lower().startswith("content-")]:
@@ -112,16 +119,19 @@ class _Copy:
     def __init__(self, like: Any, to: Destination, urlopen: Any) -> None:
         self.destination = to
         self.host_header = to.authority if to.is_renamed else ""
+
         size = like.pool.maxsize
         block = like.block
         if to.uses_tls and like.scheme == "http":
             secure = getattr(like, "waypost_secure_pool", urllib3.HTTPSConnectionPool)
             like = secure(like.host, None if like.port == 80 else like.port)
+
         options = {key: value for key, value in like.conn_kw.items() if not key.startswith("proxy")}
         if like.proxy and not options.get("socket_options"):
             options.pop("socket_options", None)  # urllib3 omits TCP_NODELAY for a proxy.
         if to.uses_tls:
             options["server_hostname"] = options.get("server_hostname") or to.name
+
         # The constructor of a subclass may take other arguments.
         pool: Any = object.__new__(_redirected(like.__class__, like.ConnectionCls, urlopen))
         pool.__dict__.update(vars(like), address=(to.host, to.port))
@@ -130,9 +140,11 @@ class _Copy:
         urllib3.HTTPConnectionPool.__init__(
             pool, like.host, like.port, like.timeout, size, block, **options
         )
+
         if to.mutual_tls:
             pool.conn_kw["ssl_context"] = to.mutual_tls
             pool.assert_hostname = pool.assert_fingerprint = None
+
         self._like = like
         self._pool = pool
 

@@ -51,6 +51,7 @@ class NamedPool(HTTPConnectionPool):
         retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
         options["headers"] = options.get("headers") or {}
         timeout = options.pop("timeout", defaults.get("timeout"))
+
         new_call = partial(_PoolCall, self, method, url, timeout, options)
         response = run_with_retry(new_call, retries, method, url, options.get("body"))
         if self.scheme == "https" and (location := response.get_redirect_location()):
@@ -82,14 +83,17 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         pool: HTTPConnectionPool = manager.connection_from_host(
             named.host, named.port, named.scheme
         )
+
         if manager.host_header and "host" not in map(str.lower, options["headers"]):
             headers = urllib3.HTTPHeaderDict(options["headers"], Host=manager.host_header)
             options = options.copy()
             options["headers"] = headers
+
         timeout = self.prepare(endpoint)
         response = pool.urlopen(
             self.method, self._target, retries=_NO_RETRY, timeout=timeout, **options
         )
+
         if to.is_renamed and (location := response.headers.get("location")):
             scheme = named.scheme or "http"
             origin = f"{scheme}://{host_header(named.host, named.port, scheme)}"

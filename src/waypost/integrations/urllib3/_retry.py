@@ -24,6 +24,7 @@ def run_with_retry(
     while True:
         if body is not None:
             position = set_file_position(body, position)
+
         call = new_call()
         try:
             response = call.run()
@@ -31,11 +32,13 @@ def run_with_retry(
             retries = _after_error(call, error, retries, method, url, body)
             retries.sleep()
             continue
+
         raw = call.raw(response)
         raw.retries = retries
         has_retry_after = bool(raw.headers.get("Retry-After")) if raw.status >= 400 else False
         if not retries.is_retry(method, raw.status, has_retry_after) or not _can_resend(body):
             return response
+
         try:
             retries = retries.increment(method, url, response=raw, _pool=_pool_of(call))
         except exceptions.MaxRetryError as exhausted:
@@ -43,6 +46,7 @@ def run_with_retry(
                 return response
             call.discard(response)
             raise call.exhausted(exhausted, None) from exhausted.reason
+
         call.discard(response)
         retries.sleep(raw)
 
@@ -54,12 +58,14 @@ def _after_error(
     outcome = call.classify(error)
     if outcome == "client_error" or not call.is_seen_by_retry(error):
         raise error
+
     # urllib3 repeats any method after a TLS error, even if the request was sent.
     is_allowed = not retries.allowed_methods or method.upper() in retries.allowed_methods
     is_safe = outcome == "failed_before_sending" or (is_allowed and _can_resend(body))
     # The default repeats a failed request without a pause, which the balancer has done already.
     if retries is Retry.DEFAULT or not (is_safe or retries.total is False):
         retries = retries.new(total=0)
+
     cause = call.cause(error)
     try:
         with suppress(type(cause)):  # ``increment`` raises the cause if it must not be retried.

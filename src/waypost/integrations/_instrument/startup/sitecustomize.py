@@ -13,7 +13,8 @@ def _run_next():
     # type: () -> None
     """Run the ``sitecustomize`` that this one hides, and let it take this one's place."""
     here = os.path.dirname(os.path.abspath(__file__))
-    sys.path[:] = [each for each in sys.path if os.path.abspath(each) != here]
+    sys.path[:] = [path for path in sys.path if os.path.abspath(path) != here]
+
     own = sys.modules.pop("sitecustomize")
     try:
         __import__("sitecustomize")
