@@ -52,7 +52,8 @@ def with_method(base: Any, name: str, method: Any) -> Any:
 def require(library: Any, oldest: tuple[int, ...]) -> None:
     """Raise an error if a library is older than its extra in ``pyproject.toml`` allows."""
     parts = library.__version__.split(".")  # A part such as "0rc1" counts as 0.
-    if tuple(int(part) if part.isdigit() else 0 for part in parts) < oldest:
+    installed = tuple(int(part) if part.isdigit() else 0 for part in parts)
+    if installed < oldest:
         name = library.__name__
         version = ".".join(map(str, oldest))
         raise UnsupportedVersionError(

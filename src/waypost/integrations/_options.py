@@ -105,7 +105,8 @@ def validate_hook_options(options: HookOptions) -> None:
     validate_choice("health", details.get("health", "passing"), HEALTHS)
     validate_tags(details.get("tags", ()))
     validate_own_meta(details.get("meta"))
-    if any(is_readiness_url(check.http) for check in validate_checks(details.get("checks")) or ()):
+    checks = validate_checks(details.get("checks")) or ()
+    if any(is_readiness_url(check.http) for check in checks):
         raise Invalid(REASONS["circular"], field="checks")
 
 
@@ -113,10 +114,11 @@ def checked_options(name: str, options: HookOptions) -> dict[str, Any]:
     """Validate a hook's options, and add those of ``waypost.instrument`` that it does not set."""
     validate_service(name)
     validate_hook_options(options)
-    defaults = (
-        values for service, values in automatic.items() if hook_key(service) == hook_key(name)
-    )
-    return next(defaults, dict[str, Any]()) | given(options)
+
+    for service, defaults in automatic.items():
+        if hook_key(service) == hook_key(name):
+            return defaults | given(options)
+    return given(options)
 
 
 def check_options(options: Iterable[str], known: Collection[str]) -> None:

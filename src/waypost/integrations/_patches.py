@@ -110,7 +110,12 @@ class _Finder:
         self._searches: set[tuple[int, str]] = set()
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        if name not in _patches or (search := (get_ident(), name)) in self._searches:
+        if name not in _patches:
+            return None
+
+        # The call of ``find_spec`` below asks this finder again.
+        search = (get_ident(), name)
+        if search in self._searches:
             return None
 
         self._searches.add(search)

@@ -49,7 +49,8 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             "factory, or use waypost.wsgi.registered or waypost.aiohttp.registered."
         )
 
-    if (hook := declare(name, options)) in hooks_in(app):
+    hook = declare(name, options)
+    if hook in hooks_in(app):
         return app
 
     if not inspect.iscoroutinefunction(type(app).__call__):
@@ -107,7 +108,9 @@ def _hook_object(app: object, hook: AppHook) -> None:
             return reduced
 
         create, arguments, *state = reduced
-        create, *arguments = (base if part is type(app) else part for part in (create, *arguments))
+        if create is type(app):
+            create = base
+        arguments = [base if argument is type(app) else argument for argument in arguments]
         return _create_hooked, (hook, create, *arguments), *state
 
     members: dict[str, Any] = {

@@ -46,11 +46,12 @@ def instrument(
 
     def record(report: CallReport) -> None:
         def labels(error: str) -> dict[str, str]:
-            return {"server.service.name": report.service} | (
-                {"error.type": error} if error else {}
-            )
+            attributes = {"server.service.name": report.service}
+            if error:
+                attributes["error.type"] = error
+            return attributes
 
-        call_labels = labels(report.gave_up and report.attempts[-1].error)
+        call_labels = labels(report.attempts[-1].error if report.gave_up else "")
         duration.record(report.seconds, call_labels)
 
         began_ns = time.time_ns() - int(report.seconds * 1e9)
@@ -62,7 +63,8 @@ def instrument(
             span.add_event(
                 "waypost.attempt", labels(attempt.error) | {"waypost.choice": str(attempt.choice)}
             )
-            if (chosen := attempt.choice.chosen) is not None and not attempt.error:
+            chosen = attempt.choice.chosen
+            if chosen is not None and not attempt.error:
                 host, port = split_host_port(chosen.address)
                 span.set_attributes({"network.peer.address": host, "network.peer.port": port})
 

@@ -50,7 +50,8 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             "factory, or run its server under 'waypost run'."
         )
 
-    if (hook := declare(name, options)) in hooks_in(app):
+    hook = declare(name, options)
+    if hook in hooks_in(app):
         return app
 
     flask: Any = app

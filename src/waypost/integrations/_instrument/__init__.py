@@ -47,7 +47,9 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
         elif unused := sorted(options.keys() - {"registry"}):
             raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
 
-    install_patches(name, {key: value for key, value in options.items() if value is not None})
+    set_options = {key: value for key, value in options.items() if value is not None}
+    install_patches(name, set_options)
+
     if name is not None:
         from waypost._lifecycle.observer import stop_signal
 
@@ -59,7 +61,12 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
     """Install the patches for valid arguments of ``instrument``."""
     if "version" in options:  # A gunicorn reload runs the configuration file again.
         _options["version"] = options["version"]
-    ignored = [key for key, value in options.items() if _options.setdefault(key, value) != value]
+
+    ignored: list[str] = []
+    for key, value in options.items():
+        first_value = _options.setdefault(key, value)
+        if first_value != value:
+            ignored.append(key)
 
     registry = _options.setdefault("registry", None)
     for library, patch in CLIENT_PATCHES.items():

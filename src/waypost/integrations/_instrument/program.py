@@ -29,4 +29,6 @@ def instrument_program() -> None:
     if os.environ.get(ADDRESS_VARIABLE, "").startswith("@/proc/"):
         for library in "os", "subprocess", "multiprocessing.util":
             install_on_import(library, "_instrument.subprocesses")
-    install_patches(os.environ.get(RUN_VARIABLE, "").strip() or None, {})
+
+    name = os.environ.get(RUN_VARIABLE, "").strip()
+    install_patches(name or None, {})

@@ -16,6 +16,8 @@ def install(module: Any, name: str) -> None:
 
 
 class _CallOnLoad:
+    """An object that calls a function when it is unpickled."""
+
     def __init__(self, function: "partial[None]") -> None:
         self._function = function
 

@@ -28,7 +28,8 @@ def install(module: Any) -> None:
 
 
 def _descriptors_for(env: Mapping[str, object]) -> list[int]:
-    descriptor = inherited_descriptor(str(env.get(ADDRESS_VARIABLE))[1:])
+    path = str(env.get(ADDRESS_VARIABLE))[1:]  # The value has the form "@PATH".
+    descriptor = inherited_descriptor(path)
     return [] if descriptor is None else [descriptor]
 
 
@@ -67,7 +68,8 @@ def _patch_exec(module: Any) -> None:
 
     @wraps(plain_execve)
     def execve(path: Any, argv: Any, env: Any) -> None:
-        retain_connection_file(env := dict(env))
+        env = dict(env)
+        retain_connection_file(env)
         plain_execve(path, argv, env)
 
     module.execv = execv

@@ -14,9 +14,8 @@ def install(module: Any) -> None:
 
         def note_port(port: Any, listen_success: Any = server.listen_success) -> None:
             # Twisted wraps the factory of a TLS endpoint.
-            addresses.append(
-                Listening.at(port.socket.getsockname(), port.factory is not server.http_factory)
-            )
+            is_tls = port.factory is not server.http_factory
+            addresses.append(Listening.at(port.socket.getsockname(), is_tls))
             listen_success(port)
 
         with closing(Observed("daphne", server.application, MeasuredAsgi)) as observed:

@@ -40,7 +40,8 @@ def _run_parent(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
     def forward(number: int, frame: FrameType | None) -> None:
         signal.signal(number, previous)
         for caller, _ in traceback.walk_stack(frame):
-            if isinstance(child := caller.f_locals.get("self"), subprocess.Popen):
+            child = caller.f_locals.get("self")
+            if isinstance(child, subprocess.Popen):
                 child.terminate()  # The parent is waiting for the child, and exits after it.
                 return
         signal.raise_signal(number)

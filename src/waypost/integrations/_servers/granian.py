@@ -40,9 +40,12 @@ _OLD_FACTORIES: Final = ("LifespanProtocol", "_asgi_call_wrap", "_wsgi_call_wrap
 def install(module: Any) -> None:
     if module.__name__ == "granian.server.common":
         wrap(module, "AbstractServer.serve", _serve)
-    for name in _FACTORIES.get(module.__name__) or {*dir(module)} & {*_OLD_FACTORIES}:
+
+    names = set(dir(module))
+    factories = _FACTORIES.get(module.__name__) or names.intersection(_OLD_FACTORIES)
+    for name in factories:
         wrap(module, name, partial(_take_app, name))
-    for name in {*dir(module)} & {"ASGIWorker", "WSGIWorker"}:
+    for name in names & {"ASGIWorker", "WSGIWorker"}:
         wrap(module, name, _take_socket)
 
 
@@ -54,6 +57,8 @@ def _serve(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
 
 
 class _Application:
+    """The observed application of a worker, and the event loop that runs it."""
+
     def __init__(self, app: Any, *, is_wsgi: bool) -> None:
         self.observed = Observed("granian", app, MeasuredWsgi if is_wsgi else MeasuredAsgi)
         self.loop: CallSoon | None = None
@@ -74,7 +79,8 @@ def _take_app(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any
     with _lock:  # The lifespan and the requests need one hook, and so do workers that are threads.
         if id(app) not in _applications:
             _applications[id(app)] = _Application(app, is_wsgi="wsgi" in factory.lower())
-        _current.set(current := _applications[id(app)])
+        current = _applications[id(app)]
+        _current.set(current)
 
     app = current.observed.app
     if "Lifespan" in factory and current.observed.observers:
@@ -88,17 +94,25 @@ def _take_socket(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
         is_tls = any(flag is True and isinstance(path, str) for flag, path in pairwise(args))
         address = Listening.at(_name_of(args[1]), is_tls)
 
+        def is_listening() -> bool:
+            return not (address.port and is_closed(address))
+
         for observer in current.observed.observers:
             observer.hold_signal()
             serve = partial(observer.serve, [address], current.loop)
-            observer.serve_when(lambda: not (address.port and is_closed(address)), serve)
+            observer.serve_when(is_listening, serve)
     return wrapped(*args, **kwargs)
 
 
 def _name_of(argument: Any) -> Any:
     """Return the address of a worker's socket, which it either opens or shares."""
-    specification, holder = (None, argument) if hasattr(argument, "get_fd") else argument
-    return specification.__getstate__() if holder is None else name_of_socket(holder.get_fd())
+    if hasattr(argument, "get_fd"):
+        return name_of_socket(argument.get_fd())
+
+    specification, holder = argument
+    if holder is None:
+        return specification.__getstate__()
+    return name_of_socket(holder.get_fd())
 
 
 _lock: Final = threading.Lock()

@@ -38,13 +38,15 @@ declared: Final[list[Hook]] = []
 
 def wrap(owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
     """Replace "function" or "Class.method" with ``wrapper(original, self, args, kwargs)``."""
-    kind, _, name = path.rpartition(".")
-    owner = getattr(owner, kind) if kind else owner
+    class_name, _, name = path.rpartition(".")
+    if class_name:
+        owner = getattr(owner, class_name)
     original = getattr(owner, name)
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        if kind:
-            return wrapper(partial(original, args[0]), args[0], args[1:], kwargs)
+        if class_name:
+            instance = args[0]
+            return wrapper(partial(original, instance), instance, args[1:], kwargs)
         return wrapper(original, None, args, kwargs)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
@@ -82,7 +84,9 @@ class Observed:
         own_hooks = hooks_in(app) if declared or automatic else []
         by_name = {hook_key(own_hook.name): own_hook for own_hook in reversed(own_hooks)}
         for name in automatic:
-            if hook_key(name) not in by_name and (hook := _automatic_hook(name, library)):
+            if hook_key(name) in by_name:
+                continue
+            if hook := _automatic_hook(name, library):
                 self.app = add_hook(self.app, hook)
                 by_name[hook_key(name)] = hook
 
@@ -96,7 +100,9 @@ class Observed:
     @never_raises
     def serve(self, addresses: Sequence[Listening], *, is_async: bool = True) -> None:
         """Report that the server accepts requests. If it is async, call this on its event loop."""
-        for observer in self.observers if addresses else ():
+        if not addresses:
+            return
+        for observer in self.observers:
             # A loop that starts a blocking server, as in a notebook, does not serve its requests.
             observer.serve(addresses, running_loop() if is_async else None)
 
@@ -127,9 +133,8 @@ def _automatic_hook(name: str, library: str) -> Hook | None:
             return None
 
     try:
-        return Hook(
-            name, options | (in_code[-1].settings.options if in_code else {}), is_in_code=False
-        )
+        options_in_code = in_code[-1].settings.options if in_code else {}
+        return Hook(name, options | options_in_code, is_in_code=False)
     except WaypostError as error:
         warn(f"{name} runs under {library}, but gets no hook. {error}")
         return None
@@ -144,16 +149,10 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
     links: list[Link] = []
     for name, owner in parent_owners.items():
         with suppress(OSError):  # The observers report the error.
-            links.append(link := Link(owner))
-            link.send(
-                State(
-                    os.getpid(),
-                    InstanceSettings(name, {}, {}),
-                    "starting",
-                    library,
-                    tuple(addresses),
-                )
-            )
+            link = Link(owner)
+            links.append(link)
+            settings = InstanceSettings(name, {}, {})
+            link.send(State(os.getpid(), settings, "starting", library, tuple(addresses)))
 
     try:
         yield
@@ -174,15 +173,18 @@ def running_loop() -> CallSoon | None:
     return call_soon
 
 
-async def leave_async(some: Iterable[Observer], *, drain: bool) -> None:
-    if owning := [
-        observer for observer in some if hook_key(observer.hook.name) not in parent_owners
-    ]:
-        is_trio = getattr(running_loop(), "__name__", "") == "run_sync_soon"
-        in_thread = (
-            sys.modules["trio"].to_thread.run_sync if is_trio else sys.modules["asyncio"].to_thread
-        )
-        await in_thread(partial(leave_all, owning, drain=drain))
+async def leave_async(leaving: Iterable[Observer], *, drain: bool) -> None:
+    """Let the observers that own their instances leave, without blocking the event loop."""
+    owning = [observer for observer in leaving if hook_key(observer.hook.name) not in parent_owners]
+    if not owning:
+        return
+
+    is_trio = getattr(running_loop(), "__name__", "") == "run_sync_soon"
+    if is_trio:
+        in_thread = sys.modules["trio"].to_thread.run_sync
+    else:
+        in_thread = sys.modules["asyncio"].to_thread
+    await in_thread(partial(leave_all, owning, drain=drain))
 
 
 def addresses_of(sockets: Iterable[Any], is_tls: object = False) -> list[Listening]:
@@ -196,7 +198,8 @@ def name_of_socket(descriptor: int) -> Any:
 
 
 def is_called_by_test_client() -> bool:
-    frames = traceback.walk_stack(inspect.currentframe())
-    return any(
-        str(frame.f_globals.get("__name__")).startswith(_TEST_CLIENTS) for frame, _ in frames
-    )
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith(_TEST_CLIENTS):
+            return True
+    return False

@@ -44,22 +44,20 @@ def _addresses(sockets: Any) -> list[Listening]:
 def _create_sockets(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
     sockets = wrapped(*args, **kwargs)
     if (current := _current.get()) is not None:
-        current[1][:] = _addresses(sockets)
+        _, addresses = current
+        addresses[:] = _addresses(sockets)
     return sockets
 
 
 async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     wrapper, config = args
     is_wsgi = isinstance(wrapper, import_module("hypercorn.app_wrappers").WSGIWrapper)
-    observed = Observed(
-        "hypercorn", wrapper.app, MeasuredWsgi if is_wsgi else MeasuredAsgi, _configured(config)
-    )
+    add_hook = MeasuredWsgi if is_wsgi else MeasuredAsgi
+    observed = Observed("hypercorn", wrapper.app, add_hook, _configured(config))
 
     trigger: Any = kwargs.get("shutdown_trigger")
-    is_worker = (
-        getattr(trigger, "func", None)
-        is import_module("hypercorn.utils").check_multiprocess_shutdown_event
-    )
+    wait_for_parent = import_module("hypercorn.utils").check_multiprocess_shutdown_event
+    is_worker = getattr(trigger, "func", None) is wait_for_parent
     if is_worker and observed.observers:
         trigger = _with_sigterm(trigger)
         for observer in observed.observers:
@@ -72,7 +70,8 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     if trigger is not None:
         kwargs["shutdown_trigger"] = until_drained
 
-    wrapper.app, sockets = observed.app, kwargs.get("sockets")
+    wrapper.app = observed.app
+    sockets = kwargs.get("sockets")
     _current.set((observed, _addresses(sockets) if sockets else []))
     with closing(observed):
         await wrapped(*args, **kwargs)
@@ -80,13 +79,19 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
 
 def _with_sigterm(trigger: Any) -> Any:
     """Let SIGTERM stop a worker gracefully. The parent sends it if another worker is killed."""
-    (event, sleep), received = trigger.args, list[int]()
+    parents_event, sleep = trigger.args
+    received: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
-    return partial(trigger.func, SimpleNamespace(is_set=lambda: received or event.is_set()), sleep)
+
+    def should_stop() -> bool:
+        return bool(received) or parents_event.is_set()
+
+    return partial(trigger.func, SimpleNamespace(is_set=should_stop), sleep)
 
 
 async def _wait_for_shutdown(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     """Report the server, which begins to wait for its shutdown as soon as it listens."""
     if (current := _current.get()) is not None:
-        current[0].serve(current[1])
+        observed, addresses = current
+        observed.serve(addresses)
     await wrapped(*args, **kwargs)

@@ -27,7 +27,9 @@ from waypost.integrations._servers.hooking import (
     running_loop,
 )
 
-_LOOK_S_MIN, _LOOK_S_MAX = 0.1, 2.0
+_LOOK_S_MIN: Final = 0.1
+_LOOK_S_MAX: Final = 2.0
+_LOOK_GROWTH: Final = 1.1
 """The interval between looks at the sockets. It grows, because a script may never serve."""
 _WARNING_LOOKS: Final = 8
 """The number of looks before a process counts as a script. They outlast any start of a server."""
@@ -35,11 +37,12 @@ _WARNING_LOOKS: Final = 8
 
 def declare(name: str, options: HookOptions) -> "AppHook":
     """Return the hook for a name and its options. An application factory may run many times."""
-    settings = name, given(checked_options(name, options)), read_variables()
+    set_options = given(checked_options(name, options))
+    arguments = (name, set_options, read_variables())
     for hook in declared:
-        if isinstance(hook, AppHook) and hook.arguments == settings and hook.pid == os.getpid():
+        if isinstance(hook, AppHook) and hook.arguments == arguments and hook.pid == os.getpid():
             return hook
-    return AppHook(name, settings[1])
+    return AppHook(name, set_options)
 
 
 class AppHook(Hook):
@@ -47,7 +50,8 @@ class AppHook(Hook):
 
     def __init__(self, name: str, options: dict[str, Any]) -> None:
         super().__init__(name, options)
-        self.pid, self.on_served = os.getpid(), self._give_way
+        self.pid = os.getpid()
+        self.on_served = self._give_way
         self.arguments = name, options, read_variables()
         self._observer: Observer | None = None
         self._has_server = Flag()
@@ -65,7 +69,8 @@ class AppHook(Hook):
             self._observer = Observer(self, "", phase="imported")
         else:
             stop_signal.prepare()
-            start_thread(self._follow_port if "port" in options else self._warn, "waypost port")
+            watch = self._follow_port if "port" in options else self._warn_if_serving
+            start_thread(watch, "waypost port")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return declare, (self.settings.name, self.settings.options)
@@ -83,6 +88,7 @@ class AppHook(Hook):
             self._close()
 
     def _give_way(self) -> None:
+        """Stop observing, because a patched server has taken over the application."""
         self._is_patched = True
         self._has_server.set()
         self._close()
@@ -98,13 +104,15 @@ class AppHook(Hook):
             observer.close()
 
     def _follow_port(self) -> None:
+        """Observe the application for as long as this process listens on the hook's port."""
         pause_s = _LOOK_S_MIN
         previous = None
         while not self._has_server.wait(pause_s):
             listening = own_listener(self.settings.get("port"))
             # By the second look, a patched server has started, or has passed its socket to workers.
             is_new = listening is not None and listening == previous and not self._observer
-            if (is_new and not _is_unshared(listening)) or self._has_server.is_set:
+            is_left_to_workers = is_new and not _is_unshared(listening)
+            if is_left_to_workers or self._has_server.is_set:
                 return
 
             if listening is None:
@@ -112,24 +120,28 @@ class AppHook(Hook):
             elif is_new:
                 self._serve(listening)
 
-            pause_s = min(1.1 * pause_s, _LOOK_S_MAX)
+            pause_s = min(_LOOK_GROWTH * pause_s, _LOOK_S_MAX)
             previous = listening
 
-    def _warn(self) -> None:
-        if "pytest" in sys.modules:  # Tests import the application, and run other servers.
-            return
-
+    def _wait_for_sockets(self) -> list[Listening]:
+        """Return this process's listening sockets, or none if the hook gets a server first."""
         # A server may bind its socket late, and a script never does.
         for doublings in range(_WARNING_LOOKS):
             if self._has_server.wait(WARN_S * 2**doublings):
-                return
-            if addresses := listeners_of([os.getpid()]):
                 break
-        else:
+            if addresses := listeners_of([os.getpid()]):
+                return list(addresses)
+        return []
+
+    def _warn_if_serving(self) -> None:
+        """Warn if this process listens on a port, but no patched server runs the application."""
+        if "pytest" in sys.modules:  # Tests import the application, and run other servers.
             return
 
-        if not all(map(_is_unshared, addresses)):
+        addresses = self._wait_for_sockets()
+        if not addresses or not all(map(_is_unshared, addresses)):
             return
+
         ports = [address.port for address in addresses]
         warn(
             f"{self.name} is not registered, because no patched server runs its application. "

@@ -71,7 +71,8 @@ async def _started(hook: Hook, app: Any) -> None:
         # Sanic 25.12 can only stop cleanly once its manager has seen every worker start.
         nonlocal pending_s
         workers = app.m.workers.values() if hasattr(app, "multiplexer") else ()
-        if any(worker.get("server") and worker.get("state") in _STARTING for worker in workers):
+        states = [worker.get("state") for worker in workers if worker.get("server")]
+        if any(state in _STARTING for state in states):
             pending_s = monotonic()
         return monotonic() > pending_s + _MANAGER_S
 
@@ -82,16 +83,15 @@ async def _started(hook: Hook, app: Any) -> None:
 
 def _address_of(settings: dict[str, Any]) -> Listening:
     name = settings.get("unix") or (settings["host"], settings["port"])
-    return Listening.at(
-        settings["sock"].getsockname() if settings.get("sock") else name, bool(settings.get("ssl"))
-    )
+    if settings.get("sock"):
+        name = settings["sock"].getsockname()
+    return Listening.at(name, bool(settings.get("ssl")))
 
 
 async def _stopping(hook: Hook, _app: Any) -> None:
     if (observer := _observers.pop(hook, None)) is not None:
-        await leave_async(
-            [observer], drain=True
-        )  # Sanic closes its socket only after this listener.
+        # Sanic closes its socket only after this listener.
+        await leave_async([observer], drain=True)
         observer.close()
 
 
@@ -133,9 +133,8 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
             return
 
         kind = kind_of(request.path, request.headers.get)
-        measured = _running[hook, id(request)] = MeasuredRequest(
-            hook.meter, kind, request.method, request.path
-        )
+        measured = MeasuredRequest(hook.meter, kind, request.method, request.path)
+        _running[hook, id(request)] = measured
         if request.headers.get("upgrade", "").lower() == "websocket":
             measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
             measured.note_upgrade()
@@ -150,7 +149,8 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
 
     async def handle_exception(app: Any, request: Any, *more: Any, **named: Any) -> Any:
         # After the headers, Sanic only logs an exception.
-        if (measured := _running.get((hook, id(request)))) is not None and request.responded:
+        measured = _running.get((hook, id(request)))
+        if measured is not None and request.responded:
             measured.end(EXCEPTION)
         return await base.handle_exception(app, request, *more, **named)
 

@@ -83,41 +83,39 @@ def _values(uwsgi: Any, *options: str) -> list[str]:
 
 
 def _check_configuration(uwsgi: Any, hook: Hook) -> None:
-    problem = ""
-    port = hook.settings.get("port")
-    is_owner = hook_key(hook.name) not in parent_owners
     if not getattr(uwsgi, "has_threads", False):
-        problem = "Waypost needs threads, which uWSGI has disabled. Add --enable-threads."
-    elif _values(uwsgi, "cheap", "idle"):
-        problem = (
+        raise SystemExit("Waypost needs threads, which uWSGI has disabled. Add --enable-threads.")
+    if _values(uwsgi, "cheap", "idle"):
+        raise SystemExit(
             "Waypost cannot register a uWSGI server that has no worker until a request arrives. "
             "Replace --cheap and --idle with --cheaper."
         )
-    elif (
-        is_owner
-        and _values(uwsgi, *_HTTP_ROUTERS)
-        and not any(_GRACEFUL_STOP in command for command in _values(uwsgi, "hook-master-start"))
-    ):
-        problem = (
+
+    is_owner = hook_key(hook.name) not in parent_owners
+    if is_owner and _values(uwsgi, *_HTTP_ROUTERS) and not _stops_gracefully(uwsgi):
+        raise SystemExit(
             "uWSGI would kill its HTTP router before Waypost can drain the instance. Replace "
             f'--http with --http-socket, or add --hook-master-start "{_GRACEFUL_STOP}".'
         )
-    elif (
-        is_owner and port is None and not _values(uwsgi, *_HTTP_SOCKETS, *_HTTP_ROUTERS, "protocol")
-    ):
-        problem = (
+
+    needs_port = is_owner and hook.settings.get("port") is None
+    if needs_port and not _values(uwsgi, *_HTTP_SOCKETS, *_HTTP_ROUTERS, "protocol"):
+        raise SystemExit(
             "uWSGI is not listening for HTTP requests. Add --http-socket, or pass the port of its "
             "proxy with port=."
         )
-    if problem:
-        raise SystemExit(problem)
 
+    # Setting a signal's current handler again changes nothing, but fails in a subinterpreter.
     try:
         signal.signal(signal.SIGURG, signal.getsignal(signal.SIGURG) or signal.SIG_DFL)
     except ValueError:
         raise SystemExit(
             "Waypost cannot receive signals in a subinterpreter of uWSGI. Add --single-interpreter."
         ) from None
+
+
+def _stops_gracefully(uwsgi: Any) -> bool:
+    return any(_GRACEFUL_STOP in command for command in _values(uwsgi, "hook-master-start"))
 
 
 def _closes_without_notice(uwsgi: Any) -> bool:
@@ -141,10 +139,11 @@ def _hangup_means_reload(uwsgi: Any) -> bool:
 def _addresses(uwsgi: Any) -> list[Listening]:
     """Return the HTTP addresses of the router, or else those of the workers."""
     addresses: list[Listening] = []
-    for option in _HTTP_ROUTERS if _values(uwsgi, *_HTTP_ROUTERS) else _HTTP_SOCKETS:
+    options = _HTTP_ROUTERS if _values(uwsgi, *_HTTP_ROUTERS) else _HTTP_SOCKETS
+    for option in options:
         for value in _values(uwsgi, option):
             address = value.partition(",")[0]  # A certificate and a key may follow.
-            if address.startswith("="):
+            if address.startswith("="):  # "=0" refers to the first shared socket.
                 address = _values(uwsgi, "shared-socket")[int(address[1:])]
             host, _, number = address.rpartition(":")
             if number.isdigit() and int(number):
@@ -173,8 +172,8 @@ class _StopSignals:
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
 
         for number in self._numbers:
-            # A worker that hangs while it imports the application must still be able to stop.
-            signal.signal(number, lambda _, __: None if self._graceful_handler else os._exit(1))
+            signal.signal(number, self._exit_if_loading)
+
         self._own_handler = c_handler(signal.SIGTERM)
 
         start_thread(lambda: self._stop_on_signal(reader), "waypost drain")
@@ -192,7 +191,13 @@ class _StopSignals:
                     set_c_handler(number, self._own_handler)
         return bool(self._graceful_handler)
 
+    def _exit_if_loading(self, _number: int, _frame: object) -> None:
+        # A worker that hangs while it imports the application must still be able to stop.
+        if not self._graceful_handler:
+            os._exit(1)
+
     def _stop_on_signal(self, reader: int) -> None:
+        # Python writes the number of each signal to the wakeup descriptor, as one byte.
         while (number := os.read(reader, 1)[0]) not in self._numbers:
             pass
         if not self._graceful_handler:

@@ -46,6 +46,8 @@ def open_by_name(router: CallRouter, request: Any, send: Open) -> Any:
 
 
 def _followed(name: str) -> Any:
+    """Return the read method ``name`` of a response, which also reports to its ``OpenBody``."""
+
     def read(self: "_Response", *arguments: Any, **options: Any) -> Any:
         method = getattr(super(_Response, self), name)
         if (body := self.open_body) is None:
@@ -66,7 +68,10 @@ def _followed(name: str) -> Any:
 
 class _Response(HTTPResponse):
     open_body: OpenBody | None = None
-    read, read1, readinto, readline = map(_followed, ("read", "read1", "readinto", "readline"))
+    read = _followed("read")
+    read1 = _followed("read1")
+    readinto = _followed("readinto")
+    readline = _followed("readline")
 
     def close(self) -> None:
         if self.open_body is not None:
@@ -87,7 +92,7 @@ class _UrllibCall(SyncCall[Any]):
         send: Open,
     ) -> None:
         self._request = request
-        self._called = called
+        self._host, self._port = called
         self._headers = headers
         self._send = send
         self.needs_tls = request.type == "https"
@@ -106,7 +111,9 @@ class _UrllibCall(SyncCall[Any]):
     def send(self, endpoint: TrackedEndpoint) -> Any:
         instance = endpoint.record.instance
         sent = copy.copy(self._request)
-        to = destination_of(instance, *self._called, self.needs_tls, self.settings.server_name)
+        to = destination_of(
+            instance, self._host, self._port, self.needs_tls, self.settings.server_name
+        )
         to = secured(to, instance, self.route.service)
         target = target_of(instance.service, instance.host, instance.port)
 
@@ -124,7 +131,7 @@ class _UrllibCall(SyncCall[Any]):
             if to.is_renamed:
                 location = as_called(location, to, sent.full_url)
             if self.needs_tls:  # Prevent a downgrade.
-                location = with_scheme(location, self._called[0], "https")
+                location = with_scheme(location, self._host, "https")
             response.headers.replace_header("location", location)
         return response
 
@@ -168,7 +175,8 @@ class _UrllibCall(SyncCall[Any]):
         return "failed_after_sending"
 
     def is_timeout(self, error: Exception) -> bool:
-        return isinstance(error.reason if isinstance(error, URLError) else error, TimeoutError)
+        cause = error.reason if isinstance(error, URLError) else error
+        return isinstance(cause, TimeoutError)
 
     def discard(self, response: Any) -> None:
         response.close()

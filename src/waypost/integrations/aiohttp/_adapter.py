@@ -29,6 +29,7 @@ from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
 from waypost._protocol.calls.call_target import TARGET_HEADER
+from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.aiohttp._connections import Attempt, Connector
@@ -84,8 +85,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
 
         if (failed := _failed.get()) is not None:
             _failed.set(None)
-            if request is not failed[0] and call_identity(request) is call_identity(failed[0]):
-                raise failed[1]
+            earlier, earlier_error = failed
+            if request is not earlier and call_identity(request) is call_identity(earlier):
+                raise earlier_error
 
         call = _AiohttpCall(router, route, request, handler)
         try:
@@ -112,8 +114,11 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         self._url = url
 
         connector: Any = request.session.connector
-        wrapper = getattr(connector and connector.connect, "__self__", None)
-        self._pools = (wrapper if type(wrapper) is Connector else Connector(connector)).pools
+        # If the connector is already wrapped, its ``connect`` is a method of the wrapper.
+        wrapper = getattr(connector.connect, "__self__", None) if connector else None
+        if type(wrapper) is not Connector:
+            wrapper = Connector(connector)
+        self._pools = wrapper.pools
 
         if request.proxy is not None:
             request.update_proxy(None, None, None)
@@ -153,7 +158,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         # An earlier attempt may still be closing, and a middleware may send the original again.
         if len(self.tried) > 1 or to.is_renamed:
             request = copy.copy(request)
-            request.url, request.server_hostname = url, self._tls_name
+            request.url = url
+            request.server_hostname = self._tls_name
             request.headers = request.headers.copy()
             if to.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
                 request.headers["Host"] = to.authority
@@ -162,7 +168,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         request.waypost_attempt = attempt = Attempt(self, endpoint, url, pool)
         try:
             sending = self._handler(request)
-            response = await (sending if self.limit_s == inf else self._limited(sending, attempt))
+            if self.limit_s != inf:
+                sending = self._limited(sending, attempt)
+            response = await sending
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
             if attempt.use is not None and attempt.use.chunked_type is not None:
                 pool.reuse.note_closed()
@@ -172,20 +180,25 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
 
         headers = response.headers
         if (use := attempt.use) is not None:
-            use.responded_s, is_chunked = monotonic(), hdrs.TRANSFER_ENCODING in headers
+            use.responded_s = monotonic()
+            is_chunked = hdrs.TRANSFER_ENCODING in headers
             use.chunked_type = headers.get(hdrs.CONTENT_TYPE, "") if is_chunked else None
 
         if location := headers.get(hdrs.LOCATION):
-            if to.is_renamed:
-                location = as_called(location, to, str(url))
-            if self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
-                location = with_scheme(location, url.raw_host or "", "https")
-            if location != headers[hdrs.LOCATION]:
-                _set_location(response, location)
+            self._restore_location(response, location, to)
 
         if self.is_idempotent and not response.content.is_eof():
             await _read_ahead(response)
         return response
+
+    def _restore_location(self, response: ClientResponse, location: str, to: Destination) -> None:
+        """Make a ``Location`` header use the name and the scheme that the caller has used."""
+        if to.is_renamed:
+            location = as_called(location, to, str(self._url))
+        if self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
+            location = with_scheme(location, self._url.raw_host or "", "https")
+        if location != response.headers[hdrs.LOCATION]:
+            _set_location(response, location)
 
     async def _limited(
         self, sending: Awaitable[ClientResponse], attempt: Attempt

@@ -52,7 +52,8 @@ class InstancePool:
         self.is_closed = True
         while self.connections:
             # With TLS, ``close`` would keep the socket open until the instance responds.
-            self.connections.popitem()[0].abort()
+            protocol, _ = self.connections.popitem()
+            protocol.abort()
 
 
 class LatestUse(msgspec.Struct):
@@ -90,7 +91,8 @@ class Connector:
 
         self._connect = connector.connect
         self._close = connector.close
-        connector.connect, connector.close = self.connect, self.close
+        connector.connect = self.connect
+        connector.close = self.close
         # Calls in flight include those that wait for the connector's limit, without a connection.
         self.pools = InstancePools(InstancePool, InstancePool.is_busy)
         self._cached: tuple[object, float, object] = None, inf, None
@@ -113,7 +115,8 @@ class Connector:
 
         call = attempt.call
         to = attempt.pool.destination
-        attempt.has_dialed, call.read_timeout_s = True, timeout.sock_read
+        attempt.has_dialed = True
+        call.read_timeout_s = timeout.sock_read
         if timeout.total:
             call.ends_s = min(call.ends_s, call.began_s + timeout.total)
 
@@ -123,9 +126,11 @@ class Connector:
             limited = _limited(timeout, connect_s)
             self._cached = timeout, connect_s, limited
 
+        # The request has the instance's address and TLS settings until it has a connection.
         req.url = attempt.pool.origin
         req.server_hostname = (tls_name or to.name) if to.uses_tls else None
-        own_tls, req._ssl = req._ssl, to.mutual_tls or req._ssl  # noqa: SLF001
+        own_tls = req._ssl  # noqa: SLF001
+        req._ssl = to.mutual_tls or own_tls  # noqa: SLF001
         try:
             while True:
                 connection = await self._connect(req, traces=traces, timeout=limited)
@@ -133,9 +138,11 @@ class Connector:
                 use: LatestUse | None = getattr(protocol, "waypost_use", None)
                 if use is None or use.pool is not attempt.pool or use.pool.is_closed:
                     use = self._claim(protocol, use, attempt)
-                if use is None or (
-                    call.checks_age
-                    and is_too_old(attempt.endpoint, use.responded_s, partial(_is_open, protocol))
+                if use is None:
+                    connection.close()
+                    continue
+                if call.checks_age and is_too_old(
+                    attempt.endpoint, use.responded_s, partial(_is_open, protocol)
                 ):
                     connection.close()
                     continue
@@ -146,12 +153,16 @@ class Connector:
 
                 if use.chunked_type is None or await _may_follow_chunks(connection, use):
                     attempt.use = use
-                    if attempt.timer is not None and not attempt.timer.expired():
+                    timer = attempt.timer
+                    if timer is not None and not timer.expired():
+                        # The attempt's time limit counts from the moment that it has a connection.
                         call.limit_to_time_left()
-                        attempt.timer.reschedule(asyncio.get_running_loop().time() + call.limit_s)
+                        timer.reschedule(asyncio.get_running_loop().time() + call.limit_s)
                     return connection
         finally:
-            req.url, req.server_hostname, req._ssl = url, tls_name, own_tls  # noqa: SLF001
+            req.url = url
+            req.server_hostname = tls_name
+            req._ssl = own_tls  # noqa: SLF001
 
     def _claim(self, protocol: Any, latest: LatestUse | None, attempt: Attempt) -> LatestUse | None:
         """Move a connection to the attempt's pool. Return None if the attempt must not use it."""
@@ -178,7 +189,8 @@ class Connector:
             has_left = latest.instances.find(latest.endpoint.id) is not latest.endpoint
             if has_left or not protocol.is_connected():
                 return None
-            use.responded_s, use.chunked_type = latest.responded_s, latest.chunked_type
+            use.responded_s = latest.responded_s
+            use.chunked_type = latest.chunked_type
 
         protocol.waypost_use = use
         pool.forget_closed()
@@ -187,8 +199,12 @@ class Connector:
 
 def _is_open(protocol: Any) -> bool:
     """Check the socket, because an event loop that was blocked has not seen the server close it."""
-    if not (protocol.is_connected() and (sock := protocol.transport.get_extra_info("socket"))):
+    if not protocol.is_connected():
         return False
+    sock = protocol.transport.get_extra_info("socket")
+    if not sock:
+        return False
+
     with selectors.DefaultSelector() as selector:
         selector.register(sock, selectors.EVENT_READ)
         return not selector.select(0)

@@ -33,12 +33,12 @@ _running: Final[dict[object, tuple[Observed, list[Listening]]]] = {}
 
 async def _setup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
     app = runner.app
-    observed = Observed(
-        "aiohttp",
-        tuple(app.middlewares),
-        lambda _, hook: None if app.frozen else measure(app, hook),
-    )
 
+    def add_hook(_middlewares: object, hook: Hook) -> None:
+        if not app.frozen:
+            measure(app, hook)
+
+    observed = Observed("aiohttp", tuple(app.middlewares), add_hook)
     try:
         await wrapped(*args, **kwargs)
     except BaseException:
@@ -76,9 +76,8 @@ def measure(app: web.Application, hook: Hook) -> None:
                 return await _reject(request, target)
 
         kind = kind_of(request.path, request.headers.get)
-        measured = running[id(request.writer)] = MeasuredRequest(
-            hook.meter, kind, request.method, request.path
-        )
+        measured = MeasuredRequest(hook.meter, kind, request.method, request.path)
+        running[id(request.writer)] = measured
 
         try:
             response: web.StreamResponse = await handler(request)
@@ -100,7 +99,8 @@ def measure(app: web.Application, hook: Hook) -> None:
         if (measured := running.get(id(request.writer))) is not None:
             _note_response(measured, request, response.status)
             measured.note_chunk()
-            if isinstance(socket := response, web.WebSocketResponse):
+            socket = response
+            if isinstance(socket, web.WebSocketResponse):
                 measured.note_upgrade()
                 measure_close(
                     socket, measured, lambda: _is_connected(request) and not socket.closed

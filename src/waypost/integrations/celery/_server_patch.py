@@ -40,19 +40,21 @@ def add_hook(app: Any, hook: Hook) -> None:
 
     def starting(instance: Any, **_: object) -> None:
         if instance.app is app and not observers:
-            observers.append(observer := Observer(hook, "Celery"))
+            observer = Observer(hook, "Celery")
+            observers.append(observer)
             # The broker holds the tasks, so the worker needs no drain.
             observer.hold_signal = lambda: None
 
     def ready(sender: Any, **_: object) -> None:
         starting(sender)  # An embedded worker sends no earlier signal.
-        for observer in observers if sender.app is app else ():
-            observer.describe(
-                [queue.name for queue in sender.task_consumer.queues], {"celery": sender.hostname}
-            )
-            observer.serve(
-                [Listening("", hook.settings.get("port", PLACEHOLDER_PORT))], protocol=""
-            )
+        if sender.app is not app:
+            return
+
+        for observer in observers:
+            queues = [queue.name for queue in sender.task_consumer.queues]
+            observer.describe(queues, {"celery": sender.hostname})
+            port = hook.settings.get("port", PLACEHOLDER_PORT)
+            observer.serve([Listening("", port)], protocol="")
 
     def stopping(**_: object) -> None:
         while observers:

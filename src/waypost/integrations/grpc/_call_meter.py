@@ -10,7 +10,7 @@ import struct
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import aclosing, contextmanager
 from time import monotonic, process_time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import grpc
 
@@ -32,19 +32,30 @@ _ORCA: Final = struct.Struct("<BdBdBd")
 
 Each field is encoded as a one-byte tag followed by a double.
 """
+_CPU_TAG: Final = 0x09
+_CALLS_TAG: Final = 0x31
+_ERRORS_TAG: Final = 0x39
+
 _DEADLINE_S_MAX: Final = 1e12
 """A synchronous server reports a missing deadline as a time beyond any that a call can state."""
-_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
+_FAILED_CODES: Final = [code for code in grpc.StatusCode if code is not grpc.StatusCode.OK]
 _FAILURES: Final[dict[object, str]] = {
-    key: code.name
-    for code in grpc.StatusCode
-    if code is not grpc.StatusCode.OK
-    for key in (code, code.value[0])
+    **{code: code.name for code in _FAILED_CODES},
+    **{code.value[0]: code.name for code in _FAILED_CODES},
 }
 """The name of each status except OK, keyed by its enum member and by its number.
 
 In grpcio 1.49, ``context.code()`` of an asyncio server returns the number.
 """
+
+
+class _Totals(NamedTuple):
+    """The clocks and counters from which a load report is computed."""
+
+    time_s: float
+    cpu_s: float
+    completed: int
+    failed: int
 
 
 class CallMeter(LoadMeter):
@@ -53,7 +64,7 @@ class CallMeter(LoadMeter):
     def __init__(self, *, adds_orca: bool) -> None:
         super().__init__()
         self._adds_orca = adds_orca
-        self._before = monotonic(), process_time(), 0, 0
+        self._before = _Totals(monotonic(), process_time(), completed=0, failed=0)
         self._trailers: tuple[tuple[str, str | bytes], ...] = ()
 
     def measured(self, name: str, handler: Any) -> Any:
@@ -61,7 +72,10 @@ class CallMeter(LoadMeter):
         if handler is None or name.startswith(PROBE_METHODS):
             return handler
 
-        kind = _KINDS[2 * bool(handler.request_streaming) + bool(handler.response_streaming)]
+        if handler.request_streaming:
+            kind = "stream_stream" if handler.response_streaming else "stream_unary"
+        else:
+            kind = "unary_stream" if handler.response_streaming else "unary_unary"
         method = getattr(handler, kind)
         if getattr(method, "experimental_non_blocking", False):  # Its call outlasts the function.
             return handler
@@ -86,11 +100,13 @@ class CallMeter(LoadMeter):
                 return await method(request, context)
 
         def generate(request: Any, context: Any) -> Iterator[Any]:
-            with self._measure(name, context := _readable(context), is_unary):
+            context = _readable(context)
+            with self._measure(name, context, is_unary):
                 yield from method(request, context)
 
         def call(request: Any, context: Any) -> Any:
-            with self._measure(name, context := _readable(context), is_unary):
+            context = _readable(context)
+            with self._measure(name, context, is_unary):
                 return method(request, context)
 
         if inspect.isasyncgenfunction(method):
@@ -118,24 +134,33 @@ class CallMeter(LoadMeter):
         finally:
             if failure := _FAILURES.get(context.code()):
                 request.respond(failure)
-            elif status is not None and (not hasattr(context, "is_active") or context.is_active()):
-                request.respond(status)
+            elif status is not None:
+                has_caller_left = hasattr(context, "is_active") and not context.is_active()
+                if not has_caller_left:
+                    request.respond(status)
             request.end()
 
         if is_unary and self._adds_orca:
-            context.set_trailing_metadata((*(context.trailing_metadata() or ()), *self._orca()))
+            own_trailers = context.trailing_metadata() or ()
+            context.set_trailing_metadata((*own_trailers, *self._orca()))
 
     def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the ORCA trailers, which are recomputed at most once per second."""
         before = self._before  # Another thread may replace it.
-        if not self._trailers or monotonic() - before[0] >= 1:
-            now = monotonic(), process_time(), self.completed, self.failed
-            seconds, *grown = (new - old for new, old in zip(now, before, strict=True))
-            cpu, responses, errors = (each / seconds for each in grown)
-            calls = responses + errors
-            text = f"TEXT cpu_utilization={cpu:.4f}, rps_fractional={calls:.2f}, eps={errors:.2f}"
-            packed = _ORCA.pack(0x09, cpu, 0x31, calls, 0x39, errors)
-            self._before, self._trailers = now, ((ORCA_KEY, text), (f"{ORCA_KEY}-bin", packed))
+        if self._trailers and monotonic() - before.time_s < 1:
+            return self._trailers
+
+        now = _Totals(monotonic(), process_time(), self.completed, self.failed)
+        seconds = now.time_s - before.time_s
+        cpu = (now.cpu_s - before.cpu_s) / seconds
+        responses = (now.completed - before.completed) / seconds
+        errors = (now.failed - before.failed) / seconds
+        calls = responses + errors
+
+        text = f"TEXT cpu_utilization={cpu:.4f}, rps_fractional={calls:.2f}, eps={errors:.2f}"
+        packed = _ORCA.pack(_CPU_TAG, cpu, _CALLS_TAG, calls, _ERRORS_TAG, errors)
+        self._before = now
+        self._trailers = ((ORCA_KEY, text), (f"{ORCA_KEY}-bin", packed))
         return self._trailers
 
 
@@ -156,7 +181,9 @@ def measure_servicers(server: Any) -> CallMeter | None:
     """
     if (found := handlers_of(server)) is None:
         return None
-    (generic, registered), meter = found, CallMeter(adds_orca=False)
+
+    generic, registered = found
+    meter = CallMeter(adds_orca=False)
     generic[:] = [_MeasuredHandlers(handlers, meter) for handlers in generic]
     registered.update({name: meter.measured(name, handler) for name, handler in registered.items()})
     return meter

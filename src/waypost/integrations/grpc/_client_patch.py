@@ -14,7 +14,8 @@ _PARAMETERS: Final = "target", "options", "credentials", "compression", "interce
 def install(module: Any, registry: Any) -> None:
     kind = module.Channel
     code = kind.__init__.__code__
-    if code.co_varnames[1 : code.co_argcount] not in (_PARAMETERS, _PARAMETERS[:-1]):
+    parameters = code.co_varnames[1 : code.co_argcount]  # The first is ``self``.
+    if parameters not in (_PARAMETERS, _PARAMETERS[:-1]):
         raise TypeError("Channel has unknown parameters")
 
     def new(cls: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -22,7 +23,9 @@ def install(module: Any, registry: Any) -> None:
         target = str(settings.pop("target", "")).removeprefix("dns:///").removeprefix("dns:")
         if cls is not kind or not is_service(target) or _is_for_instance(settings["options"]):
             return object.__new__(cls)
-        return _channel(module, target.partition(":")[0].removesuffix("."), registry, settings)
+
+        name = target.partition(":")[0].removesuffix(".")
+        return _channel(module, name, registry, settings)
 
     kind.__new__ = staticmethod(new)
 

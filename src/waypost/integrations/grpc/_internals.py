@@ -42,7 +42,8 @@ def expose_interceptors(channel: Any, interceptors: list[Any]) -> None:
 def _state_functions(channel: Any) -> tuple[Any, Any] | None:
     """Return the functions that read and await the state of a blocking channel, or None.
 
-    The public alternative, ``subscribe``, would start a thread.
+    The first function also starts to connect if its argument is True. The public alternative,
+    ``subscribe``, would start a thread.
     """
     try:
         core = channel._channel
@@ -62,7 +63,10 @@ def is_disconnected(channel: Any) -> bool:
     if isinstance(channel, grpc.aio.Channel):
         return channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
     functions = _state_functions(channel)
-    return functions is not None and functions[0](False) == _CORE_FAILED
+    if functions is None:
+        return False
+    check, _ = functions
+    return bool(check(False) == _CORE_FAILED)
 
 
 def is_connecting(channel: Any) -> bool:
@@ -70,7 +74,10 @@ def is_connecting(channel: Any) -> bool:
     if isinstance(channel, grpc.aio.Channel):
         return channel.get_state() in CONNECTING
     functions = _state_functions(channel)
-    return functions is not None and functions[0](False) in _CORE_CONNECTING
+    if functions is None:
+        return False
+    check, _ = functions
+    return check(False) in _CORE_CONNECTING
 
 
 def connects(channel: Any, timeout_s: float | None) -> bool:
@@ -95,11 +102,13 @@ def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:
         # The fields of an asyncio server have no names outside of Cython.
         fields: list[Any] = gc.get_referents(vars(server)["_server"])
         lists: list[list[Any]] = [field for field in fields if type(field) is list]
-        tables: list[dict[str, Any]] = [field for field in fields if type(field) is dict] or [{}]
-        (generic,), (registered,) = lists, tables
-        if all(hasattr(handler, "service") for handler in generic) and all(
-            hasattr(handler, "unary_unary") for handler in registered.values()
-        ):
+        tables: list[dict[str, Any]] = [field for field in fields if type(field) is dict]
+        (generic,) = lists
+        (registered,) = tables or [{}]
+
+        are_handlers = all(hasattr(handler, "service") for handler in generic)
+        are_methods = all(hasattr(method, "unary_unary") for method in registered.values())
+        if are_handlers and are_methods:
             return generic, registered
     except (AttributeError, KeyError, ValueError):
         pass

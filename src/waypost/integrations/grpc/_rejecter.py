@@ -28,9 +28,14 @@ class Rejecter(grpc.GenericRpcHandler):
     def service(self, handler_call_details: Any) -> Any:
         """Return a handler that rejects the call, or None if the call must be served."""
         metadata = dict[str, str](handler_call_details.invocation_metadata or ())
+        # Waypost's channels add "HEADER/TARGET" to the user agent. Other callers send the header.
         _, product, rest = metadata.get("user-agent", "").rpartition(_PRODUCT)
         called = rest.partition(" ")[0] if product else metadata.get(TARGET_HEADER)
-        if not (self.name and called and (target := rejected_target(self.name, called, None))):
+        if not self.name or not called:
+            return None
+
+        target = rejected_target(self.name, called, None)
+        if not target:
             return None
 
         def reject(_: Any, context: Any) -> Iterator[bytes]:

@@ -30,7 +30,8 @@ def _add_port(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
 
 @contextmanager
 def _starting(server: Any, *, is_async: bool) -> Generator[None]:
-    if not (automatic and hasattr(server, "_waypost_ports")) or hasattr(server, "waypost_has_hook"):
+    can_register = bool(automatic) and hasattr(server, "_waypost_ports")
+    if not can_register or hasattr(server, "waypost_has_hook"):
         yield
         return
 

@@ -14,8 +14,10 @@ STOP_GRACE_S: Final = 2.0
 
 def add_hook(server: Any, hook: Hook, load: Any = None, *, is_async: bool) -> Any:
     """Make a server measure and check its calls. ``load`` is its ``LoadInterceptor``, if any."""
-    if meter := load._meter if load else measure_servicers(server):  # noqa: SLF001
+    meter = load._meter if load else measure_servicers(server)  # noqa: SLF001
+    if meter:
         hook.meter = meter
+
     rejecter = load._rejecter if load else Rejecter(is_async=is_async)  # noqa: SLF001
     rejecter.name = hook.name
     server.add_generic_rpc_handlers((rejecter,))

@@ -39,6 +39,9 @@ _REFUSAL_S: Final = 0.25
 Options = Sequence[tuple[str, Any]]
 _PORT: Final = GrpcPort()
 _USER_AGENT: Final = "grpc.secondary_user_agent"
+_NOT_CONNECTED: Final = ("failed to connect", "errors resolving")
+"""The beginnings of the details with which gRPC reports that it could not connect."""
+
 _BROKEN: Final = re.compile("Socket closed|Connection reset|Broken pipe|Stream removed")
 """Details with which gRPC reports a broken connection, which has no status code of its own."""
 
@@ -77,7 +80,10 @@ class NamedChannel:
         name = name.lower()
         candidates = candidates_of(name)
         self.name = candidates[0].service if candidates else name
-        self.host = name + LITERAL if self.name == name else name.rpartition(".")[0] + SUFFIX
+        if self.name == name:
+            self.host = name + LITERAL
+        else:
+            self.host = name.rpartition(".")[0] + SUFFIX
 
         self.router = router_of(balancer)
         self.is_closed = False
@@ -96,6 +102,7 @@ class NamedChannel:
             target = join_host_port(to.host, to.port)
             key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
             defaults: dict[str, Any] = {key: to.authority}
+
             agent = dict(options).get(_USER_AGENT, "")
             called = target_of(instance.service, instance.host, instance.port)
             overrides = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
@@ -112,9 +119,8 @@ class NamedChannel:
                 )
                 overrides["grpc.ssl_target_name_override"] = mutual_tls.server_name
 
-            arguments = more | {
-                "options": list((settings | defaults | dict(options) | overrides).items())
-            }
+            all_options = settings | defaults | dict(options) | overrides
+            arguments = more | {"options": list(all_options.items())}
             if not to.uses_tls:
                 return SubChannel(api.insecure_channel(target, **arguments))
             tls_credentials = tls_credentials or grpc.ssl_channel_credentials()
@@ -129,9 +135,11 @@ class NamedChannel:
         return self.subs.of(service, endpoint, self._authority, _PORT, self.needs_tls, name)
 
     def _service(self) -> LiveService:
-        router = self.router
-        host = self.host
-        return (router.routes.get(host) or router.route_to(*router.candidates(host)[0])).service
+        route = self.router.routes.get(self.host)
+        if not route:
+            first_candidate = self.router.candidates(self.host)[0]
+            route = self.router.route_to(*first_candidate)
+        return route.service
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002
         """Return the connectivity state, which is ``READY`` if an instance can be picked."""
@@ -200,7 +208,10 @@ def _declared_idempotency(path: str) -> int:
 
 
 def _pushback_in(trailers: Any) -> object:
-    return next((value for key, value in trailers or () if key == PUSHBACK), None)
+    for key, value in trailers or ():
+        if key == PUSHBACK:
+            return value
+    return None
 
 
 class GrpcCall(BalancedCall[Any]):
@@ -250,6 +261,7 @@ class GrpcCall(BalancedCall[Any]):
 
     @property
     def waits_for_instance(self) -> bool:
+        """Whether the call has ``wait_for_ready``, and time to wait for a missing instance."""
         if not self.options.get("wait_for_ready") or self.rpc.channel.is_closed:
             return False
         self.route.service.idle_s = 0.0
@@ -257,6 +269,7 @@ class GrpcCall(BalancedCall[Any]):
 
     @property
     def code_of_none(self) -> StatusCode:
+        """The status of a call that has found no instance."""
         return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
 
     def attempt_options(self) -> dict[str, Any]:
@@ -289,14 +302,13 @@ class GrpcCall(BalancedCall[Any]):
         """
         instance = endpoint.record.instance
         rejection = REJECTED_HEADER, target_of(instance.service, instance.host, instance.port)
-        if rejection in map(tuple, error.trailing_metadata() or ()):
+        trailers = error.trailing_metadata() or ()
+        if rejection in map(tuple, trailers):
             self._unsent_error = error
 
         channel = self.rpc.channel.sub_channel(self, endpoint).channel
         has_failed = not self.rpc.channel.is_closed and is_disconnected(channel)
-        if has_failed and (error.details() or "").startswith(
-            ("failed to connect", "errors resolving")
-        ):
+        if has_failed and (error.details() or "").startswith(_NOT_CONNECTED):
             self._unsent_error = error
 
     def classify(self, error: Any) -> Outcome:
@@ -351,7 +363,8 @@ class GrpcCall(BalancedCall[Any]):
             yield self.rpc.channel.sub_channel(self, step).channel
 
             # The state of a channel does not distinguish a refusal from other failures.
-            self._opened, error = None, self.no_instance("The connection failed.")
+            error = self.no_instance("The connection failed.")
+            self._opened = None
             step = self.after_failure(started, error, "failed_before_sending", "refused")
 
         if started is None:

@@ -141,10 +141,11 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         start = self.rpc.at(self, endpoint)
         if self.with_call:
             start = start.with_call
-        options = self.options and self.attempt_options()
+        options = self.attempt_options() if self.options else self.options
 
+        timeout = None if self.limit_s == inf else self.limit_s
         try:
-            return start(self.request, None if self.limit_s == inf else self.limit_s, **options)
+            return start(self.request, timeout, **options)
         except grpc.RpcError as error:
             self.note_error(error, endpoint)
             raise
@@ -153,6 +154,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         return _NoInstanceError(self.code_of_none, why)
 
     def start(self, method: str) -> Any:
+        """Open a stream or a future. ``method`` names the method of gRPC's callable to use."""
         try:
             for step in self.candidates():
                 if isinstance(step, Wait):
@@ -196,9 +198,9 @@ class _SyncMethod(NamedMethod):
         call = self._prepare(request, timeout, metadata, more, options)
         if self.kind == "unary_unary":
             return call.run()
-        return (
-            call.start("future").result() if self.kind == "stream_unary" else call.start("__call__")
-        )
+        if self.kind == "stream_unary":
+            return call.start("future").result()
+        return call.start("__call__")
 
     def with_call(
         self,
@@ -271,7 +273,8 @@ class SyncChannel(NamedChannel, grpc.Channel):
         reported = None
         while callback in self._subscribed and not self.is_closed:
             if (state := self.get_state()) != reported:
-                never_raises(callback)(reported := state)
+                reported = state
+                never_raises(callback)(state)
             time.sleep(STATE_POLL_S)
 
     def close(self) -> None:

@@ -85,7 +85,7 @@ class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
             self.require_connected(channel)
 
         timeout = None if self.limit_s == inf else self.limit_s
-        options = self.options and self.attempt_options()
+        options = self.attempt_options() if self.options else self.options
         call = self.rpc.at(self, endpoint)(self.request, timeout=timeout, **options)
 
         try:
@@ -105,6 +105,7 @@ async def _run(
     options: dict[str, Any],
     make: Callable[[_AioGrpcCall], Awaitable[Any]],
 ) -> Any:
+    """Find the service, prepare a call, and carry it out with ``make``."""
     router = method.channel.router
     host = method.channel.host
     route = router.routes.get(host) or await router.find_async(host)
@@ -135,8 +136,11 @@ async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
             elif await _connects(step, call.connect_wait_s):
                 break
 
-        opened.set_result(grpc_call := call.open())
-        code, details = await grpc_call.code(), await grpc_call.details()
+        grpc_call = call.open()
+        opened.set_result(grpc_call)
+
+        code = await grpc_call.code()
+        details = await grpc_call.details()
         if code is not grpc.StatusCode.CANCELLED or details not in _LOCAL_CANCELLATIONS:
             status = code, details, await grpc_call.trailing_metadata()
     finally:
@@ -157,6 +161,7 @@ async def _connects(channel: grpc.aio.Channel, timeout_s: float | None) -> bool:
 
 
 def _end(future: "asyncio.Future[Any]", result: Any) -> None:
+    """Complete a future with a value, an exception or a cancellation."""
     if future.done():
         return
     if isinstance(result, Exception):
@@ -169,9 +174,11 @@ def _end(future: "asyncio.Future[Any]", result: Any) -> None:
 
 
 def _pass_on(future: "asyncio.Future[Any]", task: "asyncio.Task[Any]") -> None:
-    _end(
-        future, asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
-    )
+    """Complete a future in the way that a task has ended."""
+    if task.cancelled():
+        _end(future, asyncio.CancelledError())
+    else:
+        _end(future, task.exception() or task.result())
 
 
 @grpc.aio.UnaryUnaryCall.register
@@ -190,36 +197,39 @@ class _DeferredCall:
         self._work = _run(method, request, self._ends_s, options, self._maker())
         self._runner: asyncio.Task[Any] | None = None
         self._outcome: asyncio.Future[Any] = loop.create_future()
-        self._start = loop.call_soon(self._run_apart)
+        self._start = loop.call_soon(self._run_in_new_task)
 
     def _maker(self) -> Callable[[_AioGrpcCall], Awaitable[Any]]:
         return _AioGrpcCall.run
 
-    def _run_apart(self) -> None:
+    def _run_in_new_task(self) -> None:
         # Neither the handle nor the task may refer to this object, or it could not be dropped.
         self._start.cancel()
         self._runner = asyncio.create_task(self._work)
         self._runner.add_done_callback(partial(_pass_on, self._outcome))
 
-    async def _real(self) -> Any:
-        return (await asyncio.shield(self._outcome))[0]
+    async def _grpc_call(self) -> Any:
+        """Wait for gRPC's own call object, and return it."""
+        grpc_call, _ = await asyncio.shield(self._outcome)
+        return grpc_call
 
     async def _get_metadata(self, what: str) -> Any:
         try:
-            return await getattr(await self._real(), what)()
+            grpc_call = await self._grpc_call()
+            return await getattr(grpc_call, what)()
         except AioRpcError as error:
             return getattr(error, what)()
         except asyncio.CancelledError:
             if not self._outcome.cancelled():
                 raise
-            return getattr(
-                AioRpcError(grpc.StatusCode.CANCELLED, Metadata(), Metadata(), "cancelled"), what
-            )()
+            cancelled = AioRpcError(grpc.StatusCode.CANCELLED, Metadata(), Metadata(), "cancelled")
+            return getattr(cancelled, what)()
 
     def __await__(self) -> Generator[Any, None, Any]:
         if self._runner is not None or self._outcome.done():
             try:
-                return (yield from asyncio.shield(self._outcome))[1]
+                _, response = yield from asyncio.shield(self._outcome)
+                return response
             finally:
                 self.cancel()
 
@@ -236,7 +246,8 @@ class _DeferredCall:
             raise
 
         _end(self._outcome, outcome)
-        return outcome[1]
+        _, response = outcome
+        return response
 
     async def initial_metadata(self) -> Any:
         return await self._get_metadata("initial_metadata")
@@ -251,7 +262,8 @@ class _DeferredCall:
         return await self._get_metadata("details")
 
     async def wait_for_connection(self) -> None:
-        await (await self._real()).wait_for_connection()
+        grpc_call = await self._grpc_call()
+        await grpc_call.wait_for_connection()
 
     def time_remaining(self) -> float | None:
         return None if self._ends_s is None else max(0, self._ends_s - monotonic())
@@ -296,7 +308,7 @@ class _DeferredStream(_DeferredCall):
     def _maker(self) -> Callable[[_AioGrpcCall], Awaitable[Any]]:
         return partial(_stream, self._opened)
 
-    async def _real(self) -> Any:
+    async def _grpc_call(self) -> Any:
         if not self._opened.done():
             try:
                 await asyncio.wait(
@@ -309,23 +321,27 @@ class _DeferredStream(_DeferredCall):
 
     def __await__(self) -> Generator[Any, None, Any]:
         async def respond() -> Any:
-            return await (await self._real())
+            grpc_call = await self._grpc_call()
+            return await grpc_call
 
         return respond().__await__()
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        async for message in await self._real():
+        async for message in await self._grpc_call():
             yield message
 
     async def read(self) -> Any:
-        return await (await self._real()).read()
+        grpc_call = await self._grpc_call()
+        return await grpc_call.read()
 
     async def write(self, request: Any) -> None:
-        await (await self._real()).write(request)
+        grpc_call = await self._grpc_call()
+        await grpc_call.write(request)
 
     async def done_writing(self) -> None:
         with suppress(AioRpcError):  # The caller gets the error when reading the response.
-            await (await self._real()).done_writing()
+            grpc_call = await self._grpc_call()
+            await grpc_call.done_writing()
 
 
 class _AioMethod(NamedMethod):

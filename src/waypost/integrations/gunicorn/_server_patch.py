@@ -39,6 +39,7 @@ def install(module: Any) -> None:
 
 
 def _announce(names: Any) -> None:
+    """Announce the addresses, and only then withdraw the previous announcement."""
     with _announcement.pop_all():
         _announcement.enter_context(announced("gunicorn", [Listening.at(name) for name in names]))
 
@@ -68,16 +69,17 @@ def _start(wrapped: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
         settings.append(hook.settings)
 
     by_service = {hook_key(instance.name): instance for instance in settings}
-    if unowned := [
-        instance for service, instance in by_service.items() if service not in parent_owners
-    ]:
+    unowned = [instance for service, instance in by_service.items() if service not in parent_owners]
+    if unowned:
         _own(arbiter, unowned)
 
     # With socket activation, the sockets differ from the configuration.
-    _announce([listener.getsockname() for listener in arbiter.LISTENERS] or arbiter.cfg.address)
+    bound = [listener.getsockname() for listener in arbiter.LISTENERS]
+    _announce(bound or arbiter.cfg.address)
 
 
 def _own(arbiter: Any, settings: list[InstanceSettings]) -> None:
+    """Make the master own the instances, and drain them before it stops."""
     from waypost._lifecycle.owner import Owner
     from waypost._lifecycle.workers import SoleWorker
 
@@ -86,13 +88,15 @@ def _own(arbiter: Any, settings: list[InstanceSettings]) -> None:
 
     def drain() -> None:
         steps = [partial(owner.stop, "drain") for owner in owners.values()]
-        for has_ended in [start_thread(step, "waypost drain") for step in steps]:
+        endings = [start_thread(step, "waypost drain") for step in steps]
+        for has_ended in endings:
             has_ended.wait()
 
     def halt(reason: str | None = None, exit_status: int = 0, halt: Any = arbiter.halt) -> None:
         """Stop the master, which gives up if a new worker cannot load the application."""
-        for owner in owners.values() if exit_status else ():
-            owner.server.crash = f"gunicorn exited with code {exit_status}"
+        if exit_status:
+            for owner in owners.values():
+                owner.server.crash = f"gunicorn exited with code {exit_status}"
         halt(reason, exit_status)
 
     arbiter.halt = halt

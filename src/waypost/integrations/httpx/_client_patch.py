@@ -38,15 +38,18 @@ def install(module: Any, registry: Any) -> None:
                 return await adapter.handle_async_request(request)
         return await plain_async(self, request)
 
-    sync.close, sync.__exit__ = _closing(sync.close), _closing(sync.__exit__)
-    aio.aclose, aio.__aexit__ = _async_closing(aio.aclose), _async_closing(aio.__aexit__)
+    sync.close = _closing(sync.close)
+    sync.__exit__ = _closing(sync.__exit__)
+    aio.aclose = _async_closing(aio.aclose)
+    aio.__aexit__ = _async_closing(aio.__aexit__)
     sync.handle_request = handle_request
     aio.handle_async_request = handle_async_request
 
 
 def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
     """Return an adapter with a transport's settings, or None to send the request as usual."""
-    if (adapter := transport.__dict__.get(POOLS)) or hasattr(transport, "waypost_is_instance"):
+    adapter = transport.__dict__.get(POOLS)
+    if adapter or hasattr(transport, "waypost_is_instance"):
         return adapter
 
     from waypost.integrations._library_changes import warn_of_missing
@@ -56,7 +59,8 @@ def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
         pool = transport._pool
         options = {name: getattr(pool, f"_{name}") for name in _OPTIONS}
         options["limits"] = module.Limits(**{name: getattr(pool, f"_{name}") for name in _LIMITS})
-        options["verify"], backend = pool._ssl_context or True, pool._network_backend
+        options["verify"] = pool._ssl_context or True
+        backend = pool._network_backend
     except AttributeError as error:
         attribute = f"{type(error.obj).__name__}.{error.name}"
         warn_of_missing(module, attribute, "hosts that end in .waypost are not called by name")

@@ -129,7 +129,8 @@ def _note_response(response: Any) -> Any:
     """Record the time of a response on its connection, and return the response."""
     try:
         stream = response.extensions["network_stream"]
-        if type(info := stream.get_extra_info) is not _ExtraInfo:
+        info = stream.get_extra_info
+        if type(info) is not _ExtraInfo:
             info = stream.get_extra_info = _ExtraInfo(info)
         info.responded_s = monotonic()
     except (KeyError, AttributeError):  # A mocked response has no real stream.
@@ -223,7 +224,9 @@ class _ResolvingBackend:
         except OSError as error:
             raise self._core.ConnectError(error) from error
 
-        *others, last = dict.fromkeys(each[4][0] for each in results)
+        addresses = [socket_address[0] for *_, socket_address in results]
+        *others, last = dict.fromkeys(addresses)
+
         # The async backend would try the addresses concurrently. Don't let one of them use up the
         # caller's whole timeout.
         brief = options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}

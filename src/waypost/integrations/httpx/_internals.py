@@ -21,18 +21,22 @@ def wrap_network_backend(
     httpcore = sys.modules.get(module.__name__.replace("httpx", "httpcore"))
     if httpcore is None or not hasattr(transport, "_pool"):
         warn_of_missing(module, f"{type(transport).__name__}._pool", consequence)
-    elif not hasattr(pool := transport._pool, "_network_backend"):
+        return False
+
+    pool = transport._pool
+    if not hasattr(pool, "_network_backend"):
         warn_of_missing(httpcore, f"{type(pool).__name__}._network_backend", consequence)
-    else:
-        pool._network_backend = wrap(pool._network_backend, httpcore)
-        return True
-    return False
+        return False
+
+    pool._network_backend = wrap(pool._network_backend, httpcore)
+    return True
 
 
 def proxy_transport(module: Any, client: Any, url: Any) -> Any:
     """Return the transport of the proxy that ``client`` uses for a URL, or None if it uses none."""
     try:
-        find, direct = client._transport_for_url, client._transport
+        find = client._transport_for_url
+        direct = client._transport
     except AttributeError as error:
         warn_of_missing(
             module,

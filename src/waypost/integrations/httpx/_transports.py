@@ -180,7 +180,9 @@ class _AnyTransport:
                 transport, because the client ignores them when it uses a custom transport. See
                 ``TransportOptions``.
         """
-        self._balancer = balancer = Balancer() if balancer is None else balancer
+        if balancer is None:
+            balancer = Balancer()
+        self._balancer = balancer
         self._router = router_of(balancer)
         self._twins: dict[type[_AnyTransport], Any] = {}
 
@@ -226,9 +228,11 @@ class _AnyTransport:
         for library in map(sys.modules.get, ("httpx2", "httpx")):
             if isinstance(request, getattr(library, "Request", ())):
                 twin_class = _bound_to(kind, library)
-                return self._twins.get(twin_class) or self._twins.setdefault(
-                    twin_class, twin_class(self._balancer, **self._options)
-                )
+                if twin := self._twins.get(twin_class):
+                    return twin
+                twin = twin_class(self._balancer, **self._options)
+                return self._twins.setdefault(twin_class, twin)  # Another thread may be faster.
+
         raise TypeError(
             f"This transport cannot send requests from {type(request).__module__}. Use a client "
             "from httpx or httpx2."
@@ -238,9 +242,13 @@ class _AnyTransport:
         return [twin for twin in self._twins.values() if isinstance(twin, kind)]
 
     def _take_all(self) -> list[Any]:
+        """Return everything that closing this transport must close, and forget the pools."""
         plain_client = vars(self).pop("_plain_client", None)
-        own = [*self._pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
-        return own + [twin for twin in self._twins.values() if twin._prefix == self._prefix]  # noqa: SLF001
+        to_close = [*self._pools.take_all(), self._direct]
+        if plain_client:
+            to_close.append(plain_client)
+        to_close += [twin for twin in self._twins.values() if twin._prefix == self._prefix]  # noqa: SLF001
+        return to_close
 
 
 @cache
@@ -339,6 +347,7 @@ class _HttpxCall(BalancedCall[Any]):
         )
 
         timeout = timeouts_of_attempt(self.timeouts, self)
+        # Copy the attributes, because the constructors would parse the URL and the headers again.
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
         to = pool.destination
@@ -364,7 +373,10 @@ class _HttpxCall(BalancedCall[Any]):
             response.headers["location"] = as_called(location, pool.destination, url)
 
     def reads_ahead(self, response: Any) -> bool:
-        for name, value in response.headers.raw if self.is_idempotent else ():
+        """Return True if the body must be read now, so that a truncated one can be retried."""
+        if not self.is_idempotent:
+            return False
+        for name, value in response.headers.raw:
             if name.lower() == b"content-length":
                 return bool(value.isdigit()) and int(value) <= READ_AHEAD_BYTES
         return False

@@ -111,8 +111,7 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         self._pools = pools
         self._request = request
         self._options = options
-        self._called = called
-        self.needs_tls = called[2]
+        self._host, self._port, self.needs_tls = called
         super().__init__(
             router,
             route,
@@ -127,7 +126,9 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         options: dict[str, Any] = {**self._options, "timeout": self.prepare(endpoint)}
         service = self.route.service
         request = self._request
-        pool = self._pools.of(service, endpoint, *self._called, self.settings.server_name)
+        pool = self._pools.of(
+            service, endpoint, self._host, self._port, self.needs_tls, self.settings.server_name
+        )
         if pool.manager.host_header and "Host" not in request.headers:
             request = request.copy()
             request.headers["Host"] = pool.manager.host_header
@@ -144,10 +145,11 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         return response.raw
 
     def cause(self, error: Exception) -> Exception:
-        wrapped = (
-            error.args[0] if isinstance(error, requests.RequestException) and error.args else None
-        )
-        return super().cause(wrapped) if isinstance(wrapped, Exception) else error
+        if isinstance(error, requests.RequestException) and error.args:
+            wrapped = error.args[0]
+            if isinstance(wrapped, Exception):
+                return super().cause(wrapped)
+        return error
 
     def is_seen_by_retry(self, error: Exception) -> bool:
         # requests reads the body after its retries. Errors from that read have no request.

@@ -76,9 +76,9 @@ class PoolManager(urllib3.PoolManager):
         """
         # Validate the options now. urllib3 would not report an unknown option until the first
         # request.
-        check_options(
-            options, ["num_pools", *(key.removeprefix("key_") for key in PoolKey._fields)]
-        )
+        pool_options = [key.removeprefix("key_") for key in PoolKey._fields]
+        check_options(options, ["num_pools", *pool_options])
+
         super().__init__(**options)
         self._router = router_of(balancer)
         defaults = self.connection_pool_kw

@@ -62,7 +62,9 @@ class Urllib3Call(SyncCall[_R]):
 
     def cause(self, error: Exception) -> Exception:
         """Return the urllib3 error behind the library's exception."""
-        return (error.reason or error) if isinstance(error, exceptions.MaxRetryError) else error
+        if isinstance(error, exceptions.MaxRetryError) and error.reason:
+            return error.reason
+        return error
 
     def is_seen_by_retry(self, error: Exception) -> bool:  # noqa: ARG002
         """Return True if the library would pass this error to the user's ``Retry``."""
@@ -104,7 +106,8 @@ class Urllib3Call(SyncCall[_R]):
         target = target_of(instance.service, instance.host, instance.port)
         checked = endpoint if self.checks_age else None
         body_s = self.read_timeout_s or self._total_s
-        attempt.set(Attempt(id(self), self.connect_s, target, checked, limit_s < inf, body_s))
+        is_limited = limit_s < inf
+        attempt.set(Attempt(id(self), self.connect_s, target, checked, is_limited, body_s))
 
         if limit_s == inf:
             return self._timeout

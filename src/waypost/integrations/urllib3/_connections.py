@@ -62,10 +62,11 @@ def is_unsent(error: object, call_id: int) -> bool:
     The type of the error does not show this. urllib3 raises the same types for a failed TLS
     handshake as for a failed response, and a request body can raise the error of another call.
     """
-    return isinstance(error, BaseException) and (
-        getattr(error, _UNSENT, None) == call_id
-        or any(is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
-    )
+    if not isinstance(error, BaseException):
+        return False
+    if getattr(error, _UNSENT, None) == call_id:
+        return True
+    return any(is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
 
 
 class InstanceConnection(_Base):
@@ -140,9 +141,12 @@ class HTTPSConnection(InstanceConnection, _pooled.HTTPSConnection):
 
 def _unless_replaced(own: type, pool_class: Any) -> Any:
     """Return a ``ConnectionCls`` that gives way to a test tool's stub, such as that of vcrpy."""
-    return property(
-        lambda _: own if issubclass(own, pool_class.ConnectionCls) else pool_class.ConnectionCls
-    )
+
+    def connection_class(_pool: object) -> Any:
+        current = pool_class.ConnectionCls
+        return own if issubclass(own, current) else current
+
+    return property(connection_class)
 
 
 class HTTPConnectionPool(RedirectedPool):
@@ -200,7 +204,9 @@ class InstanceManager(urllib3.PoolManager):
                     ssl_context=to.mutual_tls, assert_hostname=None, assert_fingerprint=None
                 )
             # The default port of the URL's scheme must not appear in ``Host``.
-            scheme, port = "https", None if (scheme, port) == ("http", 80) else port
+            if scheme == "http" and port == 80:
+                port = None
+            scheme = "https"
 
         if not self._keeps_host:
             host = to.host

@@ -24,8 +24,20 @@ from waypost.integrations.urllib3._internals import PlainConnection, RedirectedP
 from waypost.integrations.urllib3._pool import NamedPool
 
 _PARAMETERS: Final = (
-    *("method", "url", "body", "headers", "retries", "redirect", "assert_same_host", "timeout"),
-    *("pool_timeout", "release_conn", "chunked", "body_pos", "preload_content", "decode_content"),
+    "method",
+    "url",
+    "body",
+    "headers",
+    "retries",
+    "redirect",
+    "assert_same_host",
+    "timeout",
+    "pool_timeout",
+    "release_conn",
+    "chunked",
+    "body_pos",
+    "preload_content",
+    "decode_content",
 )
 """The positional parameters of ``urlopen``."""
 _CHANGING: Final = "cert_reqs", "ca_certs", "ca_cert_dir", "cert_file", "key_file"
@@ -53,10 +65,7 @@ def open_by_name(
     sent.update(redirect=False, assert_same_host=False, body_pos=None)
     if text_of(sent["headers"].get("Authorization")).startswith("AWS4-"):
         # The signature covers the host, so an instance's own DNS name must not replace it.
-        sent["headers"] = {"Host": host_header(pool.host, pool.port, pool.scheme)} | {
-            "Host" if name.lower() == "host" else name: value
-            for name, value in sent["headers"].items()
-        }
+        sent["headers"] = _with_host(sent["headers"], pool)
 
     # A request that was meant for a proxy has an absolute URL.
     target = url if url.startswith("/") else parse_url(url).request_uri
@@ -66,7 +75,17 @@ def open_by_name(
     return response
 
 
+def _with_host(headers: Any, pool: Any) -> dict[str, Any]:
+    """Return a copy of the headers with a ``Host``, which defaults to that of the pool."""
+    complete = {"Host": host_header(pool.host, pool.port, pool.scheme)}
+    for name, value in headers.items():
+        key = "Host" if name.lower() == "host" else name
+        complete[key] = value
+    return complete
+
+
 def _named(pool: Any, balancer: Balancer, urlopen: Any) -> NamedPool:
+    """Return the pool for the service that the host of a program's own pool names."""
     if (pools := pool.__dict__.get(POOLS)) is None:
         like = weakref.proxy(pool)
         pools = pool.__dict__.setdefault(
@@ -98,7 +117,8 @@ def _follow_redirect(pool: Any, url: str, response: Any, options: dict[str, Any]
 
     if response.status == 303:
         headers = HTTPHeaderDict(options["headers"])
-        for name in [name for name in headers if name.lower().startswith("content-")]:
+        body_headers = [name for name in headers if name.lower().startswith("content-")]
+        for name in body_headers:
             del headers[name]
         options.update(method="GET", headers=headers, body=None, body_pos=None, chunked=False)
     return pool.urlopen(options.pop("method"), response.get_redirect_location(), **options)
@@ -106,6 +126,7 @@ def _follow_redirect(pool: Any, url: str, response: Any, options: dict[str, Any]
 
 @cache
 def _redirected(pool_class: Any, connection_class: Any, urlopen: Any) -> Any:
+    """Return a subclass of a pool class whose connections go to an instance."""
     if issubclass(connection_class, PlainConnection):  # vcrpy's stub is not.
         bases = InstanceConnection, connection_class
         connection_class = type(connection_class.__name__, bases, {})
@@ -149,8 +170,9 @@ class _Copy:
         self._pool = pool
 
     def connection_from_host(self, *_: object) -> Any:
-        for name in _CHANGING if self.destination.uses_tls else ():
-            setattr(self._pool, name, getattr(self._like, name))
+        if self.destination.uses_tls:
+            for name in _CHANGING:
+                setattr(self._pool, name, getattr(self._like, name))
         return self._pool
 
     def disconnect(self) -> None:

@@ -35,7 +35,7 @@ def run_with_retry(
 
         raw = call.raw(response)
         raw.retries = retries
-        has_retry_after = bool(raw.headers.get("Retry-After")) if raw.status >= 400 else False
+        has_retry_after = raw.status >= 400 and bool(raw.headers.get("Retry-After"))
         if not retries.is_retry(method, raw.status, has_retry_after) or not _can_resend(body):
             return response
 
