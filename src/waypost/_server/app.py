@@ -468,15 +468,18 @@ class Server:
         """Wait until the node has caught up, or has data and cannot catch up soon."""
         node = self.node
         started_ns = waiting_since = self._clock()
-        while node.is_blank or (
-            node.age_ms == AGE_UNKNOWN_MS
-            and self._clock() - started_ns
-            < (CATCH_UP_NS if node.engine.status.leader else LEADER_WAIT_NS)
-        ):
+        while node.is_blank or self._may_still_catch_up(started_ns):
             if self._clock() - waiting_since > WARN_EVERY_NS:
                 waiting_since = self._clock()
                 log.warning("Waiting for the other nodes: %s", self.node.unready_reason)
             await asyncio.sleep(CHECK_EVERY_S)
+
+    def _may_still_catch_up(self, started_ns: int) -> bool:
+        """Return True if the node's data has an unknown age, and the wait is not over yet."""
+        if self.node.age_ms != AGE_UNKNOWN_MS:
+            return False
+        limit_ns = CATCH_UP_NS if self.node.engine.status.leader else LEADER_WAIT_NS
+        return self._clock() - started_ns < limit_ns
 
     async def _follow_securing(self) -> None:
         """Wait until the registry is secured, then open the operator socket and the TLS ports."""

@@ -311,7 +311,10 @@ def load_apis(config: ServerConfig) -> dict[str, ExtensionListener]:
     """
     modules = ["dns.server"] if _serves_dns(config) else []
     if config.http_port is not None:
-        modules += (name for name in _HTTP_MODULES if name.split(".")[0] not in config.without)
+        for module in _HTTP_MODULES:
+            api = module.partition(".")[0]
+            if api not in config.without:
+                modules.append(module)
 
     for module in modules:
         importlib.import_module(f"waypost._server.api.{module}")

@@ -79,15 +79,18 @@ def in_turns(
     """
 
     def interleaved(queue: Iterable[_T], party_of: Callable[[_T], str]) -> list[_T]:
+        """Sort the items by how much their party has been served once the item is done."""
         served = Counter[str]()
 
         def finish_of(item: _T) -> int:
-            served[party := party_of(item)] += size_of(item)
+            party = party_of(item)
+            served[party] += size_of(item)
             return served[party]
 
         return sorted(queue, key=finish_of)
 
-    return interleaved(interleaved(items, account_of), lambda item: tenant_of(account_of(item)))
+    fair_to_accounts = interleaved(items, account_of)
+    return interleaved(fair_to_accounts, lambda item: tenant_of(account_of(item)))
 
 
 class SharedLimit:
@@ -139,7 +142,8 @@ class SharedLimit:
 
     def take(self, account: str) -> bool:
         """Count one unit and return True, unless the account has no room."""
-        if has_room := self.room(account) > 0:
+        has_room = self.room(account) > 0
+        if has_room:
             self.add(account)
         return has_room
 
@@ -149,7 +153,8 @@ class SharedLimit:
         tenant = tenant_of(account)
 
         accounts = self._accounts.get(tenant) or self._accounts.setdefault(tenant, {})
-        if held := accounts.get(account, 0) + count:
+        held = accounts.get(account, 0) + count
+        if held:
             accounts[account] = held
         else:
             accounts.pop(account, None)
@@ -195,15 +200,18 @@ class FairQueue(Generic[_T]):
                 continue
 
             # Each skipped account holds some units, so the limit also bounds this search.
-            account = next((name for name in accounts if limit is None or limit.room(name)), None)
-            if account is not None:
-                accounts.move_to_end(account)
-                item, _ = (items := accounts[account]).popitem(last=False)
-                if not items:
-                    del accounts[account]
+            for account, items in accounts.items():
+                if limit is not None and not limit.room(account):
+                    continue
 
-                self._tenants.move_to_end(tenant)
-                if not accounts:
+                item, _ = items.popitem(last=False)
+                if items:
+                    accounts.move_to_end(account)
+                else:
+                    del accounts[account]
+                if accounts:
+                    self._tenants.move_to_end(tenant)
+                else:
                     del self._tenants[tenant]
                 return item
         return None
@@ -222,14 +230,16 @@ class FairQueue(Generic[_T]):
                 accounts.move_to_end(account)
                 for _ in range(len(items)):
                     if len(items) > 1:
-                        yield items.popitem(last=False)[0]
-                    else:
-                        self.remove(account, item := next(iter(items)))
-                        yield item
+                        item, _ = items.popitem(last=False)
+                    else:  # The account's last item also removes the account.
+                        item = next(iter(items))
+                        self.remove(account, item)
+                    yield item
 
     def remove(self, account: str, item: _T) -> None:
         """Remove an item that is in the queue."""
-        accounts = self._tenants[tenant := tenant_of(account)]
+        tenant = tenant_of(account)
+        accounts = self._tenants[tenant]
         del accounts[account][item]
         if not accounts[account]:
             del accounts[account]

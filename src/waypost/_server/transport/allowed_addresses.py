@@ -133,9 +133,9 @@ class AllowedAddresses:
 def network_of(host: str) -> str:
     """Return the key used to group a client's connections: its IPv4 address or IPv6 /64 prefix."""
     address = read_address(host)
-    return str(
-        IPv6Network((address, 64), False) if isinstance(address, IPv6Address) else address or host
-    )
+    if isinstance(address, IPv6Address):
+        return str(IPv6Network((address, 64), strict=False))
+    return str(address or host)
 
 
 def _is_never_allowed(address: Address) -> bool:
@@ -150,11 +150,8 @@ def _is_never_allowed(address: Address) -> bool:
     if last_32_bits in _METADATA:
         return True
 
-    inner = (
-        last_32_bits
-        if any(address in network for network in _ENDS_WITH_IPV4)
-        else address.sixtofour
-    )
+    ends_with_ipv4 = any(address in network for network in _ENDS_WITH_IPV4)
+    inner = last_32_bits if ends_with_ipv4 else address.sixtofour
     return inner is not None and _is_never_allowed(inner)
 
 

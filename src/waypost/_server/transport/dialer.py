@@ -72,8 +72,9 @@ class _TenantShares(LookupPolicy):
 
     def __init__(self) -> None:
         self._threads = SharedLimit(THREADS_MAX)
-        self._queues = FairQueue[tuple[str, str]](), FairQueue[tuple[str, str]]()
-        """The accounts and names of the first lookups, and those of the refreshes."""
+        self._first_lookups = FairQueue[tuple[str, str]]()
+        """The accounts and names that wait for their first result. They precede the refreshes."""
+        self._refreshes = FairQueue[tuple[str, str]]()
         self._waiting: dict[str, dict[str, FairQueue[tuple[str, str]]]] = {}
         """For each name, the accounts that have queued it and their queues."""
         self._running: dict[str, str] = {}
@@ -83,12 +84,14 @@ class _TenantShares(LookupPolicy):
 
     def push(self, host: str, *, is_new: bool) -> None:
         account = ACCOUNT.get()
-        queue = self._queues[not is_new]
-        self._waiting.setdefault(host, {}).setdefault(account, queue).push(account, (account, host))
+        queue = self._first_lookups if is_new else self._refreshes
+        queue_by_account = self._waiting.setdefault(host, {})
+        queue = queue_by_account.setdefault(account, queue)  # A waiting name keeps its queue.
+        queue.push(account, (account, host))
 
     def pop(self) -> str | None:
-        first, refreshes = self._queues
-        if (item := first.pop(self._threads) or refreshes.pop(self._threads)) is None:
+        item = self._first_lookups.pop(self._threads) or self._refreshes.pop(self._threads)
+        if item is None:
             return None
 
         account, host = item
@@ -110,7 +113,12 @@ class _TenantShares(LookupPolicy):
         self._uses.add((tenant_of(ACCOUNT.get()), host))
         if len(self._uses) > RETAINED_MAX:
             counts = Counter(tenant for tenant, _ in self._uses)
-            smallest_first = sorted(self._uses, key=lambda use: counts[use[0]])
+
+            def size_of_tenant(use: tuple[str, str]) -> int:
+                tenant, _ = use
+                return counts[tenant]
+
+            smallest_first = sorted(self._uses, key=size_of_tenant)
             self._uses = set(smallest_first[: RETAINED_MAX // 2])
 
     def retained(self) -> set[str]:
@@ -138,7 +146,8 @@ class Dialer:
         Raises:
             NotDialled: The lookups of other names have delayed a lookup beyond its timeout.
         """
-        for name in (host,) if registered_from in ("", ANYWHERE) else (host, registered_from):
+        names = (host,) if registered_from in ("", ANYWHERE) else (host, registered_from)
+        for name in names:
             if not await self._names.load(name):
                 raise NotDialled(
                     f"This node has too many pending lookups to look up {name}. Check the name "
@@ -178,34 +187,33 @@ class Dialer:
         addresses = await self._names.resolve(host)
         verdicts = {address: self.allowed.judge(address) for address in addresses}
 
-        registrants_addresses: set[Address | None] = set()
+        needs_registrant = "registrant" in verdicts.values()
+
+        # These addresses are allowed if their verdict is "registrant".
+        permitted: set[Address | None] = set()
         if redirected_by:
-            registrants_addresses = {read_address(redirected_by)}
+            permitted = {read_address(redirected_by)}
         elif registered_from == ANYWHERE:
             is_here = self.names_this_machine(host)
-            registrants_addresses = {
-                read_address(address)
-                for address in addresses
-                if is_here or not is_loopback(address)
-            }
-        elif "registrant" in verdicts.values():
-            registrants_addresses = await self._addresses_of(registered_from)
+            for address in addresses:
+                if is_here or not is_loopback(address):
+                    permitted.add(read_address(address))
+        elif needs_registrant:
+            permitted = await self._addresses_of(registered_from)
             if self.allowed.is_own(registered_from):
-                registrants_addresses.update(
-                    read_address(address) for address in addresses if _is_of_this_machine(address)
-                )
+                own_addresses = filter(_is_of_this_machine, addresses)
+                permitted.update(map(read_address, own_addresses))
 
-        allowed = [
-            address
-            for address, verdict in verdicts.items()
-            if verdict == "always"
-            or (verdict == "registrant" and read_address(address) in registrants_addresses)
-        ]
+        allowed: list[str] = []
+        for address, verdict in verdicts.items():
+            is_permitted = verdict == "registrant" and read_address(address) in permitted
+            if verdict == "always" or is_permitted:
+                allowed.append(address)
         if allowed:
             return allowed
 
         refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
-        if "registrant" not in verdicts.values():
+        if not needs_registrant:
             raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
         if {"127.0.0.1", "::1"}.intersection(addresses):
             # Allowing this address would make the node report the health of its own machine.
@@ -214,11 +222,12 @@ class Dialer:
                 "machines reach the service, or a TTL check."
             )
 
-        cause = f"a registration from {registered_from or 'an unknown host'}. Register from"
         if redirected_by:
             cause = f"a redirect from {redirected_by}. Point the check at"
         elif registered_from == ANYWHERE:
             cause = f"the name {host}. Point the check at"
+        else:
+            cause = f"a registration from {registered_from or 'an unknown host'}. Register from"
         raise NotDialled(
             f"{refused} for {cause} that address, or start the nodes with --check-allow "
             f"{addresses[0]}."

@@ -47,7 +47,7 @@ class Files:
 
     def admit(self, protocol: str) -> bool:
         """Return True if another client may connect. Otherwise, count and log the rejection."""
-        if self._next() < self.for_clients:
+        if self._lowest_free() < self.for_clients:
             return True
         self.refused[protocol] += 1
         if self._warnings.admit(None, time.monotonic()):
@@ -61,7 +61,7 @@ class Files:
             )
         return False
 
-    def _next(self) -> int:
+    def _lowest_free(self) -> int:
         try:
             file = os.open(os.devnull, os.O_RDONLY)
         except OSError:

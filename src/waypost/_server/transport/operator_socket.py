@@ -30,6 +30,10 @@ USUAL_DATA_DIR: Final = Path("/var/lib/waypost/data")
 """Where root finds the node of another user. ``serve --install`` and the image use it."""
 _UNMAPPED_UID: Final = 65_534
 """The uid that the kernel reports for any user from another user namespace."""
+_UCRED_BYTES: Final = 12
+_XUCRED_BYTES: Final = 76
+"""The sizes of the credentials on Linux and BSD. In both structs, the uid is the second field."""
+
 _TIMEOUT_S: Final = 3.0
 """How long to wait for the local node to respond on its Unix socket.
 
@@ -52,9 +56,9 @@ def bind_socket(data_dir: str) -> socket.socket:
 def operator_at(connection: socket.socket) -> int | None:
     """Return the peer's uid if it is root or the user of this process, and None otherwise."""
     if sys.platform == "linux":  # The credentials struct differs between Linux and BSD.
-        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED_BYTES)
     else:
-        credentials = connection.getsockopt(0, socket.LOCAL_PEERCRED, 76)
+        credentials = connection.getsockopt(0, socket.LOCAL_PEERCRED, _XUCRED_BYTES)
     uid: int = struct.unpack_from("II", credentials)[1]
     return uid if uid in (0, os.geteuid()) and uid != _UNMAPPED_UID else None
 
@@ -126,9 +130,9 @@ def _is_private(folder: Path) -> bool:
         status = folder.lstat()
     except OSError:
         return False
-    return (
-        stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o77
-    )
+
+    is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not is_open_to_others
 
 
 def _network() -> int:

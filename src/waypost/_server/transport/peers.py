@@ -58,7 +58,10 @@ PING_S: Final = 0.25
 
 The interval is much shorter than ``DEAD_S``, so a few delayed pings do not cause a disconnect.
 """
+
 WANTS: Final = "wants"
+"""The field of the error for a connection that was meant for another node."""
+
 DEAD_S: Final = 3.0
 """How long a peer may be silent before its incoming and outgoing connections are reset.
 
@@ -205,9 +208,8 @@ class Peers:
     def _update_links(self) -> None:
         # Prefer the address that a peer sent in its handshake, because it is more recent than the
         # address in the cluster configuration.
-        addresses = self._wanted | {
-            hello.nid: hello.address for hello in self.present if hello.address
-        }
+        announced = {hello.nid: hello.address for hello in self.present if hello.address}
+        addresses = self._wanted | announced
         addresses.pop(self.me.nid, None)
         # Skip stale entries for nodes that previously used this node's address.
         addresses = {
@@ -343,10 +345,15 @@ class Peers:
             _refuse(transport, error)
             return
 
+        self._welcome(hello, credentials, transport)
+
+    def _welcome(
+        self, hello: PeerHello, credentials: PeerCredentials, transport: asyncio.Transport
+    ) -> None:
+        """Start to receive from an accepted peer, and connect back to it."""
         previous = self._inbound.pop(hello.nid, None)
-        if (
-            previous is not None and previous.credentials != credentials
-        ):  # Keep the old connection open briefly, because frames may still be in transit on it.
+        if previous is not None and previous.credentials != credentials:
+            # Keep the old connection open briefly, because frames may still be in transit on it.
             self._replaced.add(previous)
             self._loop.call_later(REPLACE_S, previous.abort)
         elif previous is not None:
@@ -403,12 +410,12 @@ class Peers:
             )
 
         previous = self._inbound.get(hello.nid)
-        is_second = hello.nid == self.me.nid or (
+        is_other_process_alive = (
             previous is not None
             and previous.hello.nonce != hello.nonce
             and self._clock() - self._last_contact_ns[hello.nid] < 2 * PING_S * 1e9
         )
-        if is_second:
+        if hello.nid == self.me.nid or is_other_process_alive:
             raise Invalid(
                 f"{who} has the same node id ({hello.nid:08x}) as another running process, "
                 "possibly because a data directory was copied. Stop one of the two and empty its "
@@ -421,8 +428,10 @@ class Peers:
     def on_frames(self, inbound: "_Inbound", frames: list[tuple[int, int, bytes]]) -> None:
         """Update the peer's last contact time, and pass the received frames to the listener."""
         self._last_contact_ns[inbound.hello.nid] = self._clock()
-        if len(frames) == 1 and frames[0][0] == peer_frames.PEER_PING:
-            return
+        if len(frames) == 1:
+            kind, _, _ = frames[0]
+            if kind == peer_frames.PEER_PING:
+                return
         self._listener.on_peer_frames(inbound.hello.nid, frames)
 
     def keeps_unfinished(self, more: int) -> None:
@@ -612,7 +621,8 @@ class PeerLink(asyncio.Protocol):
             return False
 
         unsent = self._outbox_bytes + transport.get_write_buffer_size()
-        if unsent > (2 * UNSENT_BYTES_MAX if len(body) <= SMALL_BYTES else UNSENT_BYTES_MAX):
+        unsent_max = 2 * UNSENT_BYTES_MAX if len(body) <= SMALL_BYTES else UNSENT_BYTES_MAX
+        if unsent > unsent_max:
             return False
 
         frame = encode_frame(kind, 0, body)

@@ -71,8 +71,8 @@ class NativePort:
         loop = asyncio.get_running_loop()
         serve = partial(loop.create_server, self._make_protocol, backlog=BACKLOG)
         self._servers = [await serve(self._host, self._port)]
-        address = self._servers[0].sockets[0].getsockname()
-        self._servers += [await serve(sock=sock) for sock in listen_on_loopback(*address[:2])]
+        host, port, *_ = self._servers[0].sockets[0].getsockname()
+        self._servers += [await serve(sock=sock) for sock in listen_on_loopback(host, port)]
 
         for server in self._servers:
             for listener in server.sockets:
@@ -80,7 +80,7 @@ class NativePort:
 
         self.keys.on_change.append(self._enable_tls)
         self._enable_tls()
-        return address[0], address[1]
+        return host, port
 
     def _enable_tls(self) -> None:
         """Enable TLS on the port if the node has a cluster secret.

@@ -21,17 +21,20 @@ class QuietStreamProtocol(asyncio.StreamReaderProtocol):
 
 async def relay(one: Stream, other: Stream) -> None:
     """Copy data both ways with backpressure until either side closes, then close both sides."""
+    one_reader, one_writer = one
+    other_reader, other_writer = other
     tasks = [
-        asyncio.create_task(_copy(one[0], other[1])),
-        asyncio.create_task(_copy(other[0], one[1])),
+        asyncio.create_task(_copy(one_reader, other_writer)),
+        asyncio.create_task(_copy(other_reader, one_writer)),
     ]
+
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for task in tasks:
             task.cancel()
-        one[1].close()
-        other[1].close()
+        one_writer.close()
+        other_writer.close()
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -134,7 +134,10 @@ class HandshakeQueue:
         finally:
             # Remove the waiters that have finished or timed out. Only the front of the queue needs
             # to be checked, because the oldest waiters time out first.
-            while waiting and waiting[0][0].done():
+            while waiting:
+                oldest_turn, _ = waiting[0]
+                if not oldest_turn.done():
+                    break
                 waiting.popleft()
 
     def _pause(self) -> None:
@@ -142,7 +145,9 @@ class HandshakeQueue:
         asyncio.get_running_loop().call_later(max(0.0, pause_s), self._resume)
 
     def _resume(self) -> None:
-        self._room, self._began_s, self.spent_s = _HANDSHAKES_AT_ONCE, time.monotonic(), 0.0
+        self._room = _HANDSHAKES_AT_ONCE
+        self._began_s = time.monotonic()
+        self.spent_s = 0.0
         self._next()
 
     def _next(self) -> None:
@@ -227,17 +232,21 @@ class TlsListener:
         is_scarce = client.fileno() >= self._files_max - 2 * reserve
         limit = min(BACKLOG, reserve // 4) if is_scarce else BACKLOG
 
-        for _ in range(min(2, len(self._beginning) + 1 - limit)):  # Two, so that an excess shrinks.
-            ((most, _),) = self._by_network.most_common(1)
-            oldest = next(task for task, of in self._beginning.items() if of == most)
-            self._forget(oldest)
-            oldest.cancel()
+        excess = len(self._beginning) + 1 - limit
+        for _ in range(min(2, excess)):  # Drop two for each new one, so that an excess shrinks.
+            self._drop_oldest_of_busiest_network()
 
         task = self._loop.create_task(self._begin(client, network))
         self._beginning[task] = network
         self._by_network[network] += 1
         task.add_done_callback(self._forget)
         task.add_done_callback(lambda _: client.close())
+
+    def _drop_oldest_of_busiest_network(self) -> None:
+        busiest, _ = self._by_network.most_common(1)[0]
+        oldest = next(task for task, network in self._beginning.items() if network == busiest)
+        self._forget(oldest)
+        oldest.cancel()
 
     def _forget(self, task: "asyncio.Task[None]") -> None:
         if (network := self._beginning.pop(task, None)) is not None:
@@ -255,7 +264,8 @@ class TlsListener:
                 # Wait for the whole ClientHello record before queueing. Otherwise, an attacker
                 # could get many connections through the queue with partial records and then
                 # complete all their handshakes at the same time.
-                size = _RECORD_HEAD_BYTES + int.from_bytes(head[3:], "big")
+                record_bytes = int.from_bytes(head[3:], "big")  # It follows the type and version.
+                size = _RECORD_HEAD_BYTES + record_bytes
                 rank = self._rank(await _peek(client, size, until_s))
                 queue = self._queue_of_nodes if rank == "node" else self._queue
                 if not queue.admit():
@@ -337,9 +347,10 @@ def listen(host: str, port: int) -> socket.socket:
     Raises:
         OSError: The address cannot be resolved or bound.
     """
-    family, *_, address = socket.getaddrinfo(
+    results = socket.getaddrinfo(
         host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    )[0]
+    )
+    family, *_, address = results[0]
     return socket.create_server(address, family=family, backlog=BACKLOG)
 
 
