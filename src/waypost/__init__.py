@@ -181,7 +181,8 @@ class _ShortNames:
         except ModuleNotFoundError as error:
             from waypost._client.settings.extras import missing_integration, not_bundled
 
-            if (missing := error.name or "").startswith("waypost."):
+            missing = error.name or ""
+            if missing.startswith("waypost."):
                 if getattr(sys, "frozen", False):
                     raise ModuleNotFoundError(not_bundled(missing), name=missing) from error
                 raise

@@ -33,10 +33,13 @@ def in_private_file(text: str) -> str:
         with suppress(OSError):
             pid = os.readlink("/proc/self")  # /proc may belong to another PID namespace.
             name = f"{_PREFIX}{pid}-{os.urandom(8).hex()}"
-            with open(os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o400), "wb") as file:
+            created = os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o400)
+            with open(created, "wb") as file:
                 os.unlink(name)
                 file.write(text.encode(errors="replace"))
-                path = f"/proc/{pid}/fd/{fcntl.fcntl(file, fcntl.F_DUPFD, _DESCRIPTOR_MIN)}"
+                descriptor = fcntl.fcntl(file, fcntl.F_DUPFD, _DESCRIPTOR_MIN)
+
+            path = f"/proc/{pid}/fd/{descriptor}"
             read_connection_file(path)  # A sandbox may not support the path.
             return f"@{path}"
     return text
@@ -98,5 +101,6 @@ def _links_to_private(link: str, path: str) -> bool:
     """Return True if a link in /proc leads to the private file that was created at ``path``."""
     if path.startswith("/proc/"):
         with suppress(OSError):
-            return os.readlink(link).startswith(f"{_PREFIX}{path.split('/')[2]}-")
+            pid = path.removeprefix("/proc/").partition("/")[0]
+            return os.readlink(link).startswith(f"{_PREFIX}{pid}-")
     return False

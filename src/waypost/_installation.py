@@ -42,7 +42,8 @@ class Installation:
         While the application is loading, only log the error. A worker that fails to load stops all
         of gunicorn, and every replica usually gets the same upgrade.
         """
-        if 0 <= time() - self._loaded_at < _STARTING_S or not self._has_changed(module):
+        is_starting = 0 <= time() - self._loaded_at < _STARTING_S
+        if is_starting or not self._has_changed(module):
             return
 
         message = (
@@ -71,9 +72,12 @@ class Installation:
         # are newer than this machine's clock.
         path = os.path.join(*module.split(".")[1:])
         stamp = self._stamp_of(f"{path}.py") or self._stamp_of(path, "__init__.py")
-        return (
-            stamp is not None and self._stamp[0] <= self._loaded_at < stamp[0] <= time() + _COARSE_S
-        )
+        if stamp is None:
+            return False
+
+        installed_at, _ = self._stamp
+        modified_at, _ = stamp
+        return installed_at <= self._loaded_at < modified_at <= time() + _COARSE_S
 
     def _stamp_of(self, *path: str) -> tuple[float, int] | None:
         """Return a file's modification time and size, or None if the file is missing."""
@@ -97,11 +101,12 @@ def _is_application_loading() -> bool:
     """Return True if this thread is importing a module of another package."""
     from traceback import walk_stack
 
-    return any(
-        frame.f_code.co_name == "<module>"
-        and frame.f_globals.get("__name__", "").partition(".")[0] not in ("__main__", "waypost")
-        for frame, _ in walk_stack(None)
-    )
+    for frame, _ in walk_stack(None):
+        if frame.f_code.co_name == "<module>":
+            package = frame.f_globals.get("__name__", "").partition(".")[0]
+            if package not in ("__main__", "waypost"):
+                return True
+    return False
 
 
 def _log(message: str) -> None:

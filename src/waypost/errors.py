@@ -405,7 +405,8 @@ def shortened(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
     Both ends are preserved, because a message starts with the problem and ends with the fix.
     Secrets are removed first, because the end of one could not be recognized afterward.
     """
-    if len(text) > 2 * (scanned := chars_max + _SECRET_CHARS_MAX):
+    scanned = chars_max + _SECRET_CHARS_MAX
+    if len(text) > 2 * scanned:
         text = f"{text[:scanned]}...{text[-scanned:]}"
     text = redacted(text)
 

@@ -228,6 +228,9 @@ class ServiceRegistry:
             if (name, url) in self._registered:
                 return
 
+        full_meta = {**(meta or {}), SCHEME: scheme}
+        if path:
+            full_meta[PATH] = path
         registration = self._client.register(
             name,
             host=host,
@@ -236,7 +239,7 @@ class ServiceRegistry:
             zone=zone,
             version=version,
             tags=tags,
-            meta={**(meta or {}), SCHEME: scheme, **({PATH: path} if path else {})},
+            meta=full_meta,
             checks=checks,
             wait=wait,
         )
@@ -481,7 +484,8 @@ class _Http:
             """Adds TLS to a request for the provider, but not to a redirect to another server."""
 
             def handle_request(self, request: httpx2.Request) -> httpx2.Response:
-                if request.extensions.get(_PROVIDER) == _origin(str(url := request.url)):
+                url = request.url
+                if request.extensions.get(_PROVIDER) == _origin(str(url)):
                     request = httpx2.Request(
                         request.method,
                         url.copy_with(scheme="https", port=url.port or 80),
@@ -494,19 +498,21 @@ class _Http:
         cookies = self._made().keep_alive.cookies.jar
         key = (context.server_name, keep_alive)
         with self._lock:
-            if key not in self._secured or self._secured[key][0] is not context:
-                limits = httpx2.Limits(max_keepalive_connections=20 if keep_alive else 0)
-                self._secured[key] = (
-                    context,
-                    httpx2.Client(
-                        cookies=cookies,
-                        verify=DeferredContext(httpx2.create_ssl_context),
-                        mounts={"http://": Transport(verify=context, limits=limits)},
-                        trust_env=False,
-                        event_hooks={"request": [_detach_redirect]},
-                    ),
-                )
-            return self._secured[key][1]
+            if key in self._secured:
+                cached_context, client = self._secured[key]
+                if cached_context is context:
+                    return client
+
+            limits = httpx2.Limits(max_keepalive_connections=20 if keep_alive else 0)
+            client = httpx2.Client(
+                cookies=cookies,
+                verify=DeferredContext(httpx2.create_ssl_context),
+                mounts={"http://": Transport(verify=context, limits=limits)},
+                trust_env=False,
+                event_hooks={"request": [_detach_redirect]},
+            )
+            self._secured[key] = (context, client)
+            return client
 
     def client(self, *, keep_alive: bool) -> "httpx2.Client":
         """Return a thread-safe client that connects to providers directly, without a proxy."""
@@ -529,7 +535,10 @@ class _Http:
             self._clients = None
             secured_clients = self._secured.values()
             self._secured = {}
-        for client in (*(clients or ()), *(client for _, client in secured_clients)):
+
+        for client in clients or ():
+            client.close()
+        for _, client in secured_clients:
             client.close()
 
     def _made(self) -> _Clients:
@@ -566,6 +575,13 @@ class _Choice(NamedTuple):
     key: AffinityKey | None
     tls_name: str
     """The name that the certificate must have. A provider chooses the host in its URL."""
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the provider has left its service, or the service is no longer watched."""
+        if self.service.is_released:
+            return True
+        return self.service.pool.find(self.endpoint.id) is not self.endpoint
 
 
 class _ProviderCall(SyncCall["httpx2.Response"]):
@@ -657,7 +673,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         if event.endswith("receive_response_body.started"):
             # The attempt's time limit ends with the headers. httpcore reads this value next.
             details["request"].extensions["timeout"]["read"] = self.read_timeout_s
-        self._has_sent |= event.endswith("send_request_headers.started")
+        if event.endswith("send_request_headers.started"):
+            self._has_sent = True
         if callers_trace is not None:
             callers_trace(event, details)
 
@@ -687,10 +704,10 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
 def _is_replayable(options: RequestOptions) -> bool:
     """Return True if the request body can be sent twice, unlike a file or a generator."""
+    if options.get("files"):
+        return False
     bodies = options.get("content"), options.get("data")
-    return not options.get("files") and all(
-        isinstance(body, bytes | str | Mapping | None) for body in bodies
-    )
+    return all(isinstance(body, bytes | str | Mapping | None) for body in bodies)
 
 
 class ServiceConsumer:
@@ -725,7 +742,8 @@ class ServiceConsumer:
             Invalid: The service name or the policy is invalid.
         """
         if isinstance(name, ServiceRegistry):
-            name, registry = None, name
+            registry = name
+            name = None
         if name is not None:
             validate_service(name)
         if policy is not None:
@@ -768,7 +786,8 @@ class ServiceConsumer:
             Unavailable: The registry is unreachable and nothing is cached.
         """
         if isinstance(name, ServiceRegistry):
-            name, registry = None, name
+            registry = name
+            name = None
         name = name or self.name
         if name is None:
             raise Invalid(
@@ -799,14 +818,11 @@ class ServiceConsumer:
 
     def _forget_oldest(self) -> None:
         """Forget the oldest URL whose provider is gone, or the oldest of all if space is short."""
-        gone = (
-            origin
-            for origin, choice in self._chosen.items()
-            if len(self._chosen) > CHOSEN_MAX
-            or choice.service.is_released
-            or choice.service.pool.find(choice.endpoint.id) is not choice.endpoint
-        )
-        self._chosen.pop(next(gone, ""), None)
+        is_full = len(self._chosen) > CHOSEN_MAX
+        for origin, choice in self._chosen.items():
+            if is_full or choice.is_gone:
+                del self._chosen[origin]
+                return
 
     def start(self) -> "httpx2.Response":
         """Pick a provider of this consumer's service, and send it a GET request.

@@ -41,15 +41,20 @@ def modules_for(graph: Any) -> list[str]:
     modules: set[str] = set()
     words: set[str] = set()
     for node in graph.iter_graph():
-        if isinstance(node.code, CodeType) and node.identifier.partition(".")[0] != "waypost":
-            modules.add(node.identifier)
-            if "waypost" in (own := set(_words_in(node.code))):
-                words |= own
+        if not isinstance(node.code, CodeType) or node.identifier.partition(".")[0] == "waypost":
+            continue
+        modules.add(node.identifier)
+        module_words = set(_words_in(node.code))
+        if "waypost" in module_words:
+            words |= module_words
 
     # Also bundle an integration if its library is bundled, because its name may be computed.
     wanted = _WITHOUT_LIBRARY | words | modules
     needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
-    patches = SERVER_PATCHES | CLIENT_PATCHES if "instrument" in words else SERVER_PATCHES
+
+    patches = dict(SERVER_PATCHES)
+    if "instrument" in words:
+        patches |= CLIENT_PATCHES
     needed += [f"waypost.integrations.{patches[name]}" for name in patches if name in modules]
 
     if "instrument" in words:

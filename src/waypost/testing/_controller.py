@@ -152,16 +152,18 @@ class RegistryController:
         loop = asyncio.get_running_loop()
         until = loop.time() + RESPONSE_TIMEOUT_S
         turns = 0
-        while [
-            connection
-            for connection in self._responding_connections()
-            if not connection.handler.poll_confirmations()
-        ]:
+        while self._poll_unconfirmed():
             if loop.time() > until:
                 return
             turns = await _turn(turns)
 
+    def _poll_unconfirmed(self) -> list[NativeConnection]:
+        """Poll every responsive client, and return those that have yet to confirm a change."""
+        connections = self._responding_connections()
+        return [client for client in connections if not client.handler.poll_confirmations()]
+
     def _step_ns(self) -> int:
+        """Return how far the clock may move before the clients need another ping."""
         leases = [
             session.ttl_ns for session in self._node.sessions if session.connection is not None
         ]
@@ -176,9 +178,7 @@ class RegistryController:
         loop = asyncio.get_running_loop()
         until = loop.time() + RESPONSE_TIMEOUT_S
 
-        while silent := [
-            connection for connection in self._responding_connections() if connection.echoed < ping
-        ]:
+        while silent := self._without_echo(ping):
             if loop.time() > until:
                 self._hung.update(silent)
                 return
@@ -188,6 +188,9 @@ class RegistryController:
                     pinged.add(connection)
                     connection.ping(ping)
             turns = await _turn(turns)
+
+    def _without_echo(self, ping: int) -> list[NativeConnection]:
+        return [client for client in self._responding_connections() if client.echoed < ping]
 
     def _responding_connections(self) -> Iterator[NativeConnection]:
         for connection in self._native.connections:
@@ -255,7 +258,8 @@ class RegistryController:
     def _cut(self, provider: Provider) -> Cut:
         connection = self._connection_of(provider)
         if connection in self._cuts:
-            return self._cuts[connection][0]
+            cut, _ = self._cuts[connection]
+            return cut
 
         session = self._node.catalog.sessions.find(connection.handler.session.id)
         assert session is not None, "A provider's connection must have a session."
@@ -372,6 +376,7 @@ def _full_name(service: str) -> str:
 
 
 async def _turn(turns: int) -> int:
+    """Let the event loop run between two polls, and return the new number of turns."""
     await asyncio.sleep(0 if turns < _TURNS else 0.001)
     return turns + 1
 
